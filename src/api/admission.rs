@@ -4,7 +4,7 @@
 //! strangers' pool unless their credentials take time to check.
 
 use super::auth::authenticate_header;
-use super::context::Here;
+use super::context::RequestContext;
 use super::legacy;
 use super::problem::{self, Problem};
 use crate::httpd::body::declared_bytes;
@@ -12,9 +12,9 @@ use poem::http::Version;
 use poem::{Request, Response};
 use std::pin::pin;
 use std::task::Poll;
-use tertulia_base::limits::{ANSWER_BYTES, HTTP2_WINDOW_BYTES, REQUEST_BYTES};
-use tertulia_base::memory::{Account, MemoryFull, Reservation, charged};
-use tertulia_broker::{Caller, Refusal};
+use tertulia_base::limits::{HTTP2_WINDOW_BYTES, REQUEST_OVERHEAD_BYTES, RESPONSE_OVERHEAD_BYTES};
+use tertulia_base::memory::{Account, MemoryFull, Reservation, attach_reservation};
+use tertulia_broker::{BrokerError, Caller};
 use tokio::time::Instant;
 
 /// Finds the request's account, and charges the request to it.
@@ -23,37 +23,43 @@ use tokio::time::Instant;
 /// 401 for a private route without valid credentials, 429 beyond the user's rate, 503 beyond the share.
 pub(super) async fn admit(
     request: &Request,
-    here: &Here,
+    ctx: &RequestContext,
 ) -> Result<(Account, Reservation), Problem> {
-    let (broker, bytes) = (&here.app.broker, REQUEST_BYTES + 2 * head_bytes(request));
-    let account = match here.is_private() {
+    let (broker, bytes) = (&ctx.app.broker, REQUEST_OVERHEAD_BYTES + 2 * head_bytes(request));
+    let account = match ctx.is_private() {
         true => {
-            let caller = authenticate(request, here, bytes).await?;
+            let caller = authenticate(request, ctx, bytes).await?;
             broker.access.count_request(&caller)?;
-            let account = broker.memory.of_user(caller.user, here.address);
-            let _ = here.admitted.set((caller, Instant::now()));
+            let account = broker.memory.user_account(caller.user, ctx.address);
+            let _ = ctx.admitted.set((caller, Instant::now()));
             account
         }
-        false => broker.memory.of_stranger(here.address),
+        false => broker.memory.anonymous_account(ctx.address),
     };
-    let held = account.reserve(bytes).map_err(full)?;
-    Ok((account, held))
+    let reservation = account.reserve(bytes).map_err(memory_full_problem)?;
+    Ok((account, reservation))
 }
 
 /// The caller of a private route. While a password is hashed or other nodes are asked, it is a stranger.
-async fn authenticate(request: &Request, here: &Here, bytes: usize) -> Result<Caller, Problem> {
-    let mut checking = pin!(async {
-        match authenticate_header(request, here).await? {
-            None if here.mom.is_some() => legacy::authenticate_cookie(request, here).await,
+async fn authenticate(
+    request: &Request,
+    ctx: &RequestContext,
+    bytes: usize,
+) -> Result<Caller, Problem> {
+    let mut authentication = pin!(async {
+        match authenticate_header(request, ctx).await? {
+            None if ctx.mom.is_some() => legacy::authenticate_cookie(request, ctx).await,
             caller => Ok(caller),
         }
     });
-    let caller = match futures_util::poll!(checking.as_mut()) {
+    let caller = match futures_util::poll!(authentication.as_mut()) {
         Poll::Ready(caller) => caller?,
         Poll::Pending => {
-            let stranger = here.app.broker.memory.of_stranger(here.address);
-            let _held = stranger.reserve(bytes + unread_bytes(request, here)).map_err(full)?;
-            checking.await?
+            let anonymous = ctx.app.broker.memory.anonymous_account(ctx.address);
+            let _reservation = anonymous
+                .reserve(bytes + buffered_body_bytes(request, ctx))
+                .map_err(memory_full_problem)?;
+            authentication.await?
         }
     };
     caller.ok_or_else(problem::no_credentials)
@@ -70,26 +76,26 @@ fn head_bytes(request: &Request) -> usize {
 }
 
 /// Bytes of its body that a client can make the node hold before the body is read.
-fn unread_bytes(request: &Request, here: &Here) -> usize {
+fn buffered_body_bytes(request: &Request, ctx: &RequestContext) -> usize {
     let window = if request.version() == Version::HTTP_2 { HTTP2_WINDOW_BYTES as usize } else { 0 };
-    declared_bytes(request).unwrap_or(if here.writes() { window } else { 0 }).min(window)
+    declared_bytes(request).unwrap_or(if ctx.is_write() { window } else { 0 }).min(window)
 }
 
-pub(super) fn full(full: MemoryFull) -> Problem {
+pub(super) fn memory_full_problem(error: MemoryFull) -> Problem {
     metrics::counter!("tertulia_http_refused_total", "reason" => "memory_full").increment(1);
-    Refusal::from(full).into()
+    BrokerError::from(error).into()
 }
 
-/// Charges an answer until its client has read it. `held`: what its request was charged; `None`: the request
+/// Charges an answer until its client has read it. `reservation`: what its request was charged; `None`: the request
 /// was not admitted.
 ///
 /// # Errors
 /// [`MemoryFull`] for a read whose answer the account has no room for. The answer to a write always leaves,
 /// because the write has happened.
-pub(super) async fn charge(
+pub(super) async fn charge_response(
     response: &mut Response,
-    held: Option<Reservation>,
-    here: &Here,
+    reservation: Option<Reservation>,
+    ctx: &RequestContext,
 ) -> Result<(), MemoryFull> {
     if response.content_type() == Some(super::body::EventStream::CONTENT_TYPE) {
         // Each of its events is charged by itself.
@@ -101,22 +107,22 @@ pub(super) async fn charge(
         return Ok(());
     }
     // All answers with a document share its bytes.
-    let is_document = here.operation.is_none() && here.mom.is_none() && response.is_success();
-    let needed = ANSWER_BYTES + if is_document { 0 } else { bytes.len() };
-    let held = match held {
-        Some(mut held) => {
-            if !here.changes_something() {
-                held.grow_to(needed)?;
+    let is_document = ctx.operation.is_none() && ctx.mom.is_none() && response.is_success();
+    let required_bytes = RESPONSE_OVERHEAD_BYTES + if is_document { 0 } else { bytes.len() };
+    let reservation = match reservation {
+        Some(mut reservation) => {
+            if !ctx.has_side_effects() {
+                reservation.grow_to(required_bytes)?;
             }
-            held.set(needed);
-            held
+            reservation.set(required_bytes);
+            reservation
         }
-        None => match here.app.broker.memory.of_refused(here.address).reserve(needed) {
-            Ok(held) => held,
+        None => match ctx.app.broker.memory.error_account(ctx.address).reserve(required_bytes) {
+            Ok(reservation) => reservation,
             // An answer without a body waits for no client.
             Err(MemoryFull) => return Ok(()),
         },
     };
-    response.set_body(charged(bytes, held));
+    response.set_body(attach_reservation(bytes, reservation));
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! Bodies in and out: JSON bytes straight into types and back, without a detour through a tree.
 
 use super::codes;
-use super::context::Here;
+use super::context::RequestContext;
 use super::dto::objects::Strict;
-use super::dto::validate::{Faults, Validate};
-use super::lenient::{Nulls, rewritten};
-use super::problem::{Problem, cut};
+use super::dto::validate::{Validate, Violations};
+use super::lenient::{Nulls, normalize};
+use super::problem::{Problem, truncate};
 use poem::http::header::{CONTENT_TYPE, ETAG, HeaderValue};
 use poem::http::{Method, StatusCode};
 use poem::{IntoResponse, Request, RequestBody, Response};
@@ -17,15 +17,15 @@ use poem_openapi::{ApiExtractor, ApiExtractorType, ApiResponse, ExtractParamOpti
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::sync::Arc;
-use tertulia_base::limits::ANSWER_BYTES;
+use tertulia_base::env::run_cpu_bound;
+use tertulia_base::limits::RESPONSE_OVERHEAD_BYTES;
 use tertulia_base::memory::Reservation;
-use tertulia_base::seams::long_work;
 
 /// The one content type of request bodies and of successful answers.
 const JSON: &str = "application/json";
 
 /// Bytes of a usual answer beside the bodies of its messages.
-const FIELDS_BYTES: usize = 1_024;
+const RESPONSE_METADATA_BYTES: usize = 1_024;
 
 /// A request's body: checked against the schema and the bounds.
 pub struct JsonBody<T>(pub T);
@@ -49,23 +49,23 @@ impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for J
         body: &mut RequestBody,
         _options: ExtractParamOptions<()>,
     ) -> poem::Result<Self> {
-        let here = Here::of(request);
+        let ctx = RequestContext::from_extensions(request);
         let content_type = request.headers().get(CONTENT_TYPE);
-        let json = content_type.map(|value| value.to_str().is_ok_and(is_json));
-        if json == Some(false) {
-            return Err(unsupported().into());
+        let is_json_type = content_type.map(|value| value.to_str().is_ok_and(is_json));
+        if is_json_type == Some(false) {
+            return Err(unsupported_media_type().into());
         }
         // The middleware has read it, within its bounds.
         let bytes = body.take()?.into_bytes().await?;
-        if json.is_none() && !bytes.is_empty() {
-            return Err(unsupported().into());
+        if is_json_type.is_none() && !bytes.is_empty() {
+            return Err(unsupported_media_type().into());
         }
         let nulls = if request.method() == Method::PATCH { Nulls::Keep } else { Nulls::Drop };
-        Ok(Self(here.app.parsers.run(bytes.len(), move || decode_with(&bytes, nulls)).await?))
+        Ok(Self(ctx.app.parsers.run(bytes.len(), move || decode_with(&bytes, nulls)).await?))
     }
 }
 
-fn unsupported() -> Problem {
+fn unsupported_media_type() -> Problem {
     Problem::new(codes::UNSUPPORTED_MEDIA_TYPE, "the body must be application/json, in UTF-8")
 }
 
@@ -97,16 +97,16 @@ fn decode_with<T: DeserializeOwned + Validate>(bytes: &[u8], nulls: Nulls) -> Re
     let bytes = if is_absent && T::MAY_BE_ABSENT { b"{}" } else { bytes };
     let value = match serde_json::from_slice::<Strict<T>>(bytes) {
         Ok(Strict(value)) => value,
-        Err(_) => read_leniently(as_json(bytes)?, nulls)?,
+        Err(_) => parse_leniently(check_json(bytes)?, nulls)?,
     };
-    let mut faults = Faults::default();
-    value.validate(&mut faults);
-    faults.into_result().map(|()| value)
+    let mut violations = Violations::default();
+    value.validate(&mut violations);
+    violations.into_result().map(|()| value)
 }
 
 /// A body as text, if it is JSON.
-fn as_json(bytes: &[u8]) -> Result<&str, Problem> {
-    let malformed = |detail: String| Problem::new(codes::MALFORMED, detail);
+fn check_json(bytes: &[u8]) -> Result<&str, Problem> {
+    let malformed = |detail: String| Problem::new(codes::MALFORMED_REQUEST, detail);
     if bytes.is_empty() {
         return Err(malformed("the body is empty".to_owned()));
     }
@@ -119,13 +119,13 @@ fn as_json(bytes: &[u8]) -> Result<&str, Problem> {
 }
 
 /// Reads JSON that did not fit as it was written.
-fn read_leniently<T: DeserializeOwned>(json: &str, nulls: Nulls) -> Result<T, Problem> {
-    let value = read_slowly(&rewritten(json, Nulls::Drop))?;
+fn parse_leniently<T: DeserializeOwned>(json: &str, nulls: Nulls) -> Result<T, Problem> {
+    let value = parse_with_path(&normalize(json, Nulls::Drop))?;
     if nulls == Nulls::Drop {
         return Ok(value);
     }
     // In a PATCH some mean "clear it" by null, and others "leave it": neither is guessed.
-    read_slowly(&rewritten(json, Nulls::Keep)).map_err(|problem| {
+    parse_with_path(&normalize(json, Nulls::Keep)).map_err(|problem| {
         let field = problem.errors.into_iter().flatten().next().map(|error| error.field);
         let message = "null is not taken here: leave the field out to keep its value; to clear it, \
             give \"\" for a name and 0 for a limit";
@@ -134,37 +134,37 @@ fn read_leniently<T: DeserializeOwned>(json: &str, nulls: Nulls) -> Result<T, Pr
 }
 
 /// Reads JSON, and keeps track of the path, to name the field that does not fit.
-fn read_slowly<T: DeserializeOwned>(json: &str) -> Result<T, Problem> {
+fn parse_with_path<T: DeserializeOwned>(json: &str) -> Result<T, Problem> {
     let mut deserializer = serde_json::Deserializer::from_str(json);
     match serde_path_to_error::deserialize::<_, Strict<T>>(&mut deserializer) {
         Ok(Strict(value)) => Ok(value),
         // It is JSON, so it is the shape that is wrong, whatever the parser calls it.
         Err(error) => {
             let path = error.path().to_string();
-            Err(field_fault(&path, &error.into_inner().to_string()))
+            Err(field_error(&path, &error.into_inner().to_string()))
         }
     }
 }
 
 /// The fault that a deserializer's message tells of, at its field.
-fn field_fault(path: &str, message: &str) -> Problem {
+fn field_error(path: &str, message: &str) -> Problem {
     let message = message.rsplit_once(" at line ").map_or(message, |(text, _)| text);
-    let message = &cut(message, 300);
+    let message = &truncate(message, 300);
     let path = if path == "." { "" } else { path };
-    let quoted = |prefix: &str| message.strip_prefix(prefix)?.split('`').next();
-    let inside = |name: &str| match path {
+    let name_after = |prefix: &str| message.strip_prefix(prefix)?.split('`').next();
+    let qualify = |name: &str| match path {
         "" => name.to_owned(),
         parent if parent == name || parent.ends_with(&format!(".{name}")) => parent.to_owned(),
         parent => format!("{parent}.{name}"),
     };
-    if let Some(name) = quoted("missing field `") {
-        return Problem::invalid(inside(name), "it is required", "required");
+    if let Some(name) = name_after("missing field `") {
+        return Problem::invalid(qualify(name), "it is required", "required");
     }
-    if let Some(name) = quoted("unknown field `") {
-        return Problem::invalid(inside(name), "there is no such field", "unknown");
+    if let Some(name) = name_after("unknown field `") {
+        return Problem::invalid(qualify(name), "there is no such field", "unknown");
     }
-    if let Some(name) = quoted("duplicate field `") {
-        return Problem::invalid(inside(name), "it is given twice", "repeated");
+    if let Some(name) = name_after("duplicate field `") {
+        return Problem::invalid(qualify(name), "it is given twice", "repeated");
     }
     Problem::invalid(path, message, "type")
 }
@@ -212,10 +212,10 @@ impl<T> JsonResponse<T> {
 impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
     fn into_response(self) -> Response {
         // A buffer that grows by doubling would hold twice the bytes that the answer is charged.
-        let mut body = Vec::with_capacity(self.payload_bytes + FIELDS_BYTES);
-        long_work(self.payload_bytes, || {
+        let mut body = Vec::with_capacity(self.payload_bytes + RESPONSE_METADATA_BYTES);
+        run_cpu_bound(self.payload_bytes, || {
             serde_json::to_writer(&mut body, &self.value).expect("answers are plain data");
-            if body.len() > ANSWER_BYTES {
+            if body.len() > RESPONSE_OVERHEAD_BYTES {
                 body.shrink_to_fit();
             }
         });
@@ -229,7 +229,7 @@ impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
 
 impl<T: Type> ApiResponse for JsonResponse<T> {
     fn meta() -> MetaResponses {
-        success(200, vec![MetaMediaType { content_type: JSON, schema: T::schema_ref() }])
+        success_meta(200, vec![MetaMediaType { content_type: JSON, schema: T::schema_ref() }])
     }
 
     fn register(registry: &mut Registry) {
@@ -243,13 +243,13 @@ pub struct Empty(StatusCode);
 impl Empty {
     /// 204: done.
     #[must_use]
-    pub fn done() -> Self {
+    pub fn no_content() -> Self {
         Self(StatusCode::NO_CONTENT)
     }
 
     /// 202: begun.
     #[must_use]
-    pub fn begun() -> Self {
+    pub fn accepted() -> Self {
         Self(StatusCode::ACCEPTED)
     }
 }
@@ -262,25 +262,25 @@ impl IntoResponse for Empty {
 
 impl ApiResponse for Empty {
     fn meta() -> MetaResponses {
-        success(204, Vec::new())
+        success_meta(204, Vec::new())
     }
 
     fn register(_registry: &mut Registry) {}
 }
 
 /// A successful answer in Prometheus' text format.
-pub struct Exposition(pub String);
+pub struct MetricsResponse(pub String);
 
-impl IntoResponse for Exposition {
+impl IntoResponse for MetricsResponse {
     fn into_response(self) -> Response {
         Response::builder().content_type("text/plain; version=0.0.4; charset=utf-8").body(self.0)
     }
 }
 
-impl ApiResponse for Exposition {
+impl ApiResponse for MetricsResponse {
     fn meta() -> MetaResponses {
         let schema = MetaSchemaRef::Inline(Box::new(MetaSchema::new("string")));
-        success(200, vec![MetaMediaType { content_type: "text/plain", schema }])
+        success_meta(200, vec![MetaMediaType { content_type: "text/plain", schema }])
     }
 
     fn register(_registry: &mut Registry) {}
@@ -307,14 +307,14 @@ impl IntoResponse for EventStream {
 impl ApiResponse for EventStream {
     fn meta() -> MetaResponses {
         let schema = MetaSchemaRef::Inline(Box::new(MetaSchema::new("string")));
-        success(200, vec![MetaMediaType { content_type: Self::CONTENT_TYPE, schema }])
+        success_meta(200, vec![MetaMediaType { content_type: Self::CONTENT_TYPE, schema }])
     }
 
     fn register(_registry: &mut Registry) {}
 }
 
 /// The one success that the handlers' types tell of; the operations table knows the statuses.
-fn success(status: u16, content: Vec<MetaMediaType>) -> MetaResponses {
+fn success_meta(status: u16, content: Vec<MetaMediaType>) -> MetaResponses {
     let response = MetaResponse {
         description: "",
         status: Some(status),

@@ -19,16 +19,16 @@ pub(super) fn client_address(peer: IpAddr, trusted: &[IpNet], headers: &HeaderMa
     }
     let lines: Vec<&str> =
         headers.get_all(FORWARDED_FOR).iter().map(|line| line.to_str().unwrap_or("?")).collect();
-    let mut nearest = peer;
+    let mut client = peer;
     for text in lines.iter().rev().flat_map(|line| line.rsplit(',')) {
         // An entry that is no address cannot be from a trusted proxy.
         let Ok(address) = text.trim().parse() else { break };
-        nearest = address;
+        client = address;
         if !is_trusted(address) {
             break;
         }
     }
-    nearest
+    client
 }
 
 #[cfg(test)]
@@ -38,7 +38,7 @@ mod tests {
 
     const PROXIES: [&str; 2] = ["10.0.0.0/8", "::1/128"];
 
-    fn seen(peer: &str, lines: &[&str]) -> String {
+    fn resolve(peer: &str, lines: &[&str]) -> String {
         let trusted: Vec<IpNet> = PROXIES.iter().map(|net| net.parse().unwrap()).collect();
         let mut headers = HeaderMap::new();
         for line in lines {
@@ -48,20 +48,20 @@ mod tests {
     }
 
     #[test]
-    fn only_proxies_that_are_trusted_are_believed() {
-        assert_eq!(seen("192.0.2.1", &["198.51.100.7"]), "192.0.2.1");
-        assert_eq!(seen("10.1.2.3", &["198.51.100.7"]), "198.51.100.7");
-        assert_eq!(seen("::ffff:10.1.2.3", &["198.51.100.7"]), "198.51.100.7");
-        assert_eq!(seen("10.1.2.3", &[]), "10.1.2.3");
+    fn forwarded_for_is_used_only_from_trusted_proxies() {
+        assert_eq!(resolve("192.0.2.1", &["198.51.100.7"]), "192.0.2.1");
+        assert_eq!(resolve("10.1.2.3", &["198.51.100.7"]), "198.51.100.7");
+        assert_eq!(resolve("::ffff:10.1.2.3", &["198.51.100.7"]), "198.51.100.7");
+        assert_eq!(resolve("10.1.2.3", &[]), "10.1.2.3");
     }
 
     #[test]
-    fn what_the_client_itself_says_counts_for_nothing() {
-        assert_eq!(seen("10.1.2.3", &["203.0.113.9, 198.51.100.7"]), "198.51.100.7");
-        assert_eq!(seen("10.1.2.3", &["203.0.113.9", "198.51.100.7"]), "198.51.100.7");
+    fn client_supplied_entries_are_ignored() {
+        assert_eq!(resolve("10.1.2.3", &["203.0.113.9, 198.51.100.7"]), "198.51.100.7");
+        assert_eq!(resolve("10.1.2.3", &["203.0.113.9", "198.51.100.7"]), "198.51.100.7");
         // Through two proxies.
-        assert_eq!(seen("::1", &["203.0.113.9, 198.51.100.7, 10.9.9.9"]), "198.51.100.7");
-        assert_eq!(seen("10.1.2.3", &["nonsense"]), "10.1.2.3");
-        assert_eq!(seen("10.1.2.3", &["198.51.100.7, nonsense, 10.2.2.2"]), "10.2.2.2");
+        assert_eq!(resolve("::1", &["203.0.113.9, 198.51.100.7, 10.9.9.9"]), "198.51.100.7");
+        assert_eq!(resolve("10.1.2.3", &["nonsense"]), "10.1.2.3");
+        assert_eq!(resolve("10.1.2.3", &["198.51.100.7, nonsense, 10.2.2.2"]), "10.2.2.2");
     }
 }

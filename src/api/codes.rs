@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Code {
     /// The word.
-    pub word: &'static str,
+    pub id: &'static str,
     /// Its HTTP status.
     pub status: u16,
     /// What it means, for people; the same at each occurrence.
@@ -22,11 +22,11 @@ impl Code {
 }
 
 macro_rules! codes {
-    ($($name:ident = $word:literal, $status:literal, $title:literal $(, $retry:ident)?;)*) => {
+    ($($name:ident = $id:literal, $status:literal, $title:literal $(, $retry:ident)?;)*) => {
         $(
             #[doc = $title]
             pub const $name: Code =
-                Code { word: $word, status: $status, title: $title, retryable: codes!(@ $($retry)?) };
+                Code { id: $id, status: $status, title: $title, retryable: codes!(@ $($retry)?) };
         )*
         /// All of them, by status.
         pub const ALL: &[Code] = &[$($name),*];
@@ -36,7 +36,7 @@ macro_rules! codes {
 }
 
 codes! {
-    MALFORMED = "malformed", 400, "The request or its body cannot be read";
+    MALFORMED_REQUEST = "malformed", 400, "The request or its body cannot be read";
     UNAUTHENTICATED = "unauthenticated", 401, "No valid credentials";
     BAD_CREDENTIALS = "bad-credentials", 401, "Wrong user name or password";
     FORBIDDEN = "forbidden", 403, "The right is missing";
@@ -52,27 +52,27 @@ codes! {
     MESSAGE_NOT_FOUND = "message-not-found", 404, "No such message";
     METHOD_NOT_ALLOWED = "method-not-allowed", 405, "The route does not take this method";
     BODY_TIMEOUT = "body-timeout", 408, "The body did not arrive in time", retry;
-    NAME_TAKEN = "name-taken", 409, "The name is taken";
-    CONFIG_DIFFERS = "config-differs", 409, "It exists with other settings";
+    ALREADY_EXISTS = "name-taken", 409, "The name is taken";
+    CONFIG_CONFLICT = "config-differs", 409, "It exists with other settings";
     LEASE_LOST = "lease-lost", 409, "The lease has ended and another may have begun";
     NOT_EMPTY = "not-empty", 409, "The queue or topic is not empty";
-    STILL_OWNS = "still-owns", 409, "The user still owns queues or topics";
+    USER_OWNS_RESOURCES = "still-owns", 409, "The user still owns queues or topics";
     DRAINING = "draining", 409, "The queue is being drained";
     NOT_DELAYED = "not-delayed", 409, "The message is not delayed";
     NOT_LEASED = "not-leased", 409, "The message is not leased";
     DELIVERS_TO_QUEUE = "delivers-to-queue", 409, "The subscription delivers into a queue";
-    LAYOUT_CHANGED = "layout-changed", 409, "Another change of the layout is under way";
+    LAYOUT_CHANGE_IN_PROGRESS = "layout-changed", 409, "Another change of the layout is under way";
     WOULD_LOSE_DATA = "would-lose-data", 409, "Messages may be lost for good";
     PRECONDITION_FAILED = "precondition-failed", 412, "It has changed since it was read";
     TOO_LARGE = "too-large", 413, "The request or a message is too large";
     UNSUPPORTED_MEDIA_TYPE = "unsupported-media-type", 415, "The body must be application/json";
-    VALIDATION = "validation", 422, "A field, header or parameter is wrong";
+    VALIDATION_FAILED = "validation", 422, "A field, header or parameter is wrong";
     IDEMPOTENCY_MISMATCH = "idempotency-mismatch", 422, "Another message was sent under this key";
     UNROUTABLE = "unroutable", 422, "No subscription wants the message";
-    RECEIPT_INVALID = "receipt-invalid", 422, "This is no receipt of this queue";
+    INVALID_RECEIPT = "receipt-invalid", 422, "This is no receipt of this queue";
     RATE_LIMITED = "rate-limited", 429, "Too many attempts", retry;
     IN_FLIGHT_LIMIT = "in-flight-limit", 429, "Too many messages are under lease", retry;
-    QUOTA = "quota", 429, "A limit is reached", retry;
+    QUOTA_EXCEEDED = "quota", 429, "A limit is reached", retry;
     INTERNAL = "internal", 500, "Something is broken here", retry;
     NOT_ENOUGH_REPLICAS = "not-enough-replicas", 503, "Not enough replicas answered", retry;
     OVERLOADED = "overloaded", 503, "Too much work at once", retry;
@@ -86,11 +86,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_unique_and_ordered_by_status() {
+    fn codes_are_unique_and_sorted_by_status() {
         for pair in ALL.windows(2) {
-            assert!(pair[0].status <= pair[1].status, "{}", pair[1].word);
+            assert!(pair[0].status <= pair[1].status, "{}", pair[1].id);
         }
-        let words: std::collections::BTreeSet<_> = ALL.iter().map(|c| c.word).collect();
-        assert_eq!(words.len(), ALL.len());
+        let ids: std::collections::BTreeSet<_> = ALL.iter().map(|c| c.id).collect();
+        assert_eq!(ids.len(), ALL.len());
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! It is a client of `/v1` like any other: the node has no route and no kind of session for it alone.
 
-use super::file::File;
+use super::file::StaticFile;
 use crate::dto::settings::SCHEMAS;
 use poem::http::HeaderValue;
 use poem::{Route, get};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tertulia_protocol::settings::{Kind, Setting};
 
 /// Only the console's own files, and calls to this node. No other page may frame it.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 macro_rules! files {
@@ -34,7 +34,7 @@ const OTHERS: &[(&str, &str)] = files! {
 };
 
 /// Files one after the other, without their imports of each other. So modules share their top-level names.
-fn joined(files: &[(&str, &str)]) -> String {
+fn bundle(files: &[(&str, &str)]) -> String {
     let lines = files.iter().flat_map(|(_, text)| text.split_inclusive('\n'));
     lines.filter(|line| !line.starts_with("import ") || line.contains("./vendor/")).collect()
 }
@@ -43,7 +43,7 @@ fn joined(files: &[(&str, &str)]) -> String {
 const SETTINGS_PLACEHOLDER: &str = "\"$SETTINGS\"";
 
 /// All modules, with the settings table filled in. It is far smaller than the OpenAPI document, and saves a request.
-fn script() -> String {
+fn build_script() -> String {
     let describe = |setting: &Setting| {
         let mut row = match setting.kind {
             Kind::Integer { min, max, unit } => json!({ "kind": unit, "min": min, "max": max }),
@@ -58,13 +58,13 @@ fn script() -> String {
     let tables =
         SCHEMAS.map(|(name, settings)| (name, settings.iter().map(describe).collect::<Value>()));
     let literal = Value::from(Value::from_iter(tables).to_string()).to_string();
-    joined(MODULES).replace(SETTINGS_PLACEHOLDER, &literal)
+    bundle(MODULES).replace(SETTINGS_PLACEHOLDER, &literal)
 }
 
 /// Adds the routes of the console's files.
 pub(super) fn routes(route: Route) -> Route {
     let others = OTHERS.iter().map(|(name, text)| (*name, (*text).to_owned()));
-    let files = others.chain([("all.js", script()), ("all.css", joined(STYLES))]);
+    let files = others.chain([("all.js", build_script()), ("all.css", bundle(STYLES))]);
     files.fold(route, |route, (name, text)| {
         let (path, content_type) = match name.rsplit('.').next() {
             Some("html") => ("/".to_owned(), "text/html; charset=utf-8"),
@@ -73,7 +73,8 @@ pub(super) fn routes(route: Route) -> Route {
             Some("svg") => (format!("/console/{name}"), "image/svg+xml"),
             _ => (format!("/console/{name}"), "text/plain; charset=utf-8"),
         };
-        let file = File::new(content_type, text, HeaderValue::from_static(POLICY));
+        let file =
+            StaticFile::new(content_type, text, HeaderValue::from_static(CONTENT_SECURITY_POLICY));
         route.at(path, get(file.compressed().endpoint()))
     })
 }
@@ -85,10 +86,10 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn every_file_of_the_folder_is_served() {
-        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+    fn every_console_file_is_served() {
+        let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
         let names = |prefix: &'static str| {
-            let entries = std::fs::read_dir(folder.join(prefix)).unwrap();
+            let entries = std::fs::read_dir(dir.join(prefix)).unwrap();
             entries.map(move |it| format!("{prefix}{}", it.unwrap().file_name().display()))
         };
         let mut found: BTreeSet<String> = names("").chain(names("vendor/")).collect();
@@ -98,8 +99,8 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_reaches_the_console_and_has_labels() {
-        let script = script();
+    fn every_setting_is_in_the_console_with_labels() {
+        let script = build_script();
         for setting in SCHEMAS.iter().flat_map(|(_, settings)| *settings) {
             let name = setting.name;
             assert!(script.contains(&format!(r#"\"name\":\"{name}\""#)), "{name}");
@@ -118,12 +119,14 @@ mod tests {
     }
 
     #[test]
-    fn each_module_comes_after_those_that_it_imports() {
-        for (at, (name, text)) in MODULES.iter().enumerate() {
+    fn modules_are_listed_after_their_imports() {
+        for (index, (name, text)) in MODULES.iter().enumerate() {
             for line in text.lines().filter(|line| line.starts_with("import ")) {
-                let names_it = |(other, _): &(&str, &str)| line.ends_with(&format!("/{other}\";"));
-                let is_there = MODULES[..at].iter().any(names_it) || line.contains("./vendor/");
-                assert!(is_there && !line.contains(" as "), "{name}: {line}");
+                let is_imported =
+                    |(other, _): &(&str, &str)| line.ends_with(&format!("/{other}\";"));
+                let is_resolved =
+                    MODULES[..index].iter().any(is_imported) || line.contains("./vendor/");
+                assert!(is_resolved && !line.contains(" as "), "{name}: {line}");
             }
         }
     }

@@ -13,7 +13,7 @@ use tertulia_broker::{Caller, RequestOrigin};
 use tokio::time::Instant;
 
 /// What is known of a request before its handler runs.
-pub struct Scope {
+pub struct RequestInfo {
     /// The node's parts.
     pub app: Arc<ApiState>,
     /// Names the request in answers and in the log.
@@ -35,63 +35,63 @@ pub struct Scope {
     /// The caller's name, once it is known; for the log.
     pub user: OnceLock<String>,
     /// When the answer is due.
-    pub deadline: AnswerDeadline,
+    pub deadline: ResponseDeadline,
 }
 
 /// A request's scope, as an extractor.
 #[derive(Clone)]
-pub struct Here(pub Arc<Scope>);
+pub struct RequestContext(pub Arc<RequestInfo>);
 
-impl Deref for Here {
-    type Target = Scope;
+impl Deref for RequestContext {
+    type Target = RequestInfo;
 
-    fn deref(&self) -> &Scope {
+    fn deref(&self) -> &RequestInfo {
         &self.0
     }
 }
 
-impl Here {
+impl RequestContext {
     /// The scope that the outermost middleware put into the request.
     ///
     /// # Panics
     /// When the request did not pass the outermost middleware.
     #[must_use]
-    pub fn of(request: &Request) -> Self {
+    pub fn from_extensions(request: &Request) -> Self {
         request.data::<Self>().expect("requests come through the front door").clone()
     }
 }
 
-impl Scope {
+impl RequestInfo {
     /// Whether the request changes something.
     #[must_use]
-    pub fn writes(&self) -> bool {
-        self.operation.is_some_and(|row| !row.is_read()) || self.mom.is_some_and(MomCall::writes)
+    pub fn is_write(&self) -> bool {
+        self.operation.is_some_and(|op| !op.is_read()) || self.mom.is_some_and(MomCall::is_write)
     }
 
     /// Whether the request writes, or takes a message by `GET` as one of the MOM routes does.
     #[must_use]
-    pub fn changes_something(&self) -> bool {
-        self.writes() || self.mom_row().is_some_and(|row| !row.is_safe())
+    pub fn has_side_effects(&self) -> bool {
+        self.is_write() || self.mom_operation().is_some_and(|op| !op.is_safe())
     }
 
     /// Whether the request asks if the node lives or is ready. It is answered however loaded the node is.
     #[must_use]
     pub fn is_probe(&self) -> bool {
-        self.operation.is_some_and(|row| matches!(row.id, "get_liveness" | "get_readiness"))
+        self.operation.is_some_and(|op| matches!(op.id, "get_liveness" | "get_readiness"))
     }
 
     /// Whether the request needs credentials.
     #[must_use]
     pub fn is_private(&self) -> bool {
-        self.operation.is_some_and(Operation::is_private)
-            || self.mom_row().is_some_and(MomOperation::is_private)
+        self.operation.is_some_and(Operation::requires_auth)
+            || self.mom_operation().is_some_and(MomOperation::requires_auth)
     }
 
     /// Bytes of the request's body, at most; `None`: only the bound of the node applies.
     #[must_use]
     pub fn body_bytes_max(&self) -> Option<usize> {
         match self.operation {
-            Some(row) => row.body_bytes_max(),
+            Some(op) => op.body_bytes_max(),
             None if self.is_private() => None,
             // Also where there is no such route: the body is read before that is answered.
             None => Some(limits::PUBLIC_BODY_BYTES_MAX),
@@ -100,12 +100,12 @@ impl Scope {
 
     /// Whether clients make this request for every message.
     #[must_use]
-    pub fn is_about_messages(&self) -> bool {
-        self.operation.is_some_and(|row| row.tag == "messages")
-            || self.mom_row().is_some_and(MomOperation::is_about_messages)
+    pub fn is_message_operation(&self) -> bool {
+        self.operation.is_some_and(|op| op.tag == "messages")
+            || self.mom_operation().is_some_and(MomOperation::is_message_operation)
     }
 
-    fn mom_row(&self) -> Option<&'static MomOperation> {
+    fn mom_operation(&self) -> Option<&'static MomOperation> {
         self.mom.and_then(|call| call.row)
     }
 
@@ -120,35 +120,35 @@ impl Scope {
     }
 }
 
-impl<'a> FromRequest<'a> for Here {
+impl<'a> FromRequest<'a> for RequestContext {
     async fn from_request(request: &'a Request, _body: &mut RequestBody) -> poem::Result<Self> {
-        Ok(Self::of(request))
+        Ok(Self::from_extensions(request))
     }
 }
 
 /// When an answer is due [R54]. The operation's time begins when the body is here; a wait for messages adds to it.
-pub struct AnswerDeadline(Mutex<Instant>);
+pub struct ResponseDeadline(Mutex<Instant>);
 
-impl Default for AnswerDeadline {
+impl Default for ResponseDeadline {
     fn default() -> Self {
         Self(Mutex::new(Instant::now()))
     }
 }
 
-impl AnswerDeadline {
-    /// Grants this long from now. Once [`Self::passed`] is waited for, the time can only be made longer.
-    pub fn set(&self, from_now: Duration) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + from_now;
+impl ResponseDeadline {
+    /// Grants this long from now. Once [`Self::expired`] is waited for, the time can only be made longer.
+    pub fn set(&self, timeout: Duration) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + timeout;
     }
 
     /// Returns when the time is over.
-    pub async fn passed(&self) {
-        while self.at() > Instant::now() {
-            tokio::time::sleep_until(self.at()).await;
+    pub async fn expired(&self) {
+        while self.get() > Instant::now() {
+            tokio::time::sleep_until(self.get()).await;
         }
     }
 
-    fn at(&self) -> Instant {
+    fn get(&self) -> Instant {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

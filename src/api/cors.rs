@@ -1,9 +1,9 @@
 //! CORS: scripts of other web pages may call only from origins that the settings list.
 
-use super::context::Here;
+use super::context::RequestContext;
 use super::problem::Problem;
 use super::spec::routes::{self, MatchedPath};
-use super::{CONNECT, codes, site};
+use super::{WEBSOCKET_PATH, codes, site};
 use poem::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_METHOD,
@@ -13,32 +13,32 @@ use poem::http::{Method, StatusCode};
 use poem::{Request, Response};
 
 /// What a script may send.
-const REQUEST_HEADERS: &str = "authorization, baggage, content-encoding, content-type, idempotency-key, \
+const ALLOWED_HEADERS: &str = "authorization, baggage, content-encoding, content-type, idempotency-key, \
      if-match, last-event-id, traceparent, tracestate, x-request-id";
 /// What a script may read.
-const ANSWER_HEADERS: &str = "etag, retry-after, x-request-id";
+const EXPOSED_HEADERS: &str = "etag, retry-after, x-request-id";
 /// Seconds for which a browser remembers the permission.
 const MAX_AGE: &str = "600";
 
 /// The request's origin, if it is listed.
 #[must_use]
-pub fn origin(listed: &[String], request: &Request) -> Option<HeaderValue> {
-    if listed.is_empty() {
+pub fn allowed_origin(allowed: &[String], request: &Request) -> Option<HeaderValue> {
+    if allowed.is_empty() {
         return None;
     }
     let origin = request.headers().get(ORIGIN)?;
-    listed.iter().any(|one| origin == one.as_str()).then(|| origin.clone())
+    allowed.iter().any(|entry| origin == entry.as_str()).then(|| origin.clone())
 }
 
 /// Refuses the request of a page whose origin is not listed, unless it only reads what is public. A browser
 /// hides the answer from such a page, but sends its forms and images with whatever credentials it has.
 #[must_use]
-pub fn refusal(request: &Request, here: &Here) -> Option<Problem> {
+pub fn check_origin(request: &Request, ctx: &RequestContext) -> Option<Problem> {
     let is_harmless =
-        !here.is_private() && !here.changes_something() && request.uri().path() != CONNECT;
+        !ctx.is_private() && !ctx.has_side_effects() && request.uri().path() != WEBSOCKET_PATH;
     if is_harmless
         || !site::is_cross_origin(request)
-        || origin(&here.app.cors_origins, request).is_some()
+        || allowed_origin(&ctx.app.cors_origins, request).is_some()
     {
         return None;
     }
@@ -54,21 +54,21 @@ pub fn preflight(
     route: Option<MatchedPath>,
 ) -> Option<Response> {
     origin?;
-    let asks = request.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD);
-    if request.method() != Method::OPTIONS || !asks {
+    let is_preflight = request.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD);
+    if request.method() != Method::OPTIONS || !is_preflight {
         return None;
     }
     let response = Response::builder()
         .status(StatusCode::NO_CONTENT)
-        .header(ACCESS_CONTROL_ALLOW_METHODS, routes::allowed(route?.template))
-        .header(ACCESS_CONTROL_ALLOW_HEADERS, REQUEST_HEADERS)
+        .header(ACCESS_CONTROL_ALLOW_METHODS, routes::allowed_methods(route?.template))
+        .header(ACCESS_CONTROL_ALLOW_HEADERS, ALLOWED_HEADERS)
         .header(ACCESS_CONTROL_MAX_AGE, MAX_AGE);
     Some(response.finish())
 }
 
 /// Lets the origin's scripts read the answer.
-pub fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
+pub fn add_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(ANSWER_HEADERS));
+    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED_HEADERS));
     headers.append(VARY, HeaderValue::from_static("Origin"));
 }

@@ -3,7 +3,7 @@
 
 use super::spec::operations::{OPERATIONS, Operation};
 use super::spec::routes::MatchedPath;
-use super::{CONNECT, console, docs, legacy, push, resources};
+use super::{WEBSOCKET_PATH, console, docs, legacy, push, resources};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use poem::endpoint::{BoxEndpoint, DynEndpoint, make};
 use poem::error::MethodNotAllowedError;
@@ -14,13 +14,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
 
 /// A handler at work. It borrows nothing, so it can go on when its client has left.
-pub(super) type Handling = BoxFuture<'static, poem::Result<Response>>;
+pub(super) type HandlerFuture = BoxFuture<'static, poem::Result<Response>>;
 
 /// All handlers. They have no state: each request brings its node along.
 pub(super) struct HandlerTable {
     by_operation: BTreeMap<&'static str, BoxEndpoint<'static>>,
     /// The pages, the documents, the MOM routes and the WebSocket.
-    others: BoxEndpoint<'static>,
+    fallback: BoxEndpoint<'static>,
 }
 
 impl HandlerTable {
@@ -28,31 +28,35 @@ impl HandlerTable {
     /// When an operation has no handler, which any test would show.
     pub(super) fn shared() -> &'static Self {
         static TABLE: LazyLock<HandlerTable> = LazyLock::new(|| {
-            let mut defined = HashMap::new();
-            resources::RESOURCES.add_routes(&mut defined);
-            let handler = |row: &'static Operation| {
-                let method = Method::from_bytes(row.method.as_bytes()).ok();
-                let of_path = defined.get_mut(&numbered(row.path)).zip(method);
-                let handler = of_path.and_then(|(handlers, method)| handlers.remove(&method));
-                (row.id, handler.unwrap_or_else(|| panic!("`{}` has no handler", row.id)))
+            let mut routes = HashMap::new();
+            resources::RESOURCES.add_routes(&mut routes);
+            let handler = |op: &'static Operation| {
+                let method = Method::from_bytes(op.method.as_bytes()).ok();
+                let path_handlers = routes.get_mut(&number_params(op.path)).zip(method);
+                let handler = path_handlers.and_then(|(handlers, method)| handlers.remove(&method));
+                (op.id, handler.unwrap_or_else(|| panic!("`{}` has no handler", op.id)))
             };
-            let others = legacy::routes(docs::routes(console::routes(Route::new())))
-                .at(CONNECT, get(make(push::websocket::connect)));
+            let fallback = legacy::routes(docs::routes(console::routes(Route::new())))
+                .at(WEBSOCKET_PATH, get(make(push::websocket::connect)));
             HandlerTable {
                 by_operation: OPERATIONS.iter().map(handler).collect(),
-                others: others.boxed(),
+                fallback: fallback.boxed(),
             }
         });
         &TABLE
     }
 
     /// Hands a request to its handler.
-    pub(super) fn call(&'static self, request: Request, route: Option<MatchedPath>) -> Handling {
+    pub(super) fn call(
+        &'static self,
+        request: Request,
+        route: Option<MatchedPath>,
+    ) -> HandlerFuture {
         let Some(handler) = route.and_then(|it| self.by_operation.get(it.operation?.id)) else {
-            if route.is_some_and(|it| OPERATIONS.iter().any(|row| row.path == it.template)) {
+            if route.is_some_and(|it| OPERATIONS.iter().any(|op| op.path == it.template)) {
                 return std::future::ready(Err(MethodNotAllowedError.into())).boxed();
             }
-            return DynEndpoint::call(&*self.others, request);
+            return DynEndpoint::call(&*self.fallback, request);
         };
         if request.method() != Method::HEAD {
             return DynEndpoint::call(&**handler, request);
@@ -61,12 +65,12 @@ impl HandlerTable {
             response.set_body(());
             response
         };
-        DynEndpoint::call(&**handler, request).map(move |answer| answer.map(without_body)).boxed()
+        DynEndpoint::call(&**handler, request).map(move |result| result.map(without_body)).boxed()
     }
 }
 
 /// A template as poem-openapi writes it: its parameters are `:param0`, `:param1`, and so on.
-fn numbered(template: &str) -> String {
+fn number_params(template: &str) -> String {
     let mut numbers = 0..;
     let segment = |segment: &str| match segment.starts_with('{') {
         true => format!(":param{}", numbers.next().unwrap_or(0)),

@@ -1,9 +1,9 @@
 //! The document and Swagger UI, served by every node without any other host's help. All are made
 //! once per process, when its first node starts; the same bytes have the same etag.
 
-mod reading;
+mod display;
 
-use super::file::File;
+use super::file::StaticFile;
 use super::{legacy, spec};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -22,7 +22,7 @@ const STYLE: &str = "\
     .swagger-ui .renderedMarkdown code{padding:1px 4px}.swagger-ui .renderedMarkdown a code{text-decoration:underline}";
 
 /// Opens an operation that the introduction names on the same page: a new tab would not have the credentials.
-const FOLLOW_LINKS: &str = "\
+const LINK_SCRIPT: &str = "\
     document.addEventListener('click', event => {\n  \
       const link = event.target.closest('.information-container a[href*=\"#/\"]');\n  \
       if (!link) return;\n  \
@@ -42,7 +42,7 @@ const PLAIN_STYLE: &str = "\
     border-bottom:1px solid #8884}td{overflow-wrap:anywhere}";
 
 /// Only what the page brings itself, and calls to this node. Its scripts are named by their hashes.
-fn policy(scripts: &[String]) -> HeaderValue {
+fn content_security_policy(scripts: &[String]) -> HeaderValue {
     let hash = |script: &String| format!(" 'sha256-{}'", STANDARD.encode(Sha256::digest(script)));
     let hashes: String = scripts.iter().map(hash).collect();
     let policy = format!(
@@ -60,9 +60,9 @@ pub fn routes(route: Route) -> Route {
     static MOM: LazyLock<Document> =
         LazyLock::new(|| Document::new("Tertulia MOM routes", legacy::json(), legacy::yaml()));
     let route = API
-        .serve(route, "")
+        .add_routes(route, "")
         .at("/docs/websocket", plain_page("WebSocket", include_str!("docs/websocket.html")));
-    MOM.serve(route, "/mom")
+    MOM.add_routes(route, "/mom")
 }
 
 /// A page of text in the plain style.
@@ -72,45 +72,49 @@ fn plain_page(title: &str, body: &str) -> impl Endpoint + use<> {
         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
         <title>{title}</title>\n<link rel=\"icon\" href=\"data:,\">\n<style>{PLAIN_STYLE}</style>\n{body}</html>\n"
     );
-    get(File::new("text/html; charset=utf-8", html, policy(&[])).endpoint())
+    get(StaticFile::new("text/html; charset=utf-8", html, content_security_policy(&[])).endpoint())
 }
 
 /// An OpenAPI document and its page.
 struct Document {
-    json: File,
-    yaml: File,
-    page: File,
+    json: StaticFile,
+    yaml: StaticFile,
+    page: StaticFile,
 }
 
 impl Document {
     fn new(title: &str, json: String, yaml: String) -> Self {
-        let (html, scripts) = page(title, &json);
+        let (html, scripts) = swagger_page(title, &json);
         Self {
-            page: File::new("text/html; charset=utf-8", html, policy(&scripts)),
-            json: File::new("application/json", json, policy(&[])),
-            yaml: File::new("application/yaml", yaml, policy(&[])),
+            page: StaticFile::new(
+                "text/html; charset=utf-8",
+                html,
+                content_security_policy(&scripts),
+            ),
+            json: StaticFile::new("application/json", json, content_security_policy(&[])),
+            yaml: StaticFile::new("application/yaml", yaml, content_security_policy(&[])),
         }
     }
 
     /// Adds the routes below a prefix.
-    fn serve(&self, route: Route, prefix: &str) -> Route {
-        let to = format!("{prefix}/docs/");
+    fn add_routes(&self, route: Route, prefix: &str) -> Route {
+        let location = format!("{prefix}/docs/");
         route
             .at(format!("{prefix}/openapi.json"), get(self.json.clone().endpoint()))
             .at(format!("{prefix}/openapi.yaml"), get(self.yaml.clone().endpoint()))
-            .at(&to, get(self.page.clone().endpoint()))
-            .at(format!("{prefix}/docs"), get(make_sync(move |_| redirect(&to))))
+            .at(&location, get(self.page.clone().endpoint()))
+            .at(format!("{prefix}/docs"), get(make_sync(move |_| redirect(&location))))
     }
 }
 
-fn redirect(to: &str) -> Response {
-    Response::builder().status(StatusCode::PERMANENT_REDIRECT).header(LOCATION, to).finish()
+fn redirect(location: &str) -> Response {
+    Response::builder().status(StatusCode::PERMANENT_REDIRECT).header(LOCATION, location).finish()
 }
 
 /// The part of a text between two marks.
-fn between<'a>(text: &'a str, from: &str, to: &str) -> Option<&'a str> {
-    let rest = &text[text.find(from)? + from.len()..];
-    Some(&rest[..rest.find(to)?])
+fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
+    let rest = &text[text.find(start)? + start.len()..];
+    Some(&rest[..rest.find(end)?])
 }
 
 /// Our page around Swagger UI's script and style, which `poem-openapi` bundles; and the texts of the
@@ -118,16 +122,16 @@ fn between<'a>(text: &'a str, from: &str, to: &str) -> Option<&'a str> {
 ///
 /// # Panics
 /// When the bundle is shaped otherwise, which a test would show.
-fn page(title: &str, spec_json: &str) -> (String, [String; 2]) {
+fn swagger_page(title: &str, spec_json: &str) -> (String, [String; 2]) {
     let bundle = OpenApiService::new((), "", "").swagger_ui_html();
     let style = between(&bundle, "<style charset=\"UTF-8\">", "</style>");
     let script = between(&bundle, "<script charset=\"UTF-8\">", "</script>\n</head>");
     let (style, script) = style.zip(script).expect("the bundle has a style and a script");
     // A closing tag inside the script would end it.
-    let spec = reading::for_people(spec_json).replace("</", "<\\/");
-    let start = format!(
+    let spec = display::adapt_for_ui(spec_json).replace("</", "<\\/");
+    let init_script = format!(
         "\nconst page = SwaggerUIBundle({{\n  dom_id: '#ui',\n  spec: {spec},\n  validatorUrl: null,\n  deepLinking: true,\n  \
-        displayOperationId: true,\n  tryItOutEnabled: true,\n  displayRequestDuration: true\n}});\n{FOLLOW_LINKS}"
+        displayOperationId: true,\n  tryItOutEnabled: true,\n  displayRequestDuration: true\n}});\n{LINK_SCRIPT}"
     );
     // A browser changes these characters before it hashes a script.
     let script = script.replace("\r\n", "\n").replace('\0', "\u{fffd}");
@@ -136,9 +140,9 @@ fn page(title: &str, spec_json: &str) -> (String, [String; 2]) {
         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
         <title>{title}</title>\n<link rel=\"icon\" href=\"data:,\">\n\
         <style>{style}{STYLE}</style>\n</head>\n<body>\n<div id=\"ui\"></div>\n<script>{script}</script>\n\
-        <script>{start}</script>\n</body>\n</html>\n"
+        <script>{init_script}</script>\n</body>\n</html>\n"
     );
-    (html, [script, start])
+    (html, [script, init_script])
 }
 
 #[cfg(test)]
@@ -146,15 +150,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_whole_and_asks_no_other_host() {
-        let (html, _) = page("Tertulia", "{\"x\": \"</script>\"}");
+    fn page_is_complete_and_self_contained() {
+        let (html, _) = swagger_page("Tertulia", "{\"x\": \"</script>\"}");
         assert!(html.starts_with("<!DOCTYPE html>"));
         assert!(!html.contains("persistAuthorization: true") && html.len() > 1_000_000);
         assert!(html.contains("\"<\\/script>\""));
         assert_eq!(html.matches("</script>").count(), 2);
-        for outside in ["src=\"http", "href=\"http", "@import", "url(http"] {
-            let own = &html[..html.find("<script>").unwrap_or(0)];
-            assert!(!own.contains(outside), "{outside}");
+        for external in ["src=\"http", "href=\"http", "@import", "url(http"] {
+            let head = &html[..html.find("<script>").unwrap_or(0)];
+            assert!(!head.contains(external), "{external}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `/metrics`: which clients get them, and the series that name users and queues.
 
 use super::auth::identify;
-use super::context::Here;
+use super::context::RequestContext;
 use super::{problem, site};
 use crate::MetricsAccess;
 use futures_util::future::join_all;
@@ -11,11 +11,11 @@ use tertulia_broker::messages::depths::STATES;
 use tertulia_broker::{Broker, Caller, Quota};
 
 /// Whether a request gets the metrics without credentials.
-pub(super) fn are_open_to(request: &Request, access: MetricsAccess) -> bool {
+pub(super) fn allows_anonymous(request: &Request, access: MetricsAccess) -> bool {
     match access {
         MetricsAccess::All => true,
         MetricsAccess::Local => site::is_local(request),
-        MetricsAccess::Login => false,
+        MetricsAccess::Authenticated => false,
     }
 }
 
@@ -24,36 +24,37 @@ pub(super) fn are_open_to(request: &Request, access: MetricsAccess) -> bool {
 /// # Errors
 /// 401 when the request needs credentials and has no valid ones.
 pub(super) async fn render(request: &Request) -> Result<String, problem::Problem> {
-    let here = Here::of(request);
-    let caller = match identify(request, &here).await {
-        caller if are_open_to(request, here.app.metrics_access) => caller.unwrap_or(None),
+    let ctx = RequestContext::from_extensions(request);
+    let caller = match identify(request, &ctx).await {
+        caller if allows_anonymous(request, ctx.app.metrics_access) => caller.unwrap_or(None),
         caller => Some(caller?.ok_or_else(problem::no_credentials)?),
     };
-    here.app.broker.messages.show_totals();
-    let mut text = (here.app.metrics)();
-    if let Some(by) = caller {
-        text += &of_queues(&here.app.broker, &by);
-        text += &of_quotas(&here.app.broker, &by).await;
+    ctx.app.broker.messages.update_total_metrics();
+    let mut text = (ctx.app.metrics)();
+    if let Some(caller) = caller {
+        text += &queue_series(&ctx.app.broker, &caller);
+        text += &quota_series(&ctx.app.broker, &caller).await;
     }
     Ok(text)
 }
 
 /// The lines in front of a gauge's series.
-fn head(name: &str, help: &str) -> String {
+fn gauge_header(name: &str, help: &str) -> String {
     format!("# HELP {name} {help}\n# TYPE {name} gauge\n")
 }
 
 /// The series of the queues and subscriptions that the caller may see. Each of their replicas tells them.
-fn of_queues(broker: &Broker, by: &Caller) -> String {
-    let (depths, left_out) = broker.messages.depths_for(by);
-    let mut messages = head("tertulia_queue_messages", "Messages of a queue or subscription.");
-    let mut bytes = head("tertulia_queue_bytes", "Bytes of its messages, as kept.");
-    let mut ages = head(
+fn queue_series(broker: &Broker, caller: &Caller) -> String {
+    let (depths, omitted) = broker.messages.visible_depths(caller);
+    let mut messages =
+        gauge_header("tertulia_queue_messages", "Messages of a queue or subscription.");
+    let mut bytes = gauge_header("tertulia_queue_bytes", "Bytes of its messages, as kept.");
+    let mut ages = gauge_header(
         "tertulia_queue_oldest_age_seconds",
         "Time since its oldest ready or leased message was sent.",
     );
-    let mut behind =
-        head("tertulia_queue_replicas_behind", "Its replicas that are away or behind.");
+    let mut replicas_behind =
+        gauge_header("tertulia_queue_replicas_behind", "Its replicas that are away or behind.");
     for depth in depths {
         // A name has no character that a label would have to escape.
         let queue = format!("queue=\"{}\"", depth.name);
@@ -67,32 +68,37 @@ fn of_queues(broker: &Broker, by: &Caller) -> String {
             "tertulia_queue_oldest_age_seconds{{{queue}}} {}",
             depth.oldest_age_seconds
         );
-        let _ =
-            writeln!(behind, "tertulia_queue_replicas_behind{{{queue}}} {}", depth.replicas_behind);
+        let _ = writeln!(
+            replicas_behind,
+            "tertulia_queue_replicas_behind{{{queue}}} {}",
+            depth.replicas_behind
+        );
     }
-    let rest = head(
+    let omitted_header = gauge_header(
         "tertulia_queues_left_out",
         "Queues and subscriptions with fewer messages, which have no series.",
     );
-    format!("{messages}{bytes}{ages}{behind}{rest}tertulia_queues_left_out {left_out}\n")
+    format!(
+        "{messages}{bytes}{ages}{replicas_behind}{omitted_header}tertulia_queues_left_out {omitted}\n"
+    )
 }
 
 /// A series for each quota that is set, and one for its use. Only administrators see any.
-async fn of_quotas(broker: &Broker, by: &Caller) -> String {
-    let users = broker.access.all_limited(by);
+async fn quota_series(broker: &Broker, caller: &Caller) -> String {
+    let users = broker.access.list_user_quotas(caller);
     if users.is_empty() {
         return String::new();
     }
-    let usages = join_all(users.iter().map(|user| broker.messages.usage_of(user.id))).await;
-    let mut limits = head("tertulia_user_quota", "The value of a user's quota.");
-    let mut used = head("tertulia_user_usage", "How much of a user's quota is used.");
+    let usages = join_all(users.iter().map(|user| broker.messages.user_usage(user.id))).await;
+    let mut limits = gauge_header("tertulia_user_quota", "The value of a user's quota.");
+    let mut used = gauge_header("tertulia_user_usage", "How much of a user's quota is used.");
     for (user, usage) in users.iter().zip(usages) {
         for quota in Quota::ALL {
-            let Some(limit) = quota.of(&user.quotas) else { continue };
+            let Some(limit) = quota.limit_in(&user.quotas) else { continue };
             // A name has no character that a label would have to escape.
             let labels = format!("{{user=\"{}\",quota=\"{}\"}}", user.name, quota.name());
             let _ = writeln!(limits, "tertulia_user_quota{labels} {limit}");
-            if let Some(amount) = usage.of(quota) {
+            if let Some(amount) = usage.for_quota(quota) {
                 let _ = writeln!(used, "tertulia_user_usage{labels} {amount}");
             }
         }

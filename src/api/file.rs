@@ -14,21 +14,21 @@ use std::io::Write as _;
 
 /// Bytes that do not change while the process runs.
 #[derive(Clone)]
-pub(super) struct File {
+pub(super) struct StaticFile {
     content_type: &'static str,
     policy: HeaderValue,
-    plain: Coded,
-    gzipped: Option<Coded>,
+    plain: EncodedFile,
+    gzipped: Option<EncodedFile>,
 }
 
 /// The bytes of a file in one coding.
 #[derive(Clone)]
-struct Coded {
+struct EncodedFile {
     bytes: Bytes,
     etag: HeaderValue,
 }
 
-impl Coded {
+impl EncodedFile {
     fn new(bytes: Bytes) -> Self {
         let digest = Sha256::digest(&bytes);
         let etag = format!("\"{:032x}\"", u128::from_be_bytes(std::array::from_fn(|i| digest[i])));
@@ -37,31 +37,31 @@ impl Coded {
     }
 }
 
-impl File {
+impl StaticFile {
     /// A file with its `Content-Security-Policy`.
     pub(super) fn new(
         content_type: &'static str,
         bytes: impl Into<Bytes>,
         policy: HeaderValue,
     ) -> Self {
-        Self { content_type, policy, plain: Coded::new(bytes.into()), gzipped: None }
+        Self { content_type, policy, plain: EncodedFile::new(bytes.into()), gzipped: None }
     }
 
     /// The file, compressed for clients that accept gzip.
     pub(super) fn compressed(self) -> Self {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         let gzipped = encoder.write_all(&self.plain.bytes).and_then(|()| encoder.finish());
-        Self { gzipped: gzipped.ok().map(|bytes| Coded::new(bytes.into())), ..self }
+        Self { gzipped: gzipped.ok().map(|bytes| EncodedFile::new(bytes.into())), ..self }
     }
 
     pub(super) fn endpoint(self) -> BoxEndpoint<'static> {
-        make_sync(move |request| self.answer(&request)).boxed()
+        make_sync(move |request| self.respond(&request)).boxed()
     }
 
-    fn answer(&self, request: &Request) -> Response {
-        let accepted = request.header(ACCEPT_ENCODING).is_some_and(accepts_gzip);
-        let gzipped = self.gzipped.as_ref().filter(|_| accepted);
-        let Coded { bytes, etag } = gzipped.unwrap_or(&self.plain);
+    fn respond(&self, request: &Request) -> Response {
+        let wants_gzip = request.header(ACCEPT_ENCODING).is_some_and(accepts_gzip);
+        let gzipped = self.gzipped.as_ref().filter(|_| wants_gzip);
+        let EncodedFile { bytes, etag } = gzipped.unwrap_or(&self.plain);
         let mut response = Response::builder()
             .header(ETAG, etag)
             .header(CACHE_CONTROL, "no-cache")
@@ -93,12 +93,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_compressed_only_for_a_client_that_asks_and_each_coding_has_its_etag() {
-        let file =
-            File::new("text/css", "a{}".repeat(100), HeaderValue::from_static("x")).compressed();
+    fn gzip_is_negotiated_and_has_its_own_etag() {
+        let file = StaticFile::new("text/css", "a{}".repeat(100), HeaderValue::from_static("x"))
+            .compressed();
         let get = |coding: &str, etag: &str| {
             let request = Request::builder().header(ACCEPT_ENCODING, coding);
-            file.answer(&request.header(IF_NONE_MATCH, etag).finish())
+            file.respond(&request.header(IF_NONE_MATCH, etag).finish())
         };
         for (coding, is_gzipped) in
             [("gzip, br", true), ("br, GZIP; q=0.5", true), ("gzip;q=0", false), ("", false)]

@@ -11,47 +11,47 @@ pub(super) enum Nulls {
 }
 
 /// The greatest whole number that a JSON reader keeps exactly.
-const EXACT_MAX: f64 = ((1_u64 << 53) - 1) as f64;
+const SAFE_INTEGER_MAX: f64 = ((1_u64 << 53) - 1) as f64;
 
 /// Rewrites valid JSON: whole numbers lose their fraction and exponent, and white space goes. The result is
 /// at most twice as long.
-pub(super) fn rewritten(mut json: &str, nulls: Nulls) -> String {
+pub(super) fn normalize(mut json: &str, nulls: Nulls) -> String {
     let mut out = String::with_capacity(json.len());
     // Where the last string begins in `out`: before a colon it is the field's name.
-    let mut string_at = 0;
+    let mut string_start = 0;
     loop {
         json = json.trim_ascii_start();
-        let (token, rest) = json.split_at(token_bytes(json));
+        let (token, rest) = json.split_at(token_len(json));
         json = rest;
         match token.as_bytes().first() {
             None => return out,
             Some(b'"') => {
-                string_at = out.len();
+                string_start = out.len();
                 out.push_str(token);
             }
             Some(b'n') if nulls == Nulls::Drop && out.ends_with(':') => {
-                out.truncate(string_at);
+                out.truncate(string_start);
                 if out.ends_with(',') {
                     out.pop();
                 }
             }
             // The fields before it were all dropped.
             Some(b',') if out.ends_with('{') => {}
-            _ => out.push_str(whole_number(token).as_deref().unwrap_or(token)),
+            _ => out.push_str(as_integer(token).as_deref().unwrap_or(token)),
         }
     }
 }
 
 /// Bytes of the string, the number, the word or the punctuation mark that valid JSON begins with.
-fn token_bytes(json: &str) -> usize {
+fn token_len(json: &str) -> usize {
     let mut bytes = json.bytes().enumerate();
     match bytes.next() {
         None => 0,
         Some((_, b'"')) => {
-            while let Some((at, byte)) = bytes.next() {
+            while let Some((index, byte)) = bytes.next() {
                 match byte {
                     b'\\' => drop(bytes.next()),
-                    b'"' => return at + 1,
+                    b'"' => return index + 1,
                     _ => {}
                 }
             }
@@ -63,10 +63,10 @@ fn token_bytes(json: &str) -> usize {
 }
 
 /// The digits of a number that is whole though it has a fraction or an exponent.
-fn whole_number(token: &str) -> Option<String> {
+fn as_integer(token: &str) -> Option<String> {
     let number: f64 = token.contains(['.', 'e', 'E']).then(|| token.parse().ok())??;
-    let digits =
-        (number.fract() == 0.0 && number.abs() <= EXACT_MAX).then(|| (number as i64).to_string());
+    let digits = (number.fract() == 0.0 && number.abs() <= SAFE_INTEGER_MAX)
+        .then(|| (number as i64).to_string());
     digits.filter(|digits| digits.len() <= 2 * token.len())
 }
 
@@ -96,8 +96,9 @@ mod tests {
         match value {
             Value::Array(items) => items.iter().map(|item| expected(item, nulls)).collect(),
             Value::Object(fields) => {
-                let kept = fields.iter().filter(|(_, it)| nulls == Nulls::Keep || !it.is_null());
-                kept.map(|(name, it)| (name.clone(), expected(it, nulls))).collect()
+                let retained =
+                    fields.iter().filter(|(_, it)| nulls == Nulls::Keep || !it.is_null());
+                retained.map(|(name, it)| (name.clone(), expected(it, nulls))).collect()
             }
             other => other
                 .as_f64()
@@ -108,19 +109,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_nulls_of_fields_and_empty_fractions_go(value in value(), nulls in any::<bool>()) {
+        fn normalize_drops_only_null_fields_and_zero_fractions(value in value(), nulls in any::<bool>()) {
             let nulls = if nulls { Nulls::Keep } else { Nulls::Drop };
             for text in [format!("{value}"), format!("{value:#}")] {
-                let read: Value = serde_json::from_str(&rewritten(&text, nulls)).unwrap();
-                prop_assert_eq!(read, expected(&value, nulls));
+                let parsed: Value = serde_json::from_str(&normalize(&text, nulls)).unwrap();
+                prop_assert_eq!(parsed, expected(&value, nulls));
             }
         }
     }
 
     #[test]
-    fn exponents_are_whole_too_but_grow_no_body() {
+    fn exponents_are_expanded_only_if_short() {
         assert_eq!(
-            rewritten("[3e2, 1.2096E7, 1e15, 1e400, 0.5]", Nulls::Drop),
+            normalize("[3e2, 1.2096E7, 1e15, 1e400, 0.5]", Nulls::Drop),
             "[300,12096000,1e15,1e400,0.5]"
         );
     }

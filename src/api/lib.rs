@@ -36,14 +36,14 @@ pub mod problem;
 pub mod push;
 pub mod readiness;
 pub mod resources;
-mod run_to_end;
+mod running_handler;
 mod site;
 pub mod spec;
-mod starting;
+mod startup;
 mod trace;
 
 pub use readiness::Readiness;
-pub use starting::Starting;
+pub use startup::StartupEndpoint;
 
 use crate::httpd::body::{BodyOptions, BodyReader};
 use crate::httpd::in_flight::RequestSlots;
@@ -52,8 +52,8 @@ use ipnet::IpNet;
 use poem::EndpointExt as _;
 use poem::endpoint::BoxEndpoint;
 use std::sync::Arc;
+use tertulia_base::env::{Clock, Rng, Spawn};
 use tertulia_base::ids::NodeId;
-use tertulia_base::seams::{Clock, Rng, Spawn};
 use tertulia_broker::Broker;
 use tokio::sync::watch;
 
@@ -65,11 +65,11 @@ pub enum MetricsAccess {
     /// Clients on the node's own machine.
     Local,
     /// No client.
-    Login,
+    Authenticated,
 }
 
 /// What the API is made of.
-pub struct Api {
+pub struct ApiDeps {
     /// Answers everything.
     pub broker: Arc<Broker>,
     /// This node, named in problems.
@@ -117,19 +117,19 @@ pub struct ApiState {
     /// Proxies that are believed about where a request comes from.
     pub trusted_proxies: Vec<IpNet>,
     /// Places for event streams and WebSockets.
-    pub places: push::PushSlots,
-    parsers: parsers::Parsers,
+    pub push_slots: push::PushSlots,
+    parsers: parsers::ParserPool,
 }
 
 /// The whole API as one endpoint: it answers everything itself and returns no errors.
 #[must_use]
-pub fn endpoint(app: Api) -> BoxEndpoint<'static> {
+pub fn endpoint(deps: ApiDeps) -> BoxEndpoint<'static> {
     let handlers = HandlerTable::shared();
-    endpoint_with(app, Box::new(|request, route| handlers.call(request, route)))
+    endpoint_with(deps, Box::new(|request, route| handlers.call(request, route)))
 }
 
 /// The middleware around these handlers.
-fn endpoint_with(app: Api, handlers: middleware::Dispatch) -> BoxEndpoint<'static> {
+fn endpoint_with(app: ApiDeps, handlers: middleware::Dispatch) -> BoxEndpoint<'static> {
     let options = BodyOptions { body_bytes_max: app.max_body_bytes, ..BodyOptions::default() };
     let (bodies, spawn) = (BodyReader::new(options, app.spawn.clone()), app.spawn.clone());
     let memory = app.broker.memory.clone();
@@ -138,7 +138,7 @@ fn endpoint_with(app: Api, handlers: middleware::Dispatch) -> BoxEndpoint<'stati
         node: app.node.to_string(),
         ready: app.ready,
         metrics: Arc::new(move || {
-            metrics::gauge!("tertulia_http_memory_bytes").set(memory.taken() as f64);
+            metrics::gauge!("tertulia_http_memory_bytes").set(memory.used_bytes() as f64);
             (app.metrics)()
         }),
         metrics_access: app.metrics_access,
@@ -147,10 +147,10 @@ fn endpoint_with(app: Api, handlers: middleware::Dispatch) -> BoxEndpoint<'stati
         max_body_bytes: app.max_body_bytes,
         cors_origins: app.cors_origins,
         trusted_proxies: app.trusted_proxies,
-        places: push::PushSlots::default(),
-        parsers: parsers::Parsers::new(app.spawn),
+        push_slots: push::PushSlots::default(),
+        parsers: parsers::ParserPool::new(app.spawn),
     };
-    middleware::Front {
+    middleware::ApiEndpoint {
         app: Arc::new(app),
         bodies,
         slots: RequestSlots::default(),
@@ -161,7 +161,7 @@ fn endpoint_with(app: Api, handlers: middleware::Dispatch) -> BoxEndpoint<'stati
 }
 
 /// The path of the WebSocket, which the API's own document cannot describe.
-const CONNECT: &str = "/v1/connect";
+const WEBSOCKET_PATH: &str = "/v1/connect";
 
 #[cfg(test)]
 #[path = "endpoint_tests.rs"]

@@ -6,19 +6,19 @@
 use super::admission;
 use super::client_address::client_address;
 use super::codes;
-use super::context::{AnswerDeadline, Here, Scope};
+use super::context::{RequestContext, RequestInfo, ResponseDeadline};
 use super::cors;
-use super::dispatch::Handling;
+use super::dispatch::HandlerFuture;
 use super::legacy::{self, MomCall};
 use super::problem::{self, Problem};
-use super::run_to_end::RunningHandler;
+use super::running_handler::RunningHandler;
 use super::spec::operations::Operation;
 use super::spec::routes::{self, MatchedPath};
 use super::{ApiState, Readiness, site, spec};
 use crate::httpd::body::{BodyReader, discard};
+use crate::httpd::head_error::HeadError;
 use crate::httpd::in_flight::RequestSlots;
-use crate::httpd::refusal::HeadRefused;
-use crate::httpd::upgraded::Upgrades;
+use crate::httpd::upgrade::Upgrades;
 use futures_util::FutureExt;
 use poem::http::header::{
     ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName,
@@ -32,11 +32,11 @@ use std::any::Any;
 use std::net::{IpAddr, Ipv4Addr};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
+use tertulia_base::env::{Rng, Spawn};
 use tertulia_base::ids::RequesterId;
-use tertulia_base::limits::{OPERATION_TIME, PARAMETERS_MAX};
+use tertulia_base::limits::{OPERATION_TIMEOUT, PARAMETERS_MAX};
 use tertulia_base::memory::{Account, Reservation};
-use tertulia_base::seams::{Rng, Spawn};
-use tertulia_broker::refusal::Outcome;
+use tertulia_broker::error::Outcome;
 use tokio::time::Instant;
 
 /// The header that names a request.
@@ -47,10 +47,10 @@ const REQUEST_ID_CHARS_MAX: usize = 64;
 const UNMATCHED: &str = "unmatched";
 
 /// Hands a request to the handler of its route.
-pub(super) type Dispatch = Box<dyn Fn(Request, Option<MatchedPath>) -> Handling + Send + Sync>;
+pub(super) type Dispatch = Box<dyn Fn(Request, Option<MatchedPath>) -> HandlerFuture + Send + Sync>;
 
 /// The endpoint of the whole API.
-pub(super) struct Front {
+pub(super) struct ApiEndpoint {
     pub(super) app: Arc<ApiState>,
     pub(super) bodies: BodyReader,
     pub(super) slots: RequestSlots,
@@ -58,28 +58,28 @@ pub(super) struct Front {
     pub(super) spawn: Arc<dyn Spawn>,
 }
 
-impl Endpoint for Front {
+impl Endpoint for ApiEndpoint {
     type Output = Response;
 
     async fn call(&self, mut request: Request) -> poem::Result<Response> {
         let started = Instant::now();
         let method = request.method().clone();
         let route = routes::route(method.as_str(), request.uri().path());
-        let origin = cors::origin(&self.app.cors_origins, &request);
-        let here = Here(Arc::new(self.scope(&request, route)));
-        request.set_data(here.clone());
+        let origin = cors::allowed_origin(&self.app.cors_origins, &request);
+        let ctx = RequestContext(Arc::new(self.request_info(&request, route)));
+        request.set_data(ctx.clone());
         // A browser would insist on HTTPS for every port of localhost.
-        let is_strict = *request.scheme() == Scheme::HTTPS && !site::names_loopback(&request);
+        let use_hsts = *request.scheme() == Scheme::HTTPS && !site::has_loopback_host(&request);
         let is_browser =
             request.headers().keys().any(|name| name.as_str().starts_with("sec-fetch-"));
-        let (mut held, is_http_1) = (None, request.version() == Version::HTTP_11);
+        let (mut reserved, is_http_1) = (None, request.version() == Version::HTTP_11);
         let mut response = match cors::preflight(origin.as_ref(), &request, route) {
             Some(response) => response,
-            None => self.answer(&mut request, &here, route, &mut held).await,
+            None => self.handle(&mut request, &ctx, route, &mut reserved).await,
         };
-        if let Err(full) = admission::charge(&mut response, held, &here).await {
-            response = settle(admission::full(full), &here, route);
-            let _ = admission::charge(&mut response, None, &here).await;
+        if let Err(error) = admission::charge_response(&mut response, reserved, &ctx).await {
+            response = respond_checked(admission::memory_full_problem(error), &ctx, route);
+            let _ = admission::charge_response(&mut response, None, &ctx).await;
         }
         // Some clients send their password only when it is asked for. A browser would open its login box.
         if response.status() == StatusCode::UNAUTHORIZED && !is_browser {
@@ -87,114 +87,122 @@ impl Endpoint for Front {
             response.headers_mut().append(WWW_AUTHENTICATE, basic);
         }
         // If the node closed the connection later, the client's next request could be on its way just then.
-        let is_last = is_http_1 && *self.app.ready.borrow() == Readiness::Stopping;
-        if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        let should_close = is_http_1 && *self.app.ready.borrow() == Readiness::Stopping;
+        if should_close && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        finish(&mut response, &here, origin, is_strict);
-        observe(&method, route, &here, response.status(), started);
+        add_common_headers(&mut response, &ctx, origin, use_hsts);
+        observe(&method, route, &ctx, response.status(), started);
         Ok(response)
     }
 }
 
-impl Front {
-    fn scope(&self, request: &Request, route: Option<MatchedPath>) -> Scope {
-        let is_read = request.uri().query().is_some() && !has_too_many_parameters(request);
-        let query = is_read.then(|| request.params().unwrap_or_default());
+impl ApiEndpoint {
+    fn request_info(&self, request: &Request, route: Option<MatchedPath>) -> RequestInfo {
+        let should_parse = request.uri().query().is_some() && !has_too_many_parameters(request);
+        let query = should_parse.then(|| request.params().unwrap_or_default());
         let peer = match request.remote_addr().0 {
             Addr::SocketAddr(address) => address.ip(),
             _ => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         };
         let address = client_address(peer, &self.app.trusted_proxies, request.headers());
-        Scope {
+        RequestInfo {
             app: self.app.clone(),
             request_id: request_id(self.app.rng.as_ref(), request),
             operation: route.and_then(|route| route.operation),
             // A path of the MOM routes has a template, but no row in the table of operations.
-            mom: route.filter(|route| route.operation.is_none()).and_then(|_| MomCall::of(request)),
+            mom: route
+                .filter(|route| route.operation.is_none())
+                .and_then(|_| MomCall::from_request(request)),
             query: query.unwrap_or_default(),
-            traceparent: super::trace::parent_of(request),
+            traceparent: super::trace::parse_traceparent(request),
             address,
             is_local: site::is_local_only(request),
             admitted: OnceLock::new(),
             user: OnceLock::new(),
-            deadline: AnswerDeadline::default(),
+            deadline: ResponseDeadline::default(),
         }
     }
 
-    /// The answer, whatever happens behind. `held` gets what the request is charged, once it is admitted.
-    async fn answer(
+    /// The answer, whatever happens behind. `reserved` gets what the request is charged, once it is admitted.
+    async fn handle(
         &self,
         request: &mut Request,
-        here: &Here,
+        ctx: &RequestContext,
         route: Option<MatchedPath>,
-        held: &mut Option<Reservation>,
+        reserved: &mut Option<Reservation>,
     ) -> Response {
-        if let Some(problem) = unfit(request, here, route) {
-            return closing(respond(problem, here, None), request);
+        if let Some(problem) = check_request(request, ctx, route) {
+            return close_if_body_unread(respond(problem, ctx, None), request);
         }
-        if let Some(problem) = here.operation.and_then(|row| unknown_parameter(row, here)) {
-            return closing(settle(problem, here, route), request);
+        if let Some(problem) = ctx.operation.and_then(|op| check_query(op, ctx)) {
+            return close_if_body_unread(respond_checked(problem, ctx, route), request);
         }
         let mut account = None;
-        if !here.is_probe() || has_body(request) {
+        if !ctx.is_probe() || has_body(request) {
             // Boxed: a request that waits for messages would keep the room of this future.
-            match Box::pin(admission::admit(request, here)).await {
-                Ok((payer, reservation)) => (account, *held) = (Some(payer), Some(reservation)),
-                Err(problem) => return discarding(settle(problem, here, route), request),
+            match Box::pin(admission::admit(request, ctx)).await {
+                Ok((admitted, reservation)) => {
+                    (account, *reserved) = (Some(admitted), Some(reservation))
+                }
+                Err(problem) => return discard_body(respond_checked(problem, ctx, route), request),
             }
         }
         let work = async {
-            let running = self.begin(request, (here, route), account).await?;
+            let running = self.start_handler(request, (ctx, route), account).await?;
             tokio::select! {
                 biased;
-                answer = running => answer,
-                () = here.deadline.passed() => Err(too_late(here).into()),
+                result = running => result,
+                () = ctx.deadline.expired() => Err(timeout_problem(ctx).into()),
             }
         };
         let result = AssertUnwindSafe(work).catch_unwind().await;
         match result {
-            Ok(Ok(response)) => check_success(response, here, route),
+            Ok(Ok(response)) => check_success(response, ctx, route),
             Ok(Err(error)) => {
                 let problem = problem::from_error(&error);
-                if problem.status >= 500 && problem.code == codes::INTERNAL.word {
-                    tracing::error!(request_id = here.request_id, %error, "internal error");
+                if problem.status >= 500 && problem.code == codes::INTERNAL.id {
+                    tracing::error!(request_id = ctx.request_id, %error, "internal error");
                 }
-                settle(problem, here, route)
+                respond_checked(problem, ctx, route)
             }
             Err(panic) => {
-                let why = panic_text(panic.as_ref());
-                tracing::error!(request_id = here.request_id, why, "a handler panicked");
-                settle(Problem::new(codes::INTERNAL, "internal error"), here, route)
+                let reason = panic_message(panic.as_ref());
+                tracing::error!(request_id = ctx.request_id, reason, "a handler panicked");
+                respond_checked(Problem::new(codes::INTERNAL, "internal error"), ctx, route)
             }
         }
     }
 
     /// Reads the body and then takes a slot, so that a slow body costs none. A probe has no account, and needs neither.
-    async fn begin(
+    async fn start_handler(
         &self,
         request: &mut Request,
-        (here, route): (&Here, Option<MatchedPath>),
+        (ctx, route): (&RequestContext, Option<MatchedPath>),
         account: Option<Account>,
     ) -> poem::Result<RunningHandler<'_>> {
-        let body = self.bodies.fill(request, account.as_ref(), here.body_bytes_max()).await?;
-        let slot = self.slots.enter(request, account.as_ref())?;
-        here.deadline.set(OPERATION_TIME);
-        let handling = (self.handlers)(std::mem::take(request), route);
-        Ok(RunningHandler::new((handling, slot, body), here, &*self.spawn))
+        let body = self.bodies.buffer_body(request, account.as_ref(), ctx.body_bytes_max()).await?;
+        let slot = self.slots.acquire(request, account.as_ref())?;
+        ctx.deadline.set(OPERATION_TIMEOUT);
+        let future = (self.handlers)(std::mem::take(request), route);
+        Ok(RunningHandler::new((future, slot, body), ctx, &*self.spawn))
     }
 }
 
 /// What is wrong with a request whatever its operation is.
-fn unfit(request: &Request, here: &Here, route: Option<MatchedPath>) -> Option<Problem> {
-    if let Some(refused) = request.data::<HeadRefused>() {
-        return Some(problem::head_refused(*refused));
+fn check_request(
+    request: &Request,
+    ctx: &RequestContext,
+    route: Option<MatchedPath>,
+) -> Option<Problem> {
+    if let Some(error) = request.data::<HeadError>() {
+        return Some(problem::from_head_error(*error));
     }
     if has_too_many_parameters(request) {
         let message = format!("at most {PARAMETERS_MAX} parameters");
         return Some(Problem::invalid("query", message, "length"));
     }
-    misspelt(request.uri().path(), route).or_else(|| cors::refusal(request, here))
+    check_path(request.uri().path(), route).or_else(|| cors::check_origin(request, ctx))
 }
 
 /// Counted before the query is decoded: each parameter then takes many times the two bytes that it may have.
@@ -204,25 +212,27 @@ fn has_too_many_parameters(request: &Request) -> bool {
 
 /// The caller's request id if it is short and visible, else a fresh one.
 pub(super) fn request_id(rng: &dyn Rng, request: &Request) -> String {
-    let given = request.headers().get(X_REQUEST_ID).and_then(|value| value.to_str().ok());
-    let fine = |text: &&str| {
+    let provided = request.headers().get(X_REQUEST_ID).and_then(|value| value.to_str().ok());
+    let is_valid = |text: &&str| {
         (1..=REQUEST_ID_CHARS_MAX).contains(&text.len())
             && text.bytes().all(|byte| byte.is_ascii_graphic())
     };
-    let fresh = || RequesterId::random(rng).to_string();
-    given.filter(fine).map_or_else(fresh, str::to_owned)
+    let generate = || RequesterId::random(rng).to_string();
+    provided.filter(is_valid).map_or_else(generate, str::to_owned)
 }
 
 /// What is wrong with a path that cannot name anything: an empty segment, or one that is no text.
-fn misspelt(path: &str, route: Option<MatchedPath>) -> Option<Problem> {
-    let bad = path.split('/').position(|segment| routes::decoded(segment).is_none());
-    if bad.is_none() && !path.contains("//") {
+fn check_path(path: &str, route: Option<MatchedPath>) -> Option<Problem> {
+    let invalid_index =
+        path.split('/').position(|segment| routes::percent_decode(segment).is_none());
+    if invalid_index.is_none() && !path.contains("//") {
         return None;
     }
-    let parameter = bad.zip(route).and_then(|(at, route)| route.template.split('/').nth(at));
+    let parameter =
+        invalid_index.zip(route).and_then(|(index, route)| route.template.split('/').nth(index));
     let name = parameter.and_then(|name| name.strip_prefix('{')?.strip_suffix('}'));
     Some(match name {
-        Some("receipt") => Problem::new(codes::RECEIPT_INVALID, "this is no receipt"),
+        Some("receipt") => Problem::new(codes::INVALID_RECEIPT, "this is no receipt"),
         Some("message_id") => Problem::new(codes::MESSAGE_NOT_FOUND, "this is no message's id"),
         Some(name) => Problem::invalid(format!("path.{name}"), "it is no text", "name"),
         None => Problem::new(codes::NOT_FOUND, "there is no such route"),
@@ -234,7 +244,7 @@ fn has_body(request: &Request) -> bool {
 }
 
 /// An answer that is given before the body was read ends an HTTP/1.1 connection: it says so.
-fn closing(mut response: Response, request: &Request) -> Response {
+fn close_if_body_unread(mut response: Response, request: &Request) -> Response {
     if request.version() == Version::HTTP_11 && has_body(request) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
@@ -243,106 +253,111 @@ fn closing(mut response: Response, request: &Request) -> Response {
 
 /// An answer that is given before the body was read: the rest of it is read beside the answer. A client
 /// that asks before sending (`Expect`) has sent nothing, and one without credentials is not waited for.
-fn discarding(response: Response, request: &mut Request) -> Response {
+fn discard_body(response: Response, request: &mut Request) -> Response {
     let headers = request.headers();
     let has_credentials = [AUTHORIZATION, COOKIE].iter().any(|name| headers.contains_key(name));
-    let is_read = has_credentials && has_body(request) && !headers.contains_key(EXPECT);
-    match request.data::<Upgrades>().cloned().filter(|_| is_read) {
+    let should_drain = has_credentials && has_body(request) && !headers.contains_key(EXPECT);
+    match request.data::<Upgrades>().cloned().filter(|_| should_drain) {
         Some(tasks) => {
             tasks.serve(discard(request.take_body()));
             response
         }
-        None => closing(response, request),
+        None => close_if_body_unread(response, request),
     }
 }
 
 /// A query parameter that the operation does not have: a typo never passes silently.
-fn unknown_parameter(row: &Operation, here: &Here) -> Option<Problem> {
+fn check_query(op: &Operation, ctx: &RequestContext) -> Option<Problem> {
     // Clients of event streams add parameters of their own when they reconnect, and give up after an error.
-    if !row.is_versioned() || here.query.is_empty() || row.is_event_stream() {
+    if !op.is_versioned() || ctx.query.is_empty() || op.is_event_stream() {
         return None;
     }
-    let known = spec::query_parameters(row.id);
-    let (name, _) = here.query.iter().find(|(name, _)| !known.contains(name))?;
+    let known = spec::query_parameters(op.id);
+    let (name, _) = ctx.query.iter().find(|(name, _)| !known.contains(name))?;
     let field = format!("query.{:.64}", name);
     Some(Problem::invalid(field, "there is no such parameter", "unknown"))
 }
 
 /// An operation whose time is over [R54]. A write may have happened.
-fn too_late(here: &Here) -> Problem {
-    Problem::not_enough_replicas(here.writes().then_some(Outcome::Unknown))
+fn timeout_problem(ctx: &RequestContext) -> Problem {
+    Problem::not_enough_replicas(ctx.is_write().then_some(Outcome::Unknown))
 }
 
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no text")
 }
 
 /// A problem as it leaves. One that its operation's row does not have is a mistake of ours.
-fn settle(problem: Problem, here: &Here, route: Option<MatchedPath>) -> Response {
-    if let Some(row) = here.operation.filter(|_| cfg!(feature = "checks")) {
+fn respond_checked(problem: Problem, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
+    if let Some(op) = ctx.operation.filter(|_| cfg!(feature = "checks")) {
         assert!(
-            row.expects(&problem.code),
+            op.declares_code(&problem.code),
             "`{}` answers `{}`, which its row does not list",
-            row.id,
+            op.id,
             problem.code
         );
     }
-    respond(problem, here, route)
+    respond(problem, ctx, route)
 }
 
 /// The problem as an answer to this request.
-fn respond(mut problem: Problem, here: &Here, route: Option<MatchedPath>) -> Response {
-    problem.request_id.clone_from(&here.request_id);
-    problem.node.clone_from(&here.app.node);
-    let mut response = problem.respond();
+fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
+    problem.request_id.clone_from(&ctx.request_id);
+    problem.node.clone_from(&ctx.app.node);
+    let mut response = problem.to_response();
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
-        let allow = routes::allowed(route.map_or("", |route| route.template));
+        let allow = routes::allowed_methods(route.map_or("", |route| route.template));
         if let Ok(allow) = HeaderValue::try_from(allow) {
             response.headers_mut().insert(ALLOW, allow);
         }
     }
-    match here.mom {
-        Some(call) => legacy::speak(problem, call, response),
+    match ctx.mom {
+        Some(call) => legacy::problem_response(problem, call, response),
         None => response,
     }
 }
 
 /// A success passes; a bare status that some part of the framework made becomes a problem.
-fn check_success(response: Response, here: &Here, route: Option<MatchedPath>) -> Response {
+fn check_success(response: Response, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
     let status = response.status();
-    if here.mom.is_some() {
+    if ctx.mom.is_some() {
         return response;
     }
     if status.is_client_error() || status.is_server_error() {
-        return settle(problem::from_status(status, ""), here, route);
+        return respond_checked(problem::from_status(status, ""), ctx, route);
     }
-    if let Some(row) = here.operation.filter(|_| cfg!(feature = "checks")) {
+    if let Some(op) = ctx.operation.filter(|_| cfg!(feature = "checks")) {
         assert!(
-            row.success.iter().any(|(listed, _)| *listed == status.as_u16()),
+            op.success.iter().any(|(listed, _)| *listed == status.as_u16()),
             "`{}` answers {status}, which its row does not list",
-            row.id
+            op.id
         );
     }
     response
 }
 
-/// The headers that every answer has. `is_strict`: browsers are told never to use plain HTTP for this host.
-fn finish(response: &mut Response, here: &Here, origin: Option<HeaderValue>, is_strict: bool) {
+/// The headers that every answer has. `use_hsts`: browsers are told never to use plain HTTP for this host.
+fn add_common_headers(
+    response: &mut Response,
+    ctx: &RequestContext,
+    origin: Option<HeaderValue>,
+    use_hsts: bool,
+) {
     let headers = response.headers_mut();
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    if is_strict {
+    if use_hsts {
         headers.insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000"));
     }
-    if let Ok(id) = HeaderValue::try_from(&here.request_id) {
+    if let Ok(id) = HeaderValue::try_from(&ctx.request_id) {
         headers.insert(X_REQUEST_ID, id);
     }
     if !headers.contains_key(CACHE_CONTROL) {
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
     if let Some(origin) = origin {
-        cors::allow(headers, origin);
+        cors::add_headers(headers, origin);
     }
 }
 
@@ -350,13 +365,13 @@ fn finish(response: &mut Response, here: &Here, origin: Option<HeaderValue>, is_
 fn observe(
     method: &Method,
     route: Option<MatchedPath>,
-    here: &Here,
+    ctx: &RequestContext,
     status: StatusCode,
     started: Instant,
 ) {
     let route = route.map_or(UNMATCHED, |route| route.template);
     let elapsed = started.elapsed();
-    let method = known_method(method);
+    let method = method_label(method);
     let status = status.as_u16();
     metrics::counter!(
         "tertulia_http_requests_total",
@@ -365,21 +380,21 @@ fn observe(
     .increment(1);
     metrics::histogram!("tertulia_http_request_seconds", "route" => route)
         .record(elapsed.as_secs_f64());
-    let user = here.user.get().map_or("-", String::as_str);
+    let user = ctx.user.get().map_or("-", String::as_str);
     let duration_us = elapsed.as_micros();
-    let request_id = here.request_id.as_str();
+    let request_id = ctx.request_id.as_str();
     // Probes, scrapes and successful requests for messages are logged for debugging only: metrics count them, and
     // a line for each would cost more than the work.
-    let is_routine = here.is_about_messages() || route == "/metrics";
-    if here.is_probe() || (status < 400 && is_routine) {
-        tracing::debug!(method, route, status, user, address = %here.address, duration_us, request_id, "request");
+    let is_routine = ctx.is_message_operation() || route == "/metrics";
+    if ctx.is_probe() || (status < 400 && is_routine) {
+        tracing::debug!(method, route, status, user, address = %ctx.address, duration_us, request_id, "request");
     } else {
-        tracing::info!(method, route, status, user, address = %here.address, duration_us, request_id, "request");
+        tracing::info!(method, route, status, user, address = %ctx.address, duration_us, request_id, "request");
     }
 }
 
 /// The method's name, as long as it is one of HTTP's: labels must not grow without bound.
-fn known_method(method: &Method) -> &'static str {
+fn method_label(method: &Method) -> &'static str {
     match method.as_str() {
         "GET" => "GET",
         "HEAD" => "HEAD",

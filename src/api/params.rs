@@ -1,13 +1,13 @@
 //! Parameters of the path, the query and the header. A wrong value is a 422 `validation` that
 //! names the parameter, never a framework's text.
 
-use super::context::Here;
-use super::dto::backlogs::{BacklogKind, BacklogSort};
+use super::context::RequestContext;
 use super::dto::browse::{MessageInclude, MessageState};
 use super::dto::messages::Durability;
 use super::dto::queues::{DeletionMode, QueueInclude};
+use super::dto::stats::{ResourceKind, StatsSort};
 use super::dto::topics::{TopicDeletionMode, TopicInclude};
-use super::dto::users::Owned;
+use super::dto::users::OwnedResources;
 use super::problem::Problem;
 use super::spec::routes;
 use poem::{Request, RequestBody};
@@ -34,7 +34,7 @@ pub fn is_opaque(text: &str, chars_max: usize) -> bool {
 }
 
 /// The schema of a text with a pattern.
-fn text(pattern: &str, min: usize, max: usize) -> MetaSchema {
+fn string_schema(pattern: &str, min: usize, max: usize) -> MetaSchema {
     MetaSchema {
         pattern: Some(pattern.to_owned()),
         min_length: Some(min),
@@ -78,9 +78,9 @@ impl<'a, T: Segment> ApiExtractor<'a> for Path<T> {
     ) -> poem::Result<Self> {
         // poem-openapi numbers the parameters of a path.
         let number = options.name.strip_prefix("param").and_then(|number| number.parse().ok());
-        let found = Here::of(request).operation.zip(number);
+        let found = RequestContext::from_extensions(request).operation.zip(number);
         let text =
-            found.and_then(|(row, at)| routes::parameter(row.path, request.uri().path(), at));
+            found.and_then(|(op, index)| routes::parameter(op.path, request.uri().path(), index));
         Ok(Self(T::read(&text.unwrap_or_default())?))
     }
 }
@@ -103,60 +103,60 @@ macro_rules! segments {
     )*};
 }
 
-fn name_fault(field: &str, error: tertulia_base::names::NameError) -> Problem {
+fn name_error(field: &str, error: tertulia_base::names::NameError) -> Problem {
     Problem::invalid(field, error.to_string(), "name")
 }
 
-fn opaque(field: &str, text: &str) -> Result<(), Problem> {
-    let fault = || Problem::invalid(field, "this is no id", "pattern");
-    is_opaque(text, ID_CHARS_MAX).then_some(()).ok_or_else(fault)
+fn check_id(field: &str, text: &str) -> Result<(), Problem> {
+    let error = || Problem::invalid(field, "this is no id", "pattern");
+    is_opaque(text, ID_CHARS_MAX).then_some(()).ok_or_else(error)
 }
 
 segments! {
     /// A queue's name.
     QueueSegment,
-        |text| QueueName::parse(text).map(drop).map_err(|e| name_fault("path.queue", e)),
-        text(NAME_PATTERN, 1, 128);
+        |text| QueueName::parse(text).map(drop).map_err(|e| name_error("path.queue", e)),
+        string_schema(NAME_PATTERN, 1, 128);
     /// A topic's name.
     TopicSegment,
-        |text| TopicName::parse(text).map(drop).map_err(|e| name_fault("path.topic", e)),
-        text(NAME_PATTERN, 1, 128);
+        |text| TopicName::parse(text).map(drop).map_err(|e| name_error("path.topic", e)),
+        string_schema(NAME_PATTERN, 1, 128);
     /// A subscription's name.
     SubscriptionSegment,
         |text| {
             let name = SubscriptionName::parse(text);
-            name.map(drop).map_err(|e| name_fault("path.subscription", e))
+            name.map(drop).map_err(|e| name_error("path.subscription", e))
         },
-        text(NAME_PATTERN, 1, 128);
+        string_schema(NAME_PATTERN, 1, 128);
     /// A user's name.
     UserSegment,
-        |text| UserName::parse(text).map(drop).map_err(|e| name_fault("path.username", e)),
-        text(NAME_PATTERN, 1, 128);
+        |text| UserName::parse(text).map(drop).map_err(|e| name_error("path.username", e)),
+        string_schema(NAME_PATTERN, 1, 128);
     /// A user's name, or `*` for every user.
     GranteeSegment,
         |text| match text {
             "*" => Ok(()),
-            name => UserName::parse(name).map(drop).map_err(|e| name_fault("path.username", e)),
+            name => UserName::parse(name).map(drop).map_err(|e| name_error("path.username", e)),
         },
-        text("^(\\*|[A-Za-z0-9][A-Za-z0-9._-]{0,127})$", 1, 128);
+        string_schema("^(\\*|[A-Za-z0-9][A-Za-z0-9._-]{0,127})$", 1, 128);
     /// A session's id.
-    SessionSegment, |text| opaque("path.session_id", text), text(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
+    SessionSegment, |text| check_id("path.session_id", text), string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
     /// An API key's id.
-    ApiKeySegment, |text| opaque("path.api_key_id", text), text(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
+    ApiKeySegment, |text| check_id("path.api_key_id", text), string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
     /// A message's id. What does not look like one names no message, whatever it is.
     MessageSegment,
         |text| match is_opaque(text, ID_CHARS_MAX) {
             true => Ok(()),
-            false => Err(tertulia_broker::refusal::Refusal::MessageNotFound.into()),
+            false => Err(tertulia_broker::error::BrokerError::MessageNotFound.into()),
         },
-        text(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
+        string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
     /// A receipt. What does not look like one is an invalid receipt, whatever it is.
     ReceiptSegment,
         |text| match is_opaque(text, limits::RECEIPT_CHARS_MAX) {
             true => Ok(()),
-            false => Err(tertulia_broker::refusal::Refusal::ReceiptInvalid.into()),
+            false => Err(tertulia_broker::error::BrokerError::InvalidReceipt.into()),
         },
-        text(OPAQUE_PATTERN, 1, limits::RECEIPT_CHARS_MAX);
+        string_schema(OPAQUE_PATTERN, 1, limits::RECEIPT_CHARS_MAX);
 }
 
 /// Defines a whole number in the query, from 1.
@@ -196,7 +196,7 @@ numbers! {
     /// Seconds of a lease.
     LeaseSeconds limits::LEASE_SECONDS_MAX;
     /// Unsettled messages of an event stream.
-    InFlightMax limits::STREAM_IN_FLIGHT_MAX;
+    InFlightMax limits::SSE_IN_FLIGHT_MAX;
 }
 
 /// The value of a query parameter.
@@ -237,8 +237,8 @@ impl<'a, T: QueryValue> ApiExtractor<'a> for Query<T> {
         _body: &mut RequestBody,
         options: ExtractParamOptions<()>,
     ) -> poem::Result<Self> {
-        let here = Here::of(request);
-        let mut values = here.query.iter().filter(|(name, _)| name == options.name);
+        let ctx = RequestContext::from_extensions(request);
+        let mut values = ctx.query.iter().filter(|(name, _)| name == options.name);
         let field = || format!("query.{}", options.name);
         match (values.next(), values.next()) {
             (None, _) => Ok(Self(None)),
@@ -335,18 +335,18 @@ macro_rules! text_values {
 text_values! {
     /// Where the page before ended.
     Cursor, |text| is_opaque(text, CURSOR_CHARS_MAX), "this is no cursor of ours",
-        text(OPAQUE_PATTERN, 1, CURSOR_CHARS_MAX);
+        string_schema(OPAQUE_PATTERN, 1, CURSOR_CHARS_MAX);
     /// What names begin with.
     Prefix, |text| text.is_empty() || QueueName::parse(text).is_ok(), "no name begins so",
-        text("^([A-Za-z0-9][A-Za-z0-9._-]{0,127})?$", 0, 128);
+        string_schema("^([A-Za-z0-9][A-Za-z0-9._-]{0,127})?$", 0, 128);
     /// A part of a name.
     Search, |text| text.len() <= 257 && text.bytes().all(|b| b.is_ascii_graphic() || b == b' '),
-        "names have at most 257 characters, all of them ASCII", text("^[ -~]*$", 0, 257);
+        "names have at most 257 characters, all of them ASCII", string_schema("^[ -~]*$", 0, 257);
     /// A user's name, or `me`.
     Owner, |text| QueueName::parse(text).is_ok(), "a user's name, or me",
-        text(NAME_PATTERN, 1, 128);
+        string_schema(NAME_PATTERN, 1, 128);
     /// A user's name.
-    NewOwner, |text| UserName::parse(text).is_ok(), "a user's name", text(NAME_PATTERN, 1, 128);
+    NewOwner, |text| UserName::parse(text).is_ok(), "a user's name", string_schema(NAME_PATTERN, 1, 128);
 }
 
 /// Makes an enum a query parameter.
@@ -354,8 +354,8 @@ macro_rules! enum_values {
     ($($name:ty),*) => {$(
         impl QueryValue for $name {
             fn read(text: &str) -> Result<Self, String> {
-                let wrong = |_| "none of the values it may have".to_owned();
-                Self::parse_from_parameter(text).map_err(wrong)
+                let to_message = |_| "none of the values it may have".to_owned();
+                Self::parse_from_parameter(text).map_err(to_message)
             }
 
             fn schema() -> MetaSchemaRef {
@@ -369,14 +369,14 @@ macro_rules! enum_values {
     )*};
 }
 enum_values!(
-    BacklogKind,
-    BacklogSort,
+    ResourceKind,
+    StatsSort,
     Durability,
     DeletionMode,
     TopicDeletionMode,
     MessageInclude,
     MessageState,
-    Owned,
+    OwnedResources,
     QueueInclude,
     TopicInclude
 );
@@ -392,7 +392,7 @@ impl IfMatch {
     }
 
     /// The etag that a request names.
-    pub(super) fn of(request: &Request) -> Result<Self, Problem> {
+    pub(super) fn from_headers(request: &Request) -> Result<Self, Problem> {
         let Some(header) = request.headers().get("if-match") else { return Ok(Self(None)) };
         Ok(Self(parse_if_match(header.to_str().unwrap_or("\u{fffd}"))?))
     }
@@ -423,7 +423,7 @@ impl<'a> ApiExtractor<'a> for IfMatch {
     }
 
     fn param_schema_ref() -> Option<MetaSchemaRef> {
-        Some(MetaSchemaRef::Inline(Box::new(text(IF_MATCH_PATTERN, 1, ID_CHARS_MAX + 4))))
+        Some(MetaSchemaRef::Inline(Box::new(string_schema(IF_MATCH_PATTERN, 1, ID_CHARS_MAX + 4))))
     }
 
     async fn from_request(
@@ -431,7 +431,7 @@ impl<'a> ApiExtractor<'a> for IfMatch {
         _body: &mut RequestBody,
         _options: ExtractParamOptions<()>,
     ) -> poem::Result<Self> {
-        Ok(Self::of(request)?)
+        Ok(Self::from_headers(request)?)
     }
 }
 
@@ -440,12 +440,12 @@ pub struct IdempotencyKey(pub Option<String>);
 
 impl IdempotencyKey {
     /// Whether a text may be a key.
-    pub(super) fn is_fit(key: &[u8]) -> bool {
+    pub(super) fn is_valid(key: &[u8]) -> bool {
         (1..=limits::KEY_CHARS_MAX).contains(&key.len()) && key.iter().all(u8::is_ascii_graphic)
     }
 
     /// What a key has to be.
-    pub(super) fn rule() -> String {
+    pub(super) fn error_message() -> String {
         format!("one key of 1 to {} visible ASCII characters", limits::KEY_CHARS_MAX)
     }
 }
@@ -454,9 +454,11 @@ impl IdempotencyKey {
 fn parse_key(values: &[&[u8]]) -> Result<Option<String>, Problem> {
     match values {
         [] => Ok(None),
-        [key] if IdempotencyKey::is_fit(key) => Ok(Some(String::from_utf8_lossy(key).into_owned())),
+        [key] if IdempotencyKey::is_valid(key) => {
+            Ok(Some(String::from_utf8_lossy(key).into_owned()))
+        }
         _ => {
-            let message = IdempotencyKey::rule();
+            let message = IdempotencyKey::error_message();
             Err(Problem::invalid("header.Idempotency-Key", message, "pattern"))
         }
     }
@@ -472,7 +474,7 @@ impl<'a> ApiExtractor<'a> for IdempotencyKey {
     }
 
     fn param_schema_ref() -> Option<MetaSchemaRef> {
-        let schema = text("^[!-~]+$", 1, limits::KEY_CHARS_MAX);
+        let schema = string_schema("^[!-~]+$", 1, limits::KEY_CHARS_MAX);
         Some(MetaSchemaRef::Inline(Box::new(schema)))
     }
 
@@ -493,21 +495,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_one_visible_text() {
+    fn idempotency_key_is_one_visible_ascii_value() {
         assert_eq!(parse_key(&[]).unwrap(), None);
         let long = [b'~'; 129];
-        for fine in [b"!".as_slice(), b"order-1/\"x\"", &long[1..]] {
-            assert_eq!(parse_key(&[fine]).unwrap().unwrap().as_bytes(), fine);
+        for valid in [b"!".as_slice(), b"order-1/\"x\"", &long[1..]] {
+            assert_eq!(parse_key(&[valid]).unwrap().unwrap().as_bytes(), valid);
         }
-        for wrong in [b"".as_slice(), b"a b", b"\x7f", "é".as_bytes(), &long] {
-            let problem = parse_key(&[wrong]).unwrap_err();
-            assert_eq!(problem.errors.unwrap()[0].field, "header.Idempotency-Key", "{wrong:?}");
+        for invalid in [b"".as_slice(), b"a b", b"\x7f", "é".as_bytes(), &long] {
+            let problem = parse_key(&[invalid]).unwrap_err();
+            assert_eq!(problem.errors.unwrap()[0].field, "header.Idempotency-Key", "{invalid:?}");
         }
         assert!(parse_key(&[b"a", b"a"]).is_err(), "which of the two?");
     }
 
     #[test]
-    fn etags_lose_their_wrapping() {
+    fn if_match_strips_quotes_and_weak_prefix() {
         for text in ["abc", "\"abc\"", "W/\"abc\"", "  \"abc\" "] {
             assert_eq!(parse_if_match(text).unwrap().as_deref(), Some("abc"), "{text}");
         }

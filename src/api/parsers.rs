@@ -2,20 +2,23 @@
 //! of the runtime: every other request on that thread would wait.
 
 use std::sync::Arc;
-use tertulia_base::limits::{LARGE_PARSES_AT_ONCE, SHORT_WORK_BYTES_MAX};
-use tertulia_base::seams::{Spawn, blocking};
+use tertulia_base::env::{Spawn, blocking};
+use tertulia_base::limits::{INLINE_WORK_BYTES_MAX, LARGE_PARSE_CONCURRENCY};
 use tokio::sync::Semaphore;
 
 /// The threads that parse large inputs.
-pub struct Parsers {
+pub struct ParserPool {
     spawn: Arc<dyn Spawn>,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-impl Parsers {
+impl ParserPool {
     pub(super) fn new(spawn: Arc<dyn Spawn>) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        Self { spawn, turns: Arc::new(Semaphore::new((cores / 2).clamp(1, LARGE_PARSES_AT_ONCE))) }
+        Self {
+            spawn,
+            permits: Arc::new(Semaphore::new((cores / 2).clamp(1, LARGE_PARSE_CONCURRENCY))),
+        }
     }
 
     /// Runs `parse` over an input of so many bytes: a small one at once, a large one on another thread.
@@ -24,13 +27,13 @@ impl Parsers {
         bytes: usize,
         parse: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        if bytes <= SHORT_WORK_BYTES_MAX {
+        if bytes <= INLINE_WORK_BYTES_MAX {
             return parse();
         }
-        let turn = self.turns.clone().acquire_owned().await;
+        let permit = self.permits.clone().acquire_owned().await;
         let work = move || {
             // With the work, which goes on when its client leaves.
-            let _turn = turn;
+            let _permit = permit;
             parse()
         };
         blocking(&*self.spawn, work).await

@@ -2,7 +2,7 @@
 //! refusals and of everything the framework refuses. No internal detail leaves in a 500.
 
 use super::codes::{self, Code};
-use crate::httpd::refusal::HeadRefused;
+use crate::httpd::head_error::HeadError;
 use poem::error::{MethodNotAllowedError, NotFoundError, ResponseError};
 use poem::http::StatusCode;
 use poem::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
@@ -13,7 +13,7 @@ use serde::Serialize;
 use tertulia_base::limits;
 use tertulia_broker::Quota;
 use tertulia_broker::cluster::layout::AtRisk;
-use tertulia_broker::refusal::{Fault, Outcome, Refusal};
+use tertulia_broker::error::{BrokerError, FieldViolation, Outcome};
 
 /// The content type of every problem.
 pub const CONTENT_TYPE: &str = "application/problem+json";
@@ -71,11 +71,11 @@ impl Problem {
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self {
-            kind: format!("{TYPE_BASE}{}", code.word),
+            kind: format!("{TYPE_BASE}{}", code.id),
             title: code.title.to_owned(),
             status: i32::from(code.status),
             detail: detail.into(),
-            code: code.word.to_owned(),
+            code: code.id.to_owned(),
             request_id: String::new(),
             node: String::new(),
             retryable: code.retryable,
@@ -92,26 +92,30 @@ impl Problem {
         message: impl Into<String>,
         code: &'static str,
     ) -> Self {
-        Self::faults(vec![Fault { field: field.into(), message: message.into(), code }])
+        Self::from_violations(vec![FieldViolation {
+            field: field.into(),
+            message: message.into(),
+            code,
+        }])
     }
 
     /// A 422 `validation` for some fields.
     #[must_use]
-    pub fn faults(mut faults: Vec<Fault>) -> Self {
+    pub fn from_violations(mut violations: Vec<FieldViolation>) -> Self {
         // What a client sent comes back in part only, however much it was.
-        for fault in &mut faults {
-            fault.field = cut(&fault.field, 200);
-            fault.message = cut(&fault.message, 300);
+        for violation in &mut violations {
+            violation.field = truncate(&violation.field, 200);
+            violation.message = truncate(&violation.message, 300);
         }
-        let detail = faults.first().map_or_else(
+        let detail = violations.first().map_or_else(
             || "the request is not valid".to_owned(),
             |first| match first.field.as_str() {
                 "" => first.message.clone(),
                 field => format!("{field}: {}", first.message),
             },
         );
-        let errors = faults.into_iter().map(FieldError::from).collect();
-        Self { errors: Some(errors), ..Self::new(codes::VALIDATION, detail) }
+        let errors = violations.into_iter().map(FieldError::from).collect();
+        Self { errors: Some(errors), ..Self::new(codes::VALIDATION_FAILED, detail) }
     }
 
     /// A 503 `not-enough-replicas`. Writes tell what became of them, reads have no outcome.
@@ -129,7 +133,7 @@ impl Problem {
             }
         };
         Self {
-            outcome: outcome.map(|o| outcome_word(o).to_owned()),
+            outcome: outcome.map(|o| outcome_str(o).to_owned()),
             ..Self::new(codes::NOT_ENOUGH_REPLICAS, detail)
         }
     }
@@ -143,7 +147,7 @@ impl Problem {
 
     /// The answer, with the headers that its status needs.
     #[must_use]
-    pub fn respond(&self) -> Response {
+    pub fn to_response(&self) -> Response {
         let body = serde_json::to_vec(self).expect("a problem is plain text");
         let status = u16::try_from(self.status).ok().and_then(|s| StatusCode::from_u16(s).ok());
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -159,16 +163,16 @@ impl Problem {
 }
 
 /// The outcome's word.
-fn outcome_word(outcome: Outcome) -> &'static str {
+fn outcome_str(outcome: Outcome) -> &'static str {
     match outcome {
         Outcome::NotStored => "not_stored",
         Outcome::Unknown => "unknown",
     }
 }
 
-impl From<Fault> for FieldError {
-    fn from(fault: Fault) -> Self {
-        Self { field: fault.field, message: fault.message, code: fault.code.to_owned() }
+impl From<FieldViolation> for FieldError {
+    fn from(violation: FieldViolation) -> Self {
+        Self { field: violation.field, message: violation.message, code: violation.code.to_owned() }
     }
 }
 
@@ -189,13 +193,13 @@ impl ResponseError for Problem {
     }
 
     fn as_response(&self) -> Response {
-        self.respond()
+        self.to_response()
     }
 }
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        self.respond()
+        self.to_response()
     }
 }
 
@@ -210,60 +214,65 @@ impl poem_openapi::ApiResponse for Problem {
     }
 }
 
-impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Unauthenticated => {
+impl From<BrokerError> for Problem {
+    fn from(error: BrokerError) -> Self {
+        match error {
+            BrokerError::Unauthenticated => {
                 Self::new(codes::UNAUTHENTICATED, "the credentials are unknown, expired or revoked")
             }
-            Refusal::BadCredentials => {
+            BrokerError::BadCredentials => {
                 Self::new(codes::BAD_CREDENTIALS, "the user name or the password is wrong")
             }
-            Refusal::Forbidden { needs } => {
-                Self::new(codes::FORBIDDEN, format!("this needs the right or role `{needs}`"))
+            BrokerError::Forbidden { required } => {
+                Self::new(codes::FORBIDDEN, format!("this needs the right or role `{required}`"))
             }
-            Refusal::OutOfScope { .. } => Self::new(codes::FORBIDDEN, refusal.to_string()),
-            Refusal::NotOwner { what } => {
-                let detail = format!("only the owner of this {what} or an administrator may");
+            BrokerError::OutOfScope { .. } => Self::new(codes::FORBIDDEN, error.to_string()),
+            BrokerError::NotOwner { kind } => {
+                let detail = format!("only the owner of this {kind} or an administrator may");
                 Self::new(codes::NOT_OWNER, detail)
             }
-            Refusal::RegistrationClosed => Self::new(
+            BrokerError::RegistrationClosed => Self::new(
                 codes::REGISTRATION_CLOSED,
                 "registration is closed: an administrator registers users; the first administrator \
                  registers with `setup_token`, which is in the file setup-token of a node's data folder",
             ),
-            Refusal::SetupTokenRefused => {
-                Self::new(codes::REGISTRATION_CLOSED, refusal.to_string())
+            BrokerError::SetupTokenRejected => {
+                Self::new(codes::REGISTRATION_CLOSED, error.to_string())
             }
-            Refusal::UserNotFound => Self::new(codes::USER_NOT_FOUND, "there is no such user"),
-            Refusal::SessionNotFound => {
+            BrokerError::UserNotFound => Self::new(codes::USER_NOT_FOUND, "there is no such user"),
+            BrokerError::SessionNotFound => {
                 Self::new(codes::SESSION_NOT_FOUND, "you have no such session")
             }
-            Refusal::ApiKeyNotFound => {
+            BrokerError::ApiKeyNotFound => {
                 Self::new(codes::API_KEY_NOT_FOUND, "you have no such API key")
             }
-            Refusal::QueueNotFound => Self::new(codes::QUEUE_NOT_FOUND, "there is no such queue"),
-            Refusal::TopicNotFound => Self::new(codes::TOPIC_NOT_FOUND, "there is no such topic"),
-            Refusal::SubscriptionNotFound => {
+            BrokerError::QueueNotFound => {
+                Self::new(codes::QUEUE_NOT_FOUND, "there is no such queue")
+            }
+            BrokerError::TopicNotFound => {
+                Self::new(codes::TOPIC_NOT_FOUND, "there is no such topic")
+            }
+            BrokerError::SubscriptionNotFound => {
                 Self::new(codes::SUBSCRIPTION_NOT_FOUND, "the topic has no such subscription")
             }
-            Refusal::MessageNotFound => {
+            BrokerError::MessageNotFound => {
                 Self::new(codes::MESSAGE_NOT_FOUND, "there is no such message here (any more)")
             }
-            other => from_state(other),
+            other => from_state_error(other),
         }
     }
 }
 
 /// Refusals that depend on what state things are in.
-fn from_state(refusal: Refusal) -> Problem {
-    match refusal {
-        Refusal::NameTaken { what } => {
-            Problem::new(codes::NAME_TAKEN, format!("another {what} has this name"))
+fn from_state_error(error: BrokerError) -> Problem {
+    match error {
+        BrokerError::AlreadyExists { kind } => {
+            Problem::new(codes::ALREADY_EXISTS, format!("another {kind} has this name"))
         }
-        Refusal::ConfigDiffers(differences) => {
-            let message =
-                |d: &tertulia_broker::Difference| format!("wanted {}, is {}", d.wanted, d.actual);
+        BrokerError::ConfigConflict(differences) => {
+            let message = |d: &tertulia_broker::Difference| {
+                format!("wanted {}, is {}", d.requested, d.actual)
+            };
             let errors = differences
                 .iter()
                 .map(|d| FieldError {
@@ -272,37 +281,37 @@ fn from_state(refusal: Refusal) -> Problem {
                     code: "differs".to_owned(),
                 })
                 .collect();
-            let problem = Problem::new(codes::CONFIG_DIFFERS, "it exists with other settings");
+            let problem = Problem::new(codes::CONFIG_CONFLICT, "it exists with other settings");
             Problem { errors: Some(errors), ..problem }
         }
-        Refusal::LeaseLost => Problem::new(
+        BrokerError::LeaseLost => Problem::new(
             codes::LEASE_LOST,
             "the lease has ended; nothing was recorded, and somebody else may have the message",
         ),
-        Refusal::NotEmpty => {
+        BrokerError::NotEmpty => {
             Problem::new(codes::NOT_EMPTY, "it still has messages, leased ones counted")
         }
-        Refusal::StillOwns { count } => {
+        BrokerError::UserOwnsResources { count } => {
             let detail =
                 format!("the user owns {count} queues or topics; see the parameter `owned`");
-            Problem::new(codes::STILL_OWNS, detail)
+            Problem::new(codes::USER_OWNS_RESOURCES, detail)
         }
-        Refusal::Draining => {
+        BrokerError::Draining => {
             Problem::new(codes::DRAINING, "the queue is being drained: it takes no messages")
         }
-        Refusal::NotDelayed => Problem::new(
+        BrokerError::NotDelayed => Problem::new(
             codes::NOT_DELAYED,
             "it is due, or was received before; to put it off, receive it and release it with delay_seconds",
         ),
-        Refusal::NotLeased => Problem::new(
+        BrokerError::NotLeased => Problem::new(
             codes::NOT_LEASED,
             "no consumer holds it now; look at the message to see its state",
         ),
-        Refusal::LayoutChanged => Problem::new(
-            codes::LAYOUT_CHANGED,
+        BrokerError::LayoutChangeInProgress => Problem::new(
+            codes::LAYOUT_CHANGE_IN_PROGRESS,
             "another change is under way, or the layout has changed meanwhile; look at it again",
         ),
-        Refusal::WouldLoseData(AtRisk { count, names }) => Problem::new(
+        BrokerError::WouldLoseData(AtRisk { count, names }) => Problem::new(
             codes::WOULD_LOSE_DATA,
             format!(
                 "the latest messages of {}{} may be lost: most of their copies are on nodes \
@@ -311,58 +320,64 @@ fn from_state(refusal: Refusal) -> Problem {
                 if count > 3 { format!(" and {} more", count - 3) } else { String::new() }
             ),
         ),
-        Refusal::PreconditionFailed => {
+        BrokerError::PreconditionFailed => {
             Problem::new(codes::PRECONDITION_FAILED, "its etag is another by now; nothing changed")
         }
-        other => from_load(other),
+        other => from_request_error(other),
     }
 }
 
 /// Refusals for what was asked, or for how much of it.
-fn from_load(refusal: Refusal) -> Problem {
-    match refusal {
-        Refusal::Invalid(faults) => Problem::faults(faults),
-        Refusal::TooLarge { limit } => Problem::new(
+fn from_request_error(error: BrokerError) -> Problem {
+    match error {
+        BrokerError::Invalid(violations) => Problem::from_violations(violations),
+        BrokerError::TooLarge { limit } => Problem::new(
             codes::TOO_LARGE,
             format!(
                 "body, attributes and content type of one message may have {limit} bytes together \
                  (the queue's max_message_bytes)"
             ),
         ),
-        Refusal::ReceiptInvalid => {
-            Problem::new(codes::RECEIPT_INVALID, "the receipt is none of this queue")
+        BrokerError::InvalidReceipt => {
+            Problem::new(codes::INVALID_RECEIPT, "the receipt is none of this queue")
         }
-        Refusal::RateLimited { retry_after_seconds } => {
+        BrokerError::RateLimited { retry_after_seconds } => {
             Problem::new(codes::RATE_LIMITED, "too many attempts; come back later")
                 .retry_after(retry_after_seconds)
         }
-        Refusal::DeliversToQueue => Problem::new(
+        BrokerError::DeliversToQueue => Problem::new(
             codes::DELIVERS_TO_QUEUE,
             "its messages go into the queue named by deliver_to: receive them there",
         ),
-        Refusal::Unroutable => {
+        BrokerError::Unroutable => {
             Problem::new(codes::UNROUTABLE, "no subscription of the topic matches; nothing is kept")
         }
-        Refusal::IdempotencyMismatch => Problem::new(
+        BrokerError::IdempotencyMismatch => Problem::new(
             codes::IDEMPOTENCY_MISMATCH,
             "this key is known with another message; use a new key, or send the same message",
         ),
-        Refusal::InFlightLimit => {
+        BrokerError::InFlightLimit => {
             Problem::new(codes::IN_FLIGHT_LIMIT, "too many messages of this queue are under lease")
         }
-        Refusal::Quota { what, limit } => {
-            Problem::new(codes::QUOTA, format!("at most {limit} {what}"))
+        BrokerError::QuotaExceeded { resource, limit } => {
+            Problem::new(codes::QUOTA_EXCEEDED, format!("at most {limit} {resource}"))
         }
-        Refusal::UserQuota { quota, .. } => {
+        BrokerError::UserQuotaExceeded { quota, .. } => {
             let is_rate = quota == Quota::RequestsPerSecond;
-            let fault =
-                Fault::new(&format!("quotas.{}", quota.name()), "quota", refusal.to_string());
-            let code = if is_rate { codes::RATE_LIMITED } else { codes::QUOTA };
-            Problem { errors: Some(vec![fault.into()]), ..Problem::new(code, refusal.to_string()) }
+            let violation = FieldViolation::new(
+                &format!("quotas.{}", quota.name()),
+                "quota",
+                error.to_string(),
+            );
+            let code = if is_rate { codes::RATE_LIMITED } else { codes::QUOTA_EXCEEDED };
+            Problem {
+                errors: Some(vec![violation.into()]),
+                ..Problem::new(code, error.to_string())
+            }
         }
-        Refusal::NotEnoughReplicas { outcome } => Problem::not_enough_replicas(Some(outcome)),
-        Refusal::Overloaded { why } => {
-            Problem { outcome: None, ..Problem::new(codes::OVERLOADED, why) }
+        BrokerError::NotEnoughReplicas { outcome } => Problem::not_enough_replicas(Some(outcome)),
+        BrokerError::Overloaded { reason } => {
+            Problem { outcome: None, ..Problem::new(codes::OVERLOADED, reason) }
         }
         // Everything else was taken by the two functions before.
         _ => Problem::new(codes::INTERNAL, "internal error"),
@@ -382,7 +397,7 @@ pub fn from_error(error: &poem::Error) -> Problem {
         return Problem::new(codes::METHOD_NOT_ALLOWED, "the header Allow lists what it takes");
     }
     if error.is::<openapi::AuthorizationError>() {
-        return Refusal::Unauthenticated.into();
+        return BrokerError::Unauthenticated.into();
     }
     if let Some(error) = error.downcast_ref::<openapi::ParseParamError>() {
         return Problem::invalid(error.name, error.reason.clone(), "invalid");
@@ -396,8 +411,8 @@ pub fn from_error(error: &poem::Error) -> Problem {
 /// A problem where only the status is known: what the HTTP layer refuses, and the framework's rest.
 #[must_use]
 pub fn from_status(status: StatusCode, detail: &str) -> Problem {
-    let (code, fixed) = match status.as_u16() {
-        400 => (codes::MALFORMED, "the body cannot be read"),
+    let (code, default_detail) = match status.as_u16() {
+        400 => (codes::MALFORMED_REQUEST, "the body cannot be read"),
         401 => (codes::UNAUTHENTICATED, "no valid credentials"),
         403 => (codes::FORBIDDEN, "this is not allowed"),
         404 => (codes::NOT_FOUND, "there is no such route"),
@@ -406,21 +421,21 @@ pub fn from_status(status: StatusCode, detail: &str) -> Problem {
         412 => (codes::PRECONDITION_FAILED, "it has changed"),
         413 => (codes::TOO_LARGE, "the body is too large"),
         415 => (codes::UNSUPPORTED_MEDIA_TYPE, "the body must be application/json"),
-        422 => (codes::VALIDATION, "the request is not valid"),
+        422 => (codes::VALIDATION_FAILED, "the request is not valid"),
         429 => (codes::RATE_LIMITED, "too many requests"),
         503 => (codes::OVERLOADED, "too much work at once; come back later"),
         _ => return Problem::new(codes::INTERNAL, "internal error"),
     };
     // Texts of our own HTTP layer say more than ours here; a framework's bare status says less.
-    let bare = detail.is_empty() || detail == status.to_string();
-    Problem::new(code, if bare { fixed } else { detail })
+    let is_bare = detail.is_empty() || detail == status.to_string();
+    Problem::new(code, if is_bare { default_detail } else { detail })
 }
 
 /// What became of a request whose head is refused.
-pub(super) fn head_refused(refused: HeadRefused) -> Problem {
-    match refused {
+pub(super) fn from_head_error(error: HeadError) -> Problem {
+    match error {
         // The one code with two statuses: this one tells that it was the head.
-        HeadRefused::TooLarge => Problem {
+        HeadError::TooLarge => Problem {
             status: i32::from(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE.as_u16()),
             ..Problem::new(
                 codes::TOO_LARGE,
@@ -431,8 +446,8 @@ pub(super) fn head_refused(refused: HeadRefused) -> Problem {
                 ),
             )
         },
-        HeadRefused::Malformed => Problem::new(
-            codes::MALFORMED,
+        HeadError::Malformed => Problem::new(
+            codes::MALFORMED_REQUEST,
             "request line or header cannot be read as HTTP/1.1, or do not name one Host",
         ),
     }
@@ -445,7 +460,7 @@ pub fn no_credentials() -> Problem {
 }
 
 /// At most the first characters of a text.
-pub(super) fn cut(text: &str, chars_max: usize) -> String {
+pub(super) fn truncate(text: &str, chars_max: usize) -> String {
     match text.char_indices().nth(chars_max) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),

@@ -2,63 +2,63 @@ use super::*;
 use tertulia_broker::Difference;
 use tertulia_broker::cluster::layout::AtRisk;
 
-fn every_refusal() -> Vec<(Refusal, &'static str)> {
-    let fault = Fault { field: "a".into(), message: "b".into(), code: "c" };
-    let difference = Difference { field: "replicas", wanted: "3".into(), actual: "1".into() };
+fn errors_with_codes() -> Vec<(BrokerError, &'static str)> {
+    let violation = FieldViolation { field: "a".into(), message: "b".into(), code: "c" };
+    let difference = Difference { field: "replicas", requested: "3".into(), actual: "1".into() };
     vec![
-        (Refusal::Unauthenticated, "unauthenticated"),
-        (Refusal::BadCredentials, "bad-credentials"),
-        (Refusal::Forbidden { needs: "x" }, "forbidden"),
-        (Refusal::NotOwner { what: "queue" }, "not-owner"),
-        (Refusal::RegistrationClosed, "registration-closed"),
-        (Refusal::UserNotFound, "user-not-found"),
-        (Refusal::SessionNotFound, "session-not-found"),
-        (Refusal::ApiKeyNotFound, "api-key-not-found"),
-        (Refusal::QueueNotFound, "queue-not-found"),
-        (Refusal::MessageNotFound, "message-not-found"),
-        (Refusal::NameTaken { what: "queue" }, "name-taken"),
-        (Refusal::ConfigDiffers(vec![difference]), "config-differs"),
-        (Refusal::LeaseLost, "lease-lost"),
-        (Refusal::NotEmpty, "not-empty"),
-        (Refusal::StillOwns { count: 2 }, "still-owns"),
-        (Refusal::Draining, "draining"),
-        (Refusal::LayoutChanged, "layout-changed"),
-        (Refusal::WouldLoseData(AtRisk::default()), "would-lose-data"),
-        (Refusal::PreconditionFailed, "precondition-failed"),
-        (Refusal::Invalid(vec![fault]), "validation"),
-        (Refusal::TooLarge { limit: 7 }, "too-large"),
-        (Refusal::IdempotencyMismatch, "idempotency-mismatch"),
-        (Refusal::ReceiptInvalid, "receipt-invalid"),
-        (Refusal::RateLimited { retry_after_seconds: 7 }, "rate-limited"),
-        (Refusal::InFlightLimit, "in-flight-limit"),
-        (Refusal::Quota { what: "queues", limit: 2 }, "quota"),
-        (Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }, "not-enough-replicas"),
-        (Refusal::Overloaded { why: "w" }, "overloaded"),
-        (Refusal::Internal, "internal"),
+        (BrokerError::Unauthenticated, "unauthenticated"),
+        (BrokerError::BadCredentials, "bad-credentials"),
+        (BrokerError::Forbidden { required: "x" }, "forbidden"),
+        (BrokerError::NotOwner { kind: "queue" }, "not-owner"),
+        (BrokerError::RegistrationClosed, "registration-closed"),
+        (BrokerError::UserNotFound, "user-not-found"),
+        (BrokerError::SessionNotFound, "session-not-found"),
+        (BrokerError::ApiKeyNotFound, "api-key-not-found"),
+        (BrokerError::QueueNotFound, "queue-not-found"),
+        (BrokerError::MessageNotFound, "message-not-found"),
+        (BrokerError::AlreadyExists { kind: "queue" }, "name-taken"),
+        (BrokerError::ConfigConflict(vec![difference]), "config-differs"),
+        (BrokerError::LeaseLost, "lease-lost"),
+        (BrokerError::NotEmpty, "not-empty"),
+        (BrokerError::UserOwnsResources { count: 2 }, "still-owns"),
+        (BrokerError::Draining, "draining"),
+        (BrokerError::LayoutChangeInProgress, "layout-changed"),
+        (BrokerError::WouldLoseData(AtRisk::default()), "would-lose-data"),
+        (BrokerError::PreconditionFailed, "precondition-failed"),
+        (BrokerError::Invalid(vec![violation]), "validation"),
+        (BrokerError::TooLarge { limit: 7 }, "too-large"),
+        (BrokerError::IdempotencyMismatch, "idempotency-mismatch"),
+        (BrokerError::InvalidReceipt, "receipt-invalid"),
+        (BrokerError::RateLimited { retry_after_seconds: 7 }, "rate-limited"),
+        (BrokerError::InFlightLimit, "in-flight-limit"),
+        (BrokerError::QuotaExceeded { resource: "queues", limit: 2 }, "quota"),
+        (BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }, "not-enough-replicas"),
+        (BrokerError::Overloaded { reason: "w" }, "overloaded"),
+        (BrokerError::Internal, "internal"),
     ]
 }
 
 #[test]
-fn every_refusal_has_its_code_and_headers() {
-    for (refusal, word) in every_refusal() {
-        let problem = Problem::from(refusal);
-        assert_eq!(problem.code, word);
-        assert!(problem.kind.ends_with(&format!("/{word}")));
-        let response = problem.respond();
+fn every_error_has_its_code_and_headers() {
+    for (error, code) in errors_with_codes() {
+        let problem = Problem::from(error);
+        assert_eq!(problem.code, code);
+        assert!(problem.kind.ends_with(&format!("/{code}")));
+        let response = problem.to_response();
         assert_eq!(response.content_type(), Some(CONTENT_TYPE));
-        let waits = matches!(problem.status, 429 | 503);
-        assert_eq!(response.header("retry-after").is_some(), waits, "{word}");
+        let has_retry_after = matches!(problem.status, 429 | 503);
+        assert_eq!(response.header("retry-after").is_some(), has_retry_after, "{code}");
         assert_eq!(
             response.header("www-authenticate"),
             (problem.status == 401).then_some("Bearer")
         );
     }
-    let limited = Problem::from(Refusal::RateLimited { retry_after_seconds: 7 });
-    assert_eq!(limited.respond().header("retry-after"), Some("7"));
+    let limited = Problem::from(BrokerError::RateLimited { retry_after_seconds: 7 });
+    assert_eq!(limited.to_response().header("retry-after"), Some("7"));
 }
 
 #[test]
-fn a_server_error_tells_nothing() {
+fn server_error_hides_details() {
     let error = poem::Error::from_string("secret path /x", StatusCode::INTERNAL_SERVER_ERROR);
     let problem = from_error(&error);
     assert_eq!((problem.code.as_str(), problem.detail.as_str()), ("internal", "internal error"));
@@ -66,7 +66,7 @@ fn a_server_error_tells_nothing() {
 }
 
 #[test]
-fn statuses_of_the_http_layer_keep_their_text() {
+fn http_layer_errors_keep_their_detail() {
     let error = poem::Error::from_string("at most 5 bytes", StatusCode::PAYLOAD_TOO_LARGE);
     let problem = from_error(&error);
     assert_eq!((problem.code.as_str(), problem.detail.as_str()), ("too-large", "at most 5 bytes"));

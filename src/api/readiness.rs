@@ -30,9 +30,9 @@ impl Readiness {
     pub fn problem(&self) -> Option<Problem> {
         match self {
             Self::Ready => None,
-            Self::Starting(why) => Some(Problem::new(codes::STARTING, why)),
-            Self::NotReady(why) => Some(Problem::new(codes::NOT_READY, why)),
-            Self::NotAMember(why) => Some(Problem::new(codes::NOT_A_MEMBER, why)),
+            Self::Starting(reason) => Some(Problem::new(codes::STARTING, reason)),
+            Self::NotReady(reason) => Some(Problem::new(codes::NOT_READY, reason)),
+            Self::NotAMember(reason) => Some(Problem::new(codes::NOT_A_MEMBER, reason)),
             Self::Stopping => Some(Problem::new(codes::NOT_READY, "the node is stopping")),
         }
     }

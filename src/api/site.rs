@@ -11,12 +11,12 @@ fn authority(request: &Request) -> Option<&str> {
 }
 
 fn is_loopback(address: &Addr) -> bool {
-    address.as_socket_addr().is_some_and(|at| at.ip().to_canonical().is_loopback())
+    address.as_socket_addr().is_some_and(|socket| socket.ip().to_canonical().is_loopback())
 }
 
 /// Whether the client asked for this machine by a name that no other machine can have. A web page whose own
 /// name was made to point here (DNS rebinding) still names itself.
-pub(super) fn names_loopback(request: &Request) -> bool {
+pub(super) fn has_loopback_host(request: &Request) -> bool {
     let Some(Ok(authority)) = authority(request).map(Authority::try_from) else { return false };
     let host = if authority.as_str().contains('@') { "" } else { authority.host() };
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
@@ -25,11 +25,11 @@ pub(super) fn names_loopback(request: &Request) -> bool {
 
 /// Whether a request was made on this machine, and not passed on by a proxy that runs here.
 pub(super) fn is_local(request: &Request) -> bool {
-    let forwards =
+    let is_proxy_header =
         |name: &str| name.contains("forwarded") || name.ends_with("-ip") || name == "via";
     is_loopback(request.remote_addr())
-        && !request.headers().keys().any(|name| forwards(name.as_str()))
-        && names_loopback(request)
+        && !request.headers().keys().any(|name| is_proxy_header(name.as_str()))
+        && has_loopback_host(request)
 }
 
 /// Whether a request is local and the listener is a loopback address, too. A proxy that passes TCP on adds no
@@ -47,11 +47,11 @@ pub(super) fn is_cross_origin(request: &Request) -> bool {
     }
     // Older browsers, and the handshakes of WebSockets.
     headers.get(ORIGIN).is_some_and(|origin| {
-        let own = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+        let origin_authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
         // A plain listener may stand behind a proxy that speaks HTTPS.
         let is_plain = *request.scheme() != Scheme::HTTPS;
-        own.is_none_or(|(scheme, own)| {
-            Some(own) != authority(request) || (scheme != "https" && !is_plain)
+        origin_authority.is_none_or(|(scheme, origin_authority)| {
+            Some(origin_authority) != authority(request) || (scheme != "https" && !is_plain)
         })
     })
 }

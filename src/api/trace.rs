@@ -5,7 +5,7 @@ use poem::Request;
 use tertulia_broker as broker;
 
 /// The request's `traceparent`. One that is not of the standard's form is ignored, as the standard says.
-pub(super) fn parent_of(request: &Request) -> Option<String> {
+pub(super) fn parse_traceparent(request: &Request) -> Option<String> {
     let text = request.headers().get("traceparent")?.to_str().ok()?;
     let is_hex = |part: &str| part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     let lengths = text.split('-').map(|part| if is_hex(part) { part.len() } else { 0 });
@@ -13,14 +13,14 @@ pub(super) fn parent_of(request: &Request) -> Option<String> {
 }
 
 /// Messages for the broker, each with the trace context of their request.
-pub(super) fn traced(
+pub(super) fn with_traceparent(
     messages: Vec<OutgoingMessage>,
     parent: Option<&String>,
 ) -> Vec<broker::OutgoingMessage> {
-    let trace = |message: OutgoingMessage| {
+    let convert = |message: OutgoingMessage| {
         let mut message = broker::OutgoingMessage::from(message);
         message.content.traceparent = parent.cloned();
         message
     };
-    messages.into_iter().map(trace).collect()
+    messages.into_iter().map(convert).collect()
 }

@@ -26,8 +26,8 @@ pub struct SystemClock;
 impl Clock for SystemClock {
     #[expect(clippy::disallowed_methods, reason = "the seam to the system's clock")]
     fn wall_ms(&self) -> u64 {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        since.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
+        let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
+        elapsed.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
     }
 
     fn boottime_ms(&self) -> u64 {
@@ -106,8 +106,8 @@ impl ServiceClock {
 mod tests {
     use super::*;
 
-    struct Fake(u64, u64);
-    impl Clock for Fake {
+    struct FakeClock(u64, u64);
+    impl Clock for FakeClock {
         fn wall_ms(&self) -> u64 {
             0
         }
@@ -120,18 +120,18 @@ mod tests {
     }
 
     #[test]
-    fn f11_the_service_clock_runs_over_a_process_restart() {
-        let stamp = ServiceClock::resume(Arc::new(Fake(500, 1)), None).stamp();
+    fn f11_service_clock_advances_across_process_restart() {
+        let stamp = ServiceClock::resume(Arc::new(FakeClock(500, 1)), None).stamp();
         assert_eq!(stamp.service_ms, 0);
-        let later = ServiceClock::resume(Arc::new(Fake(900, 1)), Some(stamp));
-        assert_eq!(later.now_ms(), 400);
+        let resumed = ServiceClock::resume(Arc::new(FakeClock(900, 1)), Some(stamp));
+        assert_eq!(resumed.now_ms(), 400);
     }
 
     #[test]
-    fn f11_after_a_machine_restart_it_lags_and_never_leads() {
+    fn f11_service_clock_never_jumps_ahead_after_reboot() {
         let stamp = ServiceStamp { service_ms: 7_000, boottime_ms: 100_000, kernel_boot_id: 1 };
-        let later = ServiceClock::resume(Arc::new(Fake(3, 2)), Some(stamp));
-        assert_eq!(later.now_ms(), 7_000);
-        assert_eq!(later.stamp().service_ms, 7_000);
+        let resumed = ServiceClock::resume(Arc::new(FakeClock(3, 2)), Some(stamp));
+        assert_eq!(resumed.now_ms(), 7_000);
+        assert_eq!(resumed.stamp().service_ms, 7_000);
     }
 }

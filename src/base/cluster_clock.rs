@@ -12,23 +12,23 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// By how many seconds a clock has to be off to count as wrong: far more than two clocks differ that a time
 /// service keeps.
-const OFF_SECONDS_MIN: u64 = 5;
+const SKEW_SECONDS_MIN: u64 = 5;
 /// The beginning of 2026, in ms: a clock that shows an earlier time was never set, and has no vote.
-const EARLIEST_MS: u64 = 1_767_225_600_000;
+const VALID_WALL_MS_MIN: u64 = 1_767_225_600_000;
 
 /// The machine's clocks, but with the wall time of the cluster.
 ///
 /// All times of others are kept less this machine's boottime, which never steps: so a step of the own wall
 /// clock moves nothing but that clock's vote.
 pub struct ClusterClock {
-    machine: Arc<dyn Clock>,
+    local: Arc<dyn Clock>,
     /// The other members' wall clocks, in ms less this machine's boottime.
-    others: Mutex<BTreeMap<NodeId, i64>>,
+    peer_offsets: Mutex<BTreeMap<NodeId, i64>>,
     /// The median is this machine's wall clock, unless that is below `low` or above `high`.
     low: AtomicI64,
     high: AtomicI64,
     /// The median of the others' clocks alone, for a machine whose own has no vote.
-    without_own: AtomicI64,
+    peer_median: AtomicI64,
     /// Whether the other members count this machine's clock.
     is_member: AtomicBool,
 }
@@ -36,54 +36,56 @@ pub struct ClusterClock {
 impl ClusterClock {
     /// Goes by the machine's own wall clock until others are heard.
     #[must_use]
-    pub fn new(machine: Arc<dyn Clock>) -> Arc<Self> {
+    pub fn new(local: Arc<dyn Clock>) -> Arc<Self> {
         let (low, high) = (AtomicI64::new(i64::MIN), AtomicI64::new(i64::MAX));
-        let (without_own, is_member) = (AtomicI64::new(i64::MAX), AtomicBool::new(true));
-        Arc::new(Self { machine, others: Mutex::default(), low, high, without_own, is_member })
+        let (peer_median, is_member) = (AtomicI64::new(i64::MAX), AtomicBool::new(true));
+        Arc::new(Self { local, peer_offsets: Mutex::default(), low, high, peer_median, is_member })
     }
 
     /// What the machine's own wall clock shows, in ms: what other members are told.
     #[must_use]
-    pub fn own_wall_ms(&self) -> u64 {
-        self.machine.wall_ms()
+    pub fn local_wall_ms(&self) -> u64 {
+        self.local.wall_ms()
     }
 
     /// A member has read its wall clock while this machine's boottime was in that range (in ms).
     ///
     /// What is known of the member's clock changes only as far as the reading contradicts it: a slow
     /// answer says little.
-    pub fn hear(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
-        let (earliest, latest) = bounds(wall_ms, read_at);
-        self.change(|others| {
-            if wall_ms < EARLIEST_MS {
-                others.remove(&member);
+    pub fn observe(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
+        let (earliest, latest) = offset_bounds(wall_ms, read_at);
+        self.update(|offsets| {
+            if wall_ms < VALID_WALL_MS_MIN {
+                offsets.remove(&member);
                 return;
             }
-            let known = others.entry(member).or_insert(earliest.midpoint(latest));
-            *known = (*known).clamp(earliest, latest);
+            let offset = offsets.entry(member).or_insert(earliest.midpoint(latest));
+            *offset = (*offset).clamp(earliest, latest);
         });
     }
 
     /// Another member tells what the clock of this one shows, which it cannot reach. That counts until the
     /// member answers itself: else this node would go by fewer clocks than the others do.
-    pub fn hear_of(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
-        let (earliest, latest) = bounds(wall_ms, read_at);
-        if wall_ms >= EARLIEST_MS {
-            self.change(|others| _ = others.entry(member).or_insert(earliest.midpoint(latest)));
+    pub fn observe_indirect(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
+        let (earliest, latest) = offset_bounds(wall_ms, read_at);
+        if wall_ms >= VALID_WALL_MS_MIN {
+            self.update(|offsets| _ = offsets.entry(member).or_insert(earliest.midpoint(latest)));
         }
     }
 
     /// What the clocks of these members show now, as far as that is known, in ms.
-    pub fn known(&self, members: impl Fn(NodeId) -> bool) -> Vec<(NodeId, u64)> {
+    pub fn peer_times(&self, filter: impl Fn(NodeId) -> bool) -> Vec<(NodeId, u64)> {
         let boottime_ms = self.boottime_ms();
-        let others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
-        let those = others.iter().filter(|(member, _)| members(**member));
-        those.map(|(member, ahead)| (*member, boottime_ms.saturating_add_signed(*ahead))).collect()
+        let peer_offsets = self.peer_offsets.lock().unwrap_or_else(PoisonError::into_inner);
+        let selected = peer_offsets.iter().filter(|(member, _)| filter(**member));
+        selected
+            .map(|(member, offset)| (*member, boottime_ms.saturating_add_signed(*offset)))
+            .collect()
     }
 
     /// From now on the median is taken of these members' clocks and this machine's.
-    pub fn keep(&self, members: &BTreeSet<NodeId>) {
-        self.change(|others| others.retain(|member, _| members.contains(member)));
+    pub fn retain_members(&self, members: &BTreeSet<NodeId>) {
+        self.update(|offsets| offsets.retain(|member, _| members.contains(member)));
     }
 
     /// Sets whether this node is a member, or about to be one. If not, its own clock has no vote: the members
@@ -94,21 +96,21 @@ impl ClusterClock {
 
     /// How far this machine's wall clock is ahead of the cluster's, in seconds; 0 if it is less than five.
     #[must_use]
-    pub fn seconds_ahead(&self) -> i64 {
-        let ahead = less(self.own_wall_ms(), self.wall_ms()) / 1_000;
-        if ahead.unsigned_abs() < OFF_SECONDS_MIN { 0 } else { ahead }
+    pub fn offset_seconds(&self) -> i64 {
+        let offset = diff_ms(self.local_wall_ms(), self.wall_ms()) / 1_000;
+        if offset.unsigned_abs() < SKEW_SECONDS_MIN { 0 } else { offset }
     }
 
     /// Changes what is known of the other clocks, and takes the median anew. Of an even number of clocks
     /// the earlier one in the middle counts: with two members, one that is a day ahead ends no session.
-    fn change(&self, change: impl FnOnce(&mut BTreeMap<NodeId, i64>)) {
-        let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut others);
-        let mut sorted: Vec<i64> = others.values().copied().collect();
+    fn update(&self, update: impl FnOnce(&mut BTreeMap<NodeId, i64>)) {
+        let mut peer_offsets = self.peer_offsets.lock().unwrap_or_else(PoisonError::into_inner);
+        update(&mut peer_offsets);
+        let mut sorted: Vec<i64> = peer_offsets.values().copied().collect();
         sorted.sort_unstable();
         let middle = sorted.len() / 2;
-        let without_own = sorted.get(sorted.len().saturating_sub(1) / 2);
-        self.without_own.store(without_own.copied().unwrap_or(i64::MAX), Ordering::Relaxed);
+        let peer_median = sorted.get(sorted.len().saturating_sub(1) / 2);
+        self.peer_median.store(peer_median.copied().unwrap_or(i64::MAX), Ordering::Relaxed);
         let low = middle.checked_sub(1).and_then(|below| sorted.get(below));
         self.low.store(low.copied().unwrap_or(i64::MIN), Ordering::Relaxed);
         self.high.store(sorted.get(middle).copied().unwrap_or(i64::MAX), Ordering::Relaxed);
@@ -116,37 +118,37 @@ impl ClusterClock {
 }
 
 /// By how much a clock is ahead of this machine's boottime, at least and at most.
-fn bounds(wall_ms: u64, read_at: &RangeInclusive<u64>) -> (i64, i64) {
-    let earliest = less(wall_ms, *read_at.end());
-    (earliest, less(wall_ms, *read_at.start()).max(earliest))
+fn offset_bounds(wall_ms: u64, read_at: &RangeInclusive<u64>) -> (i64, i64) {
+    let earliest = diff_ms(wall_ms, *read_at.end());
+    (earliest, diff_ms(wall_ms, *read_at.start()).max(earliest))
 }
 
 /// The difference of two times in ms.
-fn less(a: u64, b: u64) -> i64 {
+fn diff_ms(a: u64, b: u64) -> i64 {
     a.cast_signed().saturating_sub(b.cast_signed())
 }
 
 impl Clock for ClusterClock {
     fn wall_ms(&self) -> u64 {
-        let (boottime_ms, own_ms) = (self.boottime_ms(), self.own_wall_ms());
-        if own_ms < EARLIEST_MS || !self.is_member.load(Ordering::Relaxed) {
-            return match self.without_own.load(Ordering::Relaxed) {
-                i64::MAX => own_ms,
-                ahead => boottime_ms.saturating_add_signed(ahead),
+        let (boottime_ms, local_ms) = (self.boottime_ms(), self.local_wall_ms());
+        if local_ms < VALID_WALL_MS_MIN || !self.is_member.load(Ordering::Relaxed) {
+            return match self.peer_median.load(Ordering::Relaxed) {
+                i64::MAX => local_ms,
+                offset => boottime_ms.saturating_add_signed(offset),
             };
         }
-        let own = less(own_ms, boottime_ms);
+        let local_offset = diff_ms(local_ms, boottime_ms);
         // Another thread may have stored only one of the two: not `clamp`, which needs them in order.
-        let low = own.max(self.low.load(Ordering::Relaxed));
+        let low = local_offset.max(self.low.load(Ordering::Relaxed));
         boottime_ms.saturating_add_signed(low.min(self.high.load(Ordering::Relaxed)))
     }
 
     fn boottime_ms(&self) -> u64 {
-        self.machine.boottime_ms()
+        self.local.boottime_ms()
     }
 
     fn kernel_boot_id(&self) -> u64 {
-        self.machine.kernel_boot_id()
+        self.local.kernel_boot_id()
     }
 }
 
@@ -159,8 +161,8 @@ mod tests {
     const DAY: u64 = 86_400_000;
 
     /// A wall clock that the test sets; its machine has run for a second.
-    struct Hand(AtomicU64);
-    impl Clock for Hand {
+    struct ManualClock(AtomicU64);
+    impl Clock for ManualClock {
         fn wall_ms(&self) -> u64 {
             self.0.load(Ordering::Relaxed)
         }
@@ -175,16 +177,16 @@ mod tests {
     /// The cluster's time at a member whose own clock shows the first of these times, and that has heard
     /// the others.
     fn median(walls: &[u64]) -> u64 {
-        let clock = ClusterClock::new(Arc::new(Hand(AtomicU64::new(walls[0]))));
-        for (at, wall_ms) in walls.iter().enumerate().skip(1) {
-            clock.hear(NodeId(at as u64), *wall_ms, &(1_000..=1_000));
+        let clock = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(walls[0]))));
+        for (index, wall_ms) in walls.iter().enumerate().skip(1) {
+            clock.observe(NodeId(index as u64), *wall_ms, &(1_000..=1_000));
         }
         clock.wall_ms()
     }
 
     #[test]
-    fn every_member_goes_by_the_same_time_and_a_minority_of_wrong_clocks_does_not_move_it() {
-        for (walls, agreed) in [
+    fn members_agree_despite_minority_of_wrong_clocks() {
+        for (walls, expected) in [
             (vec![NOW + DAY], NOW + DAY),
             (vec![NOW, NOW + DAY], NOW),
             (vec![NOW + 1, NOW, NOW - DAY], NOW),
@@ -198,19 +200,19 @@ mod tests {
             (vec![0, 1, NOW + 2, NOW, NOW + 1], NOW + 1),
         ] {
             for first in 0..walls.len() {
-                let mut seen = walls.clone();
-                seen.rotate_left(first);
-                assert_eq!(median(&seen), agreed, "{seen:?}");
+                let mut rotated = walls.clone();
+                rotated.rotate_left(first);
+                assert_eq!(median(&rotated), expected, "{rotated:?}");
             }
         }
     }
 
     #[test]
-    fn f24_a_node_that_is_no_member_goes_by_the_time_of_the_members() {
+    fn f24_non_member_uses_member_clocks_only() {
         let walls = [NOW - DAY, NOW, NOW + 1];
-        let clock = ClusterClock::new(Arc::new(Hand(AtomicU64::new(NOW - DAY))));
+        let clock = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(NOW - DAY))));
         for (member, wall_ms) in (1..).zip(walls) {
-            clock.hear(NodeId(member), wall_ms, &(1_000..=1_000));
+            clock.observe(NodeId(member), wall_ms, &(1_000..=1_000));
         }
         assert_eq!(clock.wall_ms(), NOW - DAY);
         clock.set_member(false);
@@ -218,47 +220,47 @@ mod tests {
     }
 
     #[test]
-    fn a_step_of_the_own_clock_moves_nothing_and_is_told() {
-        let hand = Arc::new(Hand(AtomicU64::new(NOW)));
-        let clock = ClusterClock::new(hand.clone());
-        clock.hear(NodeId(1), NOW - 3, &(1_000..=1_000));
-        clock.hear(NodeId(2), NOW + 3, &(1_000..=1_000));
-        assert_eq!((clock.wall_ms(), clock.seconds_ahead()), (NOW, 0));
-        hand.0.store(NOW - DAY, Ordering::Relaxed);
-        assert_eq!((clock.wall_ms(), clock.seconds_ahead()), (NOW - 3, -86_399));
-        hand.0.store(NOW + DAY, Ordering::Relaxed);
-        assert_eq!((clock.wall_ms(), clock.own_wall_ms()), (NOW + 3, NOW + DAY));
-        clock.keep(&BTreeSet::new());
+    fn local_clock_jump_is_outvoted_and_reported() {
+        let local = Arc::new(ManualClock(AtomicU64::new(NOW)));
+        let clock = ClusterClock::new(local.clone());
+        clock.observe(NodeId(1), NOW - 3, &(1_000..=1_000));
+        clock.observe(NodeId(2), NOW + 3, &(1_000..=1_000));
+        assert_eq!((clock.wall_ms(), clock.offset_seconds()), (NOW, 0));
+        local.0.store(NOW - DAY, Ordering::Relaxed);
+        assert_eq!((clock.wall_ms(), clock.offset_seconds()), (NOW - 3, -86_399));
+        local.0.store(NOW + DAY, Ordering::Relaxed);
+        assert_eq!((clock.wall_ms(), clock.local_wall_ms()), (NOW + 3, NOW + DAY));
+        clock.retain_members(&BTreeSet::new());
         assert_eq!(clock.wall_ms(), NOW + DAY, "whoever has left has no vote");
     }
 
     #[test]
-    fn a_slow_answer_changes_what_is_known_only_as_far_as_it_contradicts_it() {
-        let clock = ClusterClock::new(Arc::new(Hand(AtomicU64::new(NOW + DAY))));
-        clock.hear(NodeId(1), NOW, &(0..=2_000));
+    fn slow_response_adjusts_estimate_minimally() {
+        let clock = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(NOW + DAY))));
+        clock.observe(NodeId(1), NOW, &(0..=2_000));
         assert_eq!(clock.wall_ms(), NOW, "the middle of what it can be");
-        clock.hear(NodeId(1), NOW + 500, &(0..=2_000));
+        clock.observe(NodeId(1), NOW + 500, &(0..=2_000));
         assert_eq!(clock.wall_ms(), NOW, "it may have been read half a second later");
-        clock.hear(NodeId(1), NOW + 7, &(1_000..=1_000));
+        clock.observe(NodeId(1), NOW + 7, &(1_000..=1_000));
         assert_eq!(clock.wall_ms(), NOW + 7);
-        clock.hear(NodeId(1), NOW + 5_000, &(0..=2_000));
+        clock.observe(NodeId(1), NOW + 5_000, &(0..=2_000));
         assert_eq!(clock.wall_ms(), NOW + 4_000, "the clock was set");
     }
 
     /// Else a node that was started while a member is away would go by its own clock, which is a day behind,
     /// and refuse whatever the third one stamps.
     #[test]
-    fn f24_the_clock_of_a_member_that_is_away_counts_as_others_tell_it() {
-        let (right, behind) = (NOW, NOW - DAY);
-        let first = ClusterClock::new(Arc::new(Hand(AtomicU64::new(right))));
-        first.hear(NodeId(2), behind, &(1_000..=1_000));
-        first.hear(NodeId(3), right, &(1_000..=1_000));
-        let second = ClusterClock::new(Arc::new(Hand(AtomicU64::new(behind))));
-        second.hear(NodeId(1), right, &(1_000..=1_000));
-        assert_eq!((first.wall_ms(), second.wall_ms()), (right, behind));
-        for (member, wall_ms) in first.known(|member| member == NodeId(3)) {
-            second.hear_of(member, wall_ms, &(1_000..=1_000));
+    fn f24_offline_member_clock_is_learned_from_peers() {
+        let (correct, behind) = (NOW, NOW - DAY);
+        let first = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(correct))));
+        first.observe(NodeId(2), behind, &(1_000..=1_000));
+        first.observe(NodeId(3), correct, &(1_000..=1_000));
+        let second = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(behind))));
+        second.observe(NodeId(1), correct, &(1_000..=1_000));
+        assert_eq!((first.wall_ms(), second.wall_ms()), (correct, behind));
+        for (member, wall_ms) in first.peer_times(|member| member == NodeId(3)) {
+            second.observe_indirect(member, wall_ms, &(1_000..=1_000));
         }
-        assert_eq!(second.wall_ms(), right);
+        assert_eq!(second.wall_ms(), correct);
     }
 }

@@ -20,11 +20,11 @@ struct ConnectionTable {
     /// How many connections `by_network` holds.
     count: usize,
     /// The number of the latest connection.
-    last: u64,
-    by_network: BTreeMap<IpAddr, BTreeMap<u64, ListedConnection>>,
+    last_id: u64,
+    by_network: BTreeMap<IpAddr, BTreeMap<u64, ConnectionEntry>>,
 }
 
-struct ListedConnection {
+struct ConnectionEntry {
     activity: Arc<Activity>,
     /// Kept here and not with the connection, so that an eviction makes room at once.
     buffers: Option<Reservation>,
@@ -48,21 +48,21 @@ impl Activity {
 }
 
 /// A connection's place in the table, until it is dropped or evicted.
-pub struct Admitted {
+pub struct ConnectionPermit {
     table: Connections,
     network: IpAddr,
-    number: u64,
+    id: u64,
     activity: Arc<Activity>,
 }
 
 /// A request in progress: its connection is not idle until this is dropped.
-pub struct Busy(Arc<Activity>);
+pub struct RequestGuard(Arc<Activity>);
 
 impl Connections {
     /// A table for so many connections.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
-        let table = ConnectionTable { capacity, count: 0, last: 0, by_network: BTreeMap::new() };
+        let table = ConnectionTable { capacity, count: 0, last_id: 0, by_network: BTreeMap::new() };
         Self(Arc::new(Mutex::new(table)))
     }
 
@@ -73,40 +73,42 @@ impl Connections {
     /// Gives a new connection a place. `is_proxy`: the address stands for many clients, so it may take
     /// whatever is free. `None`: there is no room, and no connection can make any.
     #[must_use]
-    pub fn admit(&self, address: IpAddr, is_proxy: bool) -> Option<Admitted> {
+    pub fn admit(&self, address: IpAddr, is_proxy: bool) -> Option<ConnectionPermit> {
         let (network, mut table) = (network_of(address), self.lock());
-        let own = table.by_network.get(&network).map_or(0, BTreeMap::len);
-        if !is_fair(table.capacity, table.count, if is_proxy { 0 } else { own }, 1) {
+        let network_count = table.by_network.get(&network).map_or(0, BTreeMap::len);
+        if !is_fair(table.capacity, table.count, if is_proxy { 0 } else { network_count }, 1) {
             // An address makes room for itself. One that has nothing finds room at the largest.
-            let largest = || table.by_network.iter().max_by_key(|(_, open)| open.len());
-            let from = if own > 0 { network } else { *largest()?.0 };
-            table.evict_from(from, None)?;
+            let largest =
+                || table.by_network.iter().max_by_key(|(_, connections)| connections.len());
+            let victim = if network_count > 0 { network } else { *largest()?.0 };
+            table.evict_from(victim, None)?;
         }
         let state = Mutex::new((0, Instant::now()));
         let activity = Arc::new(Activity { evicted: CancellationToken::new(), state });
-        (table.last, table.count) = (table.last + 1, table.count + 1);
-        let number = table.last;
-        let listed = ListedConnection { activity: activity.clone(), buffers: None };
-        table.by_network.entry(network).or_default().insert(number, listed);
-        Some(Admitted { table: self.clone(), network, number, activity })
+        (table.last_id, table.count) = (table.last_id + 1, table.count + 1);
+        let id = table.last_id;
+        let entry = ConnectionEntry { activity: activity.clone(), buffers: None };
+        table.by_network.entry(network).or_default().insert(id, entry);
+        Some(ConnectionPermit { table: self.clone(), network, id, activity })
     }
 }
 
 impl ConnectionTable {
-    /// Ends the connection of a network that has been idle longest, but not `spared`; `None`: all others are busy.
-    fn evict_from(&mut self, network: IpAddr, spared: Option<u64>) -> Option<()> {
-        let open = self.by_network.get(&network)?.iter();
-        let others = open.filter(|(number, _)| Some(**number) != spared);
-        let (_, number) =
-            others.filter_map(|(number, it)| Some((it.activity.idle_since()?, *number))).min()?;
-        self.remove(network, number)?.activity.evicted.cancel();
+    /// Ends the connection of a network that has been idle longest, but not `except`; `None`: all others are busy.
+    fn evict_from(&mut self, network: IpAddr, except: Option<u64>) -> Option<()> {
+        let connections = self.by_network.get(&network)?.iter();
+        let candidates = connections.filter(|(id, _)| Some(**id) != except);
+        let (_, id) = candidates
+            .filter_map(|(id, connection)| Some((connection.activity.idle_since()?, *id)))
+            .min()?;
+        self.remove(network, id)?.activity.evicted.cancel();
         Some(())
     }
 
-    fn remove(&mut self, network: IpAddr, number: u64) -> Option<ListedConnection> {
-        let open = self.by_network.get_mut(&network)?;
-        let removed = open.remove(&number)?;
-        if open.is_empty() {
+    fn remove(&mut self, network: IpAddr, id: u64) -> Option<ConnectionEntry> {
+        let connections = self.by_network.get_mut(&network)?;
+        let removed = connections.remove(&id)?;
+        if connections.is_empty() {
             self.by_network.remove(&network);
         }
         self.count -= 1;
@@ -114,7 +116,7 @@ impl ConnectionTable {
     }
 }
 
-impl Admitted {
+impl ConnectionPermit {
     /// Returns when the connection has to end, because its place was given to another one.
     pub async fn evicted(&self) {
         self.activity.evicted.cancelled().await;
@@ -128,43 +130,45 @@ impl Admitted {
     pub fn charge(&self, account: &Account, bytes: usize) -> Result<(), MemoryFull> {
         let mut table = self.table.lock();
         loop {
-            let open = table.by_network.get_mut(&self.network);
-            let listed = open.and_then(|open| open.get_mut(&self.number)).ok_or(MemoryFull)?;
-            let held = listed.buffers.get_or_insert_with(|| account.empty());
-            if held.grow_to(bytes).is_ok() {
-                held.set(bytes);
+            let connections = table.by_network.get_mut(&self.network);
+            let entry = connections
+                .and_then(|connections| connections.get_mut(&self.id))
+                .ok_or(MemoryFull)?;
+            let reservation = entry.buffers.get_or_insert_with(|| account.empty());
+            if reservation.grow_to(bytes).is_ok() {
+                reservation.set(bytes);
                 return Ok(());
             }
-            table.evict_from(self.network, Some(self.number)).ok_or(MemoryFull)?;
+            table.evict_from(self.network, Some(self.id)).ok_or(MemoryFull)?;
         }
     }
 
     /// Notes that a request begins.
     #[must_use]
-    pub fn busy(&self) -> Busy {
+    pub fn start_request(&self) -> RequestGuard {
         self.activity.state().0 += 1;
-        Busy(self.activity.clone())
+        RequestGuard(self.activity.clone())
     }
 
     /// Returns when the connection has had no request in progress for so long.
-    pub async fn idle_for(&self, time: Duration) {
+    pub async fn idle_for(&self, duration: Duration) {
         loop {
-            let due = self.activity.idle_since().unwrap_or_else(Instant::now) + time;
-            if due <= Instant::now() {
+            let deadline = self.activity.idle_since().unwrap_or_else(Instant::now) + duration;
+            if deadline <= Instant::now() {
                 return;
             }
-            tokio::time::sleep_until(due).await;
+            tokio::time::sleep_until(deadline).await;
         }
     }
 }
 
-impl Drop for Admitted {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.table.lock().remove(self.network, self.number);
+        self.table.lock().remove(self.network, self.id);
     }
 }
 
-impl Drop for Busy {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         let mut state = self.0.state();
         *state = (state.0 - 1, Instant::now());
@@ -176,56 +180,59 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn at(last: u8) -> IpAddr {
-        IpAddr::from([192, 0, 2, last])
+    fn address(octet: u8) -> IpAddr {
+        IpAddr::from([192, 0, 2, octet])
     }
 
-    fn evicted(all: &[Admitted]) -> Vec<bool> {
-        all.iter().map(|it| it.activity.evicted.is_cancelled()).collect()
+    fn eviction_flags(permits: &[ConnectionPermit]) -> Vec<bool> {
+        permits.iter().map(|permit| permit.activity.evicted.is_cancelled()).collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_beyond_its_share_loses_its_longest_idle_connection() {
+    async fn address_over_its_share_loses_longest_idle_connection() {
         let table = Connections::new(6);
-        let open: Vec<_> = (0..3).map(|_| table.admit(at(1), false).unwrap()).collect();
-        let first = open[0].busy();
+        let permits: Vec<_> = (0..3).map(|_| table.admit(address(1), false).unwrap()).collect();
+        let first = permits[0].start_request();
         tokio::time::advance(Duration::from_secs(1)).await;
-        drop(open[1].busy());
-        let fourth = table.admit(at(1), false).unwrap();
-        assert_eq!(evicted(&open), [false, false, true]);
-        let _all_busy = (first, open[1].busy(), fourth.busy());
-        assert!(table.admit(at(1), false).is_none());
-        assert!(table.admit(at(2), false).is_some(), "other addresses find room");
+        drop(permits[1].start_request());
+        let fourth = table.admit(address(1), false).unwrap();
+        assert_eq!(eviction_flags(&permits), [false, false, true]);
+        let _all_busy = (first, permits[1].start_request(), fourth.start_request());
+        assert!(table.admit(address(1), false).is_none());
+        assert!(table.admit(address(2), false).is_some(), "other addresses find room");
     }
 
     #[tokio::test]
-    async fn a_proxy_may_fill_the_table_and_a_new_address_still_finds_room() {
+    async fn new_address_is_admitted_when_proxy_fills_table() {
         let table = Connections::new(4);
-        let open: Vec<_> = (0..4).map(|_| table.admit(at(1), true).unwrap()).collect();
-        assert_eq!(evicted(&open), [false; 4]);
-        let other = table.admit(at(2), false).unwrap();
-        assert_eq!(evicted(&open), [true, false, false, false]);
-        drop((open, other));
+        let permits: Vec<_> = (0..4).map(|_| table.admit(address(1), true).unwrap()).collect();
+        assert_eq!(eviction_flags(&permits), [false; 4]);
+        let other = table.admit(address(2), false).unwrap();
+        assert_eq!(eviction_flags(&permits), [true, false, false, false]);
+        drop((permits, other));
         let table = table.lock();
         assert_eq!((table.count, table.by_network.len()), (0, 0));
     }
 
     #[tokio::test]
-    async fn idle_connections_make_room_for_the_buffers_of_their_address() {
-        use crate::limits::CONNECTIONS_BYTES_MAX as ALL;
+    async fn idle_connections_are_evicted_to_free_buffer_memory() {
+        use crate::limits::CONNECTION_POOL_BYTES_MAX as ALL;
         let (table, memory) = (Connections::new(10), crate::memory::Memory::default());
-        let open: Vec<_> = (0..3).map(|_| table.admit(at(1), false).unwrap()).collect();
-        let account = memory.of_connections(at(1), false);
-        open.iter().for_each(|it| it.charge(&account, ALL / 8).unwrap());
-        let _busy = open[1].busy();
-        open[0].charge(&account, ALL / 8 * 3).unwrap();
-        assert_eq!((evicted(&open), memory.taken()), (vec![false, false, true], ALL / 2));
-        assert_eq!(open[0].charge(&account, ALL / 2), Err(MemoryFull));
-        assert_eq!(open[2].charge(&account, 1), Err(MemoryFull), "it is evicted");
-        let proxy = table.admit(at(2), true).unwrap();
-        proxy.charge(&memory.of_connections(at(2), true), ALL / 8 * 3).unwrap();
-        assert!(memory.of_connections(at(3), false).reserve(ALL / 64).is_ok());
-        drop((open, proxy));
-        assert_eq!(memory.taken(), 0);
+        let permits: Vec<_> = (0..3).map(|_| table.admit(address(1), false).unwrap()).collect();
+        let account = memory.connection_account(address(1), false);
+        permits.iter().for_each(|permit| permit.charge(&account, ALL / 8).unwrap());
+        let _busy = permits[1].start_request();
+        permits[0].charge(&account, ALL / 8 * 3).unwrap();
+        assert_eq!(
+            (eviction_flags(&permits), memory.used_bytes()),
+            (vec![false, false, true], ALL / 2)
+        );
+        assert_eq!(permits[0].charge(&account, ALL / 2), Err(MemoryFull));
+        assert_eq!(permits[2].charge(&account, 1), Err(MemoryFull), "it is evicted");
+        let proxy = table.admit(address(2), true).unwrap();
+        proxy.charge(&memory.connection_account(address(2), true), ALL / 8 * 3).unwrap();
+        assert!(memory.connection_account(address(3), false).reserve(ALL / 64).is_ok());
+        drop((permits, proxy));
+        assert_eq!(memory.used_bytes(), 0);
     }
 }

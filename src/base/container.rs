@@ -45,14 +45,17 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_the_own_group_and_those_above_counts() {
+    fn lowest_limit_of_cgroup_and_ancestors_applies() {
         let pod =
             [("pod/memory.max", "500"), ("pod/app/memory.max", "max"), ("other/memory.max", "1")];
         assert_eq!(limit("0::/pod/app\n", &pod), Some(500));
         assert_eq!(limit("0::/\n", &[("memory.max", "300")]), Some(300));
         assert_eq!(limit("0::/\n", &[("memory.max", "max")]), None);
-        let old = "5:cpu,cpuacct:/docker/a\n4:memory:/docker/a\n0::/\n";
-        assert_eq!(limit(old, &[("memory/memory.limit_in_bytes", "700")]), Some(700));
-        assert_eq!(limit(old, &[("memory/memory.limit_in_bytes", "9223372036854771712")]), None);
+        let cgroup_v1 = "5:cpu,cpuacct:/docker/a\n4:memory:/docker/a\n0::/\n";
+        assert_eq!(limit(cgroup_v1, &[("memory/memory.limit_in_bytes", "700")]), Some(700));
+        assert_eq!(
+            limit(cgroup_v1, &[("memory/memory.limit_in_bytes", "9223372036854771712")]),
+            None
+        );
     }
 }

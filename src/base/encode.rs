@@ -3,14 +3,14 @@
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 
-/// A value in postcard, written into a buffer with `room` bytes reserved: a buffer that has to grow for
-/// each message costs more than the encoding. `room` may be a guess.
+/// A value in postcard, written into a buffer with `capacity` bytes reserved: a buffer that has to grow for
+/// each message costs more than the encoding. `capacity` may be a guess.
 ///
 /// # Panics
 /// When the value has a part that postcard refuses: a sequence of unknown length.
 #[must_use]
-pub fn encode<T: Serialize + ?Sized>(value: &T, room: usize) -> Vec<u8> {
-    postcard::serialize_with_flavor(value, EncodedBytes(Vec::with_capacity(room)))
+pub fn encode<T: Serialize + ?Sized>(value: &T, capacity: usize) -> Vec<u8> {
+    postcard::serialize_with_flavor(value, EncodedBytes(Vec::with_capacity(capacity)))
         .expect("the value has a known length")
 }
 

@@ -49,7 +49,7 @@ impl HlcClock {
     pub fn new(clock: Arc<dyn Clock>, node: NodeId, stored: Option<Hlc>) -> Self {
         let floor = stored.map_or((0, 0), |it| (it.wall_ms, it.logical));
         let mut last = floor;
-        if floor.0 > clock.wall_ms() + limits::HLC_AHEAD_MS_MAX {
+        if floor.0 > clock.wall_ms() + limits::HLC_SKEW_MS_MAX {
             tracing::warn!(stored_ms = floor.0, "the stored clock is ahead [F24]");
             last = (0, 0);
         }
@@ -71,7 +71,7 @@ impl HlcClock {
         let wall = self.clock.wall_ms();
         let last = &mut self.state().last;
         let ahead_ms = last.0.saturating_sub(wall);
-        if ahead_ms > limits::HLC_AHEAD_MS_MAX {
+        if ahead_ms > limits::HLC_SKEW_MS_MAX {
             tracing::warn!(ahead_ms, "the wall clock was set back: messages may change places");
             *last = (wall, 0);
         } else {
@@ -108,14 +108,14 @@ impl HlcClock {
     ///
     /// # Errors
     /// [`TooFarAhead`] when it is more than 500 ms ahead; nothing is merged then.
-    pub fn observe(&self, seen: Hlc) -> Result<(), TooFarAhead> {
-        let ahead_ms = seen.wall_ms.saturating_sub(self.clock.wall_ms());
-        if ahead_ms > limits::HLC_AHEAD_MS_MAX {
+    pub fn observe(&self, remote: Hlc) -> Result<(), TooFarAhead> {
+        let ahead_ms = remote.wall_ms.saturating_sub(self.clock.wall_ms());
+        if ahead_ms > limits::HLC_SKEW_MS_MAX {
             return Err(TooFarAhead { ahead_ms });
         }
         let mut state = self.state();
-        state.last = state.last.max((seen.wall_ms, seen.logical));
-        if seen.node != self.node {
+        state.last = state.last.max((remote.wall_ms, remote.logical));
+        if remote.node != self.node {
             // A member of a cluster draws no monotonic stamps, and would persist a wrong time forever.
             state.floor = (0, 0);
         }
@@ -128,8 +128,8 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    struct Wall(AtomicU64);
-    impl Clock for Wall {
+    struct ManualClock(AtomicU64);
+    impl Clock for ManualClock {
         fn wall_ms(&self) -> u64 {
             self.0.load(Ordering::Relaxed)
         }
@@ -142,8 +142,8 @@ mod tests {
     }
 
     #[test]
-    fn stamps_rise_when_the_wall_steps_back() {
-        let wall = Arc::new(Wall(AtomicU64::new(1_000)));
+    fn timestamps_increase_when_wall_clock_jumps_back() {
+        let wall = Arc::new(ManualClock(AtomicU64::new(1_000)));
         let hlc = HlcClock::new(wall.clone(), NodeId(1), None);
         let first = hlc.now();
         wall.0.store(500, Ordering::Relaxed);
@@ -151,8 +151,8 @@ mod tests {
     }
 
     #[test]
-    fn f24_others_take_the_stamps_of_a_clock_that_was_hours_ahead_and_is_set_right() {
-        let wall = Arc::new(Wall(AtomicU64::new(9_000_000)));
+    fn f24_peers_accept_timestamps_after_clock_correction() {
+        let wall = Arc::new(ManualClock(AtomicU64::new(9_000_000)));
         let hlc = HlcClock::new(wall.clone(), NodeId(1), None);
         hlc.now();
         wall.0.store(1_000, Ordering::Relaxed);
@@ -163,8 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn g23_monotonic_stamps_rise_across_a_step_back_and_restarts() {
-        let wall = Arc::new(Wall(AtomicU64::new(9_000_000)));
+    fn g23_monotonic_timestamps_survive_clock_jump_and_restart() {
+        let wall = Arc::new(ManualClock(AtomicU64::new(9_000_000)));
         let mut hlc = HlcClock::new(wall.clone(), NodeId(1), None);
         let mut previous = hlc.monotonic();
         wall.0.store(1_000, Ordering::Relaxed);
@@ -180,15 +180,16 @@ mod tests {
     }
 
     #[test]
-    fn a_monotonic_counter_carries_into_the_wall_time() {
+    fn logical_overflow_carries_into_wall_time() {
         let stored = Hlc { wall_ms: 9_000, logical: u32::MAX, node: NodeId(1) };
-        let hlc = HlcClock::new(Arc::new(Wall(AtomicU64::new(1_000))), NodeId(1), Some(stored));
+        let hlc =
+            HlcClock::new(Arc::new(ManualClock(AtomicU64::new(1_000))), NodeId(1), Some(stored));
         assert!(hlc.monotonic() > stored);
     }
 
     #[test]
-    fn r44_a_stamp_far_ahead_is_not_merged() {
-        let wall = Arc::new(Wall(AtomicU64::new(1_000)));
+    fn r44_timestamp_far_ahead_is_not_merged() {
+        let wall = Arc::new(ManualClock(AtomicU64::new(1_000)));
         let hlc = HlcClock::new(wall, NodeId(1), None);
         let far = Hlc { wall_ms: 1_501, logical: 0, node: NodeId(2) };
         assert_eq!(hlc.observe(far), Err(TooFarAhead { ahead_ms: 501 }));
@@ -199,8 +200,8 @@ mod tests {
     }
 
     #[test]
-    fn f24_a_stored_stamp_far_ahead_is_ignored() {
-        let wall = Arc::new(Wall(AtomicU64::new(1_000)));
+    fn f24_stored_timestamp_far_ahead_is_ignored() {
+        let wall = Arc::new(ManualClock(AtomicU64::new(1_000)));
         let stored = Hlc { wall_ms: 9_000, logical: 0, node: NodeId(1) };
         assert_eq!(HlcClock::new(wall, NodeId(1), Some(stored)).now().wall_ms, 1_000);
     }

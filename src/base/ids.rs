@@ -16,8 +16,8 @@ impl NodeId {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let is_digit = |c: u8| matches!(c, b'0'..=b'9' | b'a'..=b'f');
-        let fits = text.len() == 16 && text.bytes().all(is_digit);
-        fits.then(|| u64::from_str_radix(text, 16).ok().map(Self)).flatten()
+        let is_valid = text.len() == 16 && text.bytes().all(is_digit);
+        is_valid.then(|| u64::from_str_radix(text, 16).ok().map(Self)).flatten()
     }
 }
 
@@ -37,7 +37,7 @@ impl fmt::Debug for NodeId {
 /// before, also of those that a directory put back from a copy has forgotten. The time in seconds since 1970,
 /// where the clock is right.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Boot(pub u64);
+pub struct Incarnation(pub u64);
 
 macro_rules! random_id {
     ($(#[$doc:meta])* $name:ident) => {
@@ -120,22 +120,22 @@ impl LinkId {
 }
 
 /// Bytes of a [`RequesterId`] that differ between the tries of one request.
-const TRY_BYTES: usize = 4;
+const ATTEMPT_BYTES: usize = 4;
 
 impl RequesterId {
     /// Another try of this request, which may come through another node: no two tries draw one ballot,
     /// as each replica remembers only what it granted itself [F26, R24].
     #[must_use]
-    pub fn another_try(self, rng: &dyn Rng) -> Self {
+    pub fn new_attempt(self, rng: &dyn Rng) -> Self {
         let Self(mut bytes) = Self::random(rng);
-        bytes[TRY_BYTES..].copy_from_slice(&self.0[TRY_BYTES..]);
+        bytes[ATTEMPT_BYTES..].copy_from_slice(&self.0[ATTEMPT_BYTES..]);
         Self(bytes)
     }
 
     /// Whether both are tries of one request.
     #[must_use]
-    pub fn is_try_of(self, request: Self) -> bool {
-        self.0[TRY_BYTES..] == request.0[TRY_BYTES..]
+    pub fn is_attempt_of(self, request: Self) -> bool {
+        self.0[ATTEMPT_BYTES..] == request.0[ATTEMPT_BYTES..]
     }
 }
 
@@ -145,7 +145,7 @@ impl SubscriptionId {
 
     /// The reader that a subscription's record names.
     #[must_use]
-    pub fn of(subscription: Generation) -> Self {
+    pub fn from_generation(subscription: Generation) -> Self {
         Self(subscription.0)
     }
 }
@@ -156,7 +156,7 @@ mod tests {
     use crate::rng::SystemRng;
 
     #[test]
-    fn an_id_survives_its_text() {
+    fn id_round_trips_through_string() {
         let id = Generation::random(&SystemRng);
         assert_eq!(Generation::parse(&id.to_string()), Some(id));
         assert_eq!(id.to_string().len(), 22);

@@ -4,9 +4,9 @@
 /// Panics with the rule's mark (for example `"R12"`) when `$cond` does not hold.
 #[macro_export]
 macro_rules! invariant {
-    ($cond:expr, $rule:literal, $($why:tt)+) => {
+    ($cond:expr, $rule:literal, $($message:tt)+) => {
         if !$cond {
-            panic!("invariant [{}] broken: {}", $rule, format_args!($($why)+));
+            panic!("invariant [{}] broken: {}", $rule, format_args!($($message)+));
         }
     };
 }

@@ -5,7 +5,7 @@
 //! something that only one crate needs belongs in that crate.
 //!
 //! Requests do not pass through this crate. Other crates reach clocks, disks, sockets, tasks and entropy through
-//! the traits in [`seams`], which lets the simulation replace them.
+//! the traits in [`env`], which lets the simulation replace them.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -14,6 +14,7 @@ pub mod cluster_clock;
 pub mod connections;
 pub mod container;
 pub mod encode;
+pub mod env;
 pub mod hlc;
 pub mod ids;
 pub mod invariant;
@@ -21,9 +22,8 @@ pub mod limits;
 pub mod memory;
 pub mod names;
 pub mod rng;
-pub mod roster;
 pub mod rules;
-pub mod seams;
 pub mod shares;
 #[cfg(any(test, feature = "checks"))]
 pub mod sizes;
+pub mod tasks;

@@ -4,8 +4,8 @@
 
 use super::ids::UserId;
 use super::limits::{
-    BODY_COST, CONNECTIONS_BYTES_MAX, PASSWORD_HASHES_AT_ONCE, RECEIVE_BYTES_MAX,
-    REFUSALS_BYTES_MAX, STRANGERS_BYTES_MAX, USERS_BYTES_MAX,
+    ANONYMOUS_POOL_BYTES_MAX, BODY_COST_FACTOR, CONNECTION_POOL_BYTES_MAX, ERROR_POOL_BYTES_MAX,
+    PASSWORD_HASH_CONCURRENCY, RECEIVE_BYTES_MAX, USER_POOL_BYTES_MAX,
 };
 use super::shares::{Ledger, network_of};
 use bytes::Bytes;
@@ -14,42 +14,42 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The account has its share of the node's memory. Nothing was done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}", Self::WHY)]
+#[error("{}", Self::MESSAGE)]
 pub struct MemoryFull;
 
 impl MemoryFull {
     /// What the client is told.
-    pub const WHY: &str =
+    pub const MESSAGE: &str =
         "your requests and unread answers take their whole share of this node's memory";
 }
 
 /// Bytes that a node takes beside the pools for clients: the program, its caches, hashes of passwords, and the rows
 /// of the journal.
-const OWN_BYTES: usize = 192 << 20;
+const BASELINE_BYTES: usize = 192 << 20;
 
 /// The sizes of the pools in bytes, and what else depends on the memory that a node may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryPlan {
     users: usize,
-    strangers: usize,
-    refusals: usize,
+    anonymous: usize,
+    errors: usize,
     connections: usize,
     /// Passwords that are hashed at once.
-    pub hashes_at_once: usize,
+    pub hash_concurrency: usize,
 }
 
 impl MemoryPlan {
     /// The plan for a process that is killed above `limit` bytes. Limits below 256 MiB are planned like 256 MiB; from
     /// 2,240 MiB on, and without a limit, each pool has its full size.
     #[must_use]
-    pub fn within(limit: Option<usize>) -> Self {
-        let spare = limit.unwrap_or(usize::MAX).saturating_sub(OWN_BYTES).max(64 << 20);
+    pub fn for_limit(limit: Option<usize>) -> Self {
+        let available = limit.unwrap_or(usize::MAX).saturating_sub(BASELINE_BYTES).max(64 << 20);
         Self {
-            users: USERS_BYTES_MAX.min(spare / 2),
-            strangers: STRANGERS_BYTES_MAX.min(spare / 16),
-            refusals: REFUSALS_BYTES_MAX.min(spare / 32),
-            connections: CONNECTIONS_BYTES_MAX.min(spare / 4),
-            hashes_at_once: if spare < 256 << 20 { 1 } else { PASSWORD_HASHES_AT_ONCE },
+            users: USER_POOL_BYTES_MAX.min(available / 2),
+            anonymous: ANONYMOUS_POOL_BYTES_MAX.min(available / 16),
+            errors: ERROR_POOL_BYTES_MAX.min(available / 32),
+            connections: CONNECTION_POOL_BYTES_MAX.min(available / 4),
+            hash_concurrency: if available < 256 << 20 { 1 } else { PASSWORD_HASH_CONCURRENCY },
         }
     }
 
@@ -57,7 +57,7 @@ impl MemoryPlan {
     /// `overloaded`, which tells the client to try again.
     #[must_use]
     pub fn body_bytes_max(&self) -> usize {
-        self.users / 2 / (BODY_COST + 1)
+        self.users / 2 / (BODY_COST_FACTOR + 1)
     }
 }
 
@@ -69,18 +69,18 @@ struct Pools {
     users: Ledger<UserId>,
     /// The same bytes by address, so that many users at one address leave room for other addresses.
     addresses: Ledger<IpAddr>,
-    strangers: Ledger<IpAddr>,
-    refusals: Ledger<IpAddr>,
+    anonymous: Ledger<IpAddr>,
+    errors: Ledger<IpAddr>,
     connections: Ledger<IpAddr>,
     plan: MemoryPlan,
 }
 
 /// The pool from which an account is served.
 #[derive(Clone, Copy, Debug)]
-enum Payer {
+enum PoolKind {
     User(UserId),
-    Stranger,
-    Refused,
+    Anonymous,
+    ErrorResponse,
     Connection { is_proxy: bool },
 }
 
@@ -88,7 +88,7 @@ enum Payer {
 #[derive(Clone)]
 pub struct Account {
     memory: Memory,
-    payer: Payer,
+    pool: PoolKind,
     network: IpAddr,
 }
 
@@ -100,7 +100,7 @@ pub struct Reservation {
 
 impl Default for Memory {
     fn default() -> Self {
-        Self::planned(MemoryPlan::within(None))
+        Self::with_plan(MemoryPlan::for_limit(None))
     }
 }
 
@@ -108,19 +108,19 @@ impl Memory {
     /// A memory with so many bytes for all users, and so many for all clients that are not known.
     #[cfg(any(test, feature = "checks"))]
     #[must_use]
-    pub fn new(users: usize, strangers: usize) -> Self {
-        Self::planned(MemoryPlan { users, strangers, ..MemoryPlan::within(None) })
+    pub fn new(users: usize, anonymous: usize) -> Self {
+        Self::with_plan(MemoryPlan { users, anonymous, ..MemoryPlan::for_limit(None) })
     }
 
     /// A memory with the pools of a plan.
     #[must_use]
-    pub fn planned(plan: MemoryPlan) -> Self {
+    pub fn with_plan(plan: MemoryPlan) -> Self {
         Self(Arc::new(Mutex::new(Pools {
             users: Ledger::new(plan.users),
             // An address gets more than a user: one greedy user must not stop others behind the same proxy.
             addresses: Ledger::new(plan.users / 2 * 3),
-            strangers: Ledger::new(plan.strangers),
-            refusals: Ledger::new(plan.refusals),
+            anonymous: Ledger::new(plan.anonymous),
+            errors: Ledger::new(plan.errors),
             connections: Ledger::new(plan.connections),
             plan,
         })))
@@ -128,27 +128,27 @@ impl Memory {
 
     /// The account of a user at an address.
     #[must_use]
-    pub fn of_user(&self, user: UserId, address: IpAddr) -> Account {
-        self.account(Payer::User(user), address)
+    pub fn user_account(&self, user: UserId, address: IpAddr) -> Account {
+        self.account(PoolKind::User(user), address)
     }
 
     /// The account of a client that has not shown valid credentials.
     #[must_use]
-    pub fn of_stranger(&self, address: IpAddr) -> Account {
-        self.account(Payer::Stranger, address)
+    pub fn anonymous_account(&self, address: IpAddr) -> Account {
+        self.account(PoolKind::Anonymous, address)
     }
 
     /// The account for answers that tell a client why it is refused: its own account may be used up.
     #[must_use]
-    pub fn of_refused(&self, address: IpAddr) -> Account {
-        self.account(Payer::Refused, address)
+    pub fn error_account(&self, address: IpAddr) -> Account {
+        self.account(PoolKind::ErrorResponse, address)
     }
 
     /// The account for the buffers of an address's connections: a connection belongs to no user. `is_proxy`: the
     /// address stands for many clients, and may take all but an eighth of the pool.
     #[must_use]
-    pub fn of_connections(&self, address: IpAddr, is_proxy: bool) -> Account {
-        self.account(Payer::Connection { is_proxy }, address)
+    pub fn connection_account(&self, address: IpAddr, is_proxy: bool) -> Account {
+        self.account(PoolKind::Connection { is_proxy }, address)
     }
 
     /// Bytes of messages at which a receive or a look stops reading, so that its answer fits into the user's share.
@@ -159,14 +159,14 @@ impl Memory {
 
     /// Bytes that all accounts hold together.
     #[must_use]
-    pub fn taken(&self) -> usize {
+    pub fn used_bytes(&self) -> usize {
         let pools = self.lock();
-        let by_address = [&pools.strangers, &pools.refusals, &pools.connections];
+        let by_address = [&pools.anonymous, &pools.errors, &pools.connections];
         pools.users.total() + by_address.map(Ledger::total).iter().sum::<usize>()
     }
 
-    fn account(&self, payer: Payer, address: IpAddr) -> Account {
-        Account { memory: self.clone(), payer, network: network_of(address) }
+    fn account(&self, pool: PoolKind, address: IpAddr) -> Account {
+        Account { memory: self.clone(), pool, network: network_of(address) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Pools> {
@@ -175,29 +175,29 @@ impl Memory {
 }
 
 impl Pools {
-    fn allows(&self, Account { payer, network, .. }: &Account, more: usize) -> bool {
-        match *payer {
-            Payer::User(user) => {
-                self.users.allows(user, more) && self.addresses.allows(*network, more)
+    fn allows(&self, Account { pool, network, .. }: &Account, additional: usize) -> bool {
+        match *pool {
+            PoolKind::User(user) => {
+                self.users.allows(user, additional) && self.addresses.allows(*network, additional)
             }
-            Payer::Stranger => self.strangers.allows(*network, more),
-            Payer::Refused => self.refusals.allows(*network, more),
-            Payer::Connection { is_proxy } => {
-                (is_proxy && self.connections.total() + more <= self.plan.connections / 8 * 7)
-                    || self.connections.allows(*network, more)
+            PoolKind::Anonymous => self.anonymous.allows(*network, additional),
+            PoolKind::ErrorResponse => self.errors.allows(*network, additional),
+            PoolKind::Connection { is_proxy } => {
+                (is_proxy && self.connections.total() + additional <= self.plan.connections / 8 * 7)
+                    || self.connections.allows(*network, additional)
             }
         }
     }
 
-    fn resize(&mut self, Account { payer, network, .. }: &Account, before: usize, after: usize) {
-        let by_address = match *payer {
-            Payer::User(user) => {
+    fn resize(&mut self, Account { pool, network, .. }: &Account, before: usize, after: usize) {
+        let by_address = match *pool {
+            PoolKind::User(user) => {
                 self.users.resize(user, before, after);
                 &mut self.addresses
             }
-            Payer::Stranger => &mut self.strangers,
-            Payer::Refused => &mut self.refusals,
-            Payer::Connection { .. } => &mut self.connections,
+            PoolKind::Anonymous => &mut self.anonymous,
+            PoolKind::ErrorResponse => &mut self.errors,
+            PoolKind::Connection { .. } => &mut self.connections,
         };
         by_address.resize(*network, before, after);
     }
@@ -207,9 +207,9 @@ impl Account {
     /// The user; `None`: a stranger.
     #[must_use]
     pub fn user(&self) -> Option<UserId> {
-        match self.payer {
-            Payer::User(user) => Some(user),
-            Payer::Stranger | Payer::Refused | Payer::Connection { .. } => None,
+        match self.pool {
+            PoolKind::User(user) => Some(user),
+            PoolKind::Anonymous | PoolKind::ErrorResponse | PoolKind::Connection { .. } => None,
         }
     }
 
@@ -264,12 +264,12 @@ impl Drop for Reservation {
 
 impl std::fmt::Debug for Reservation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} bytes for {:?}", self.bytes, self.account.payer)
+        write!(f, "{} bytes for {:?}", self.bytes, self.account.pool)
     }
 }
 
 /// The same bytes, which keep a reservation until the last of them is written or dropped.
-pub fn charged(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
+pub fn attach_reservation(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
     struct Owner<R> {
         bytes: Bytes,
         _reservation: R,
@@ -287,50 +287,51 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn at(last: u8) -> IpAddr {
-        IpAddr::from([192, 0, 2, last])
+    fn address(octet: u8) -> IpAddr {
+        IpAddr::from([192, 0, 2, octet])
     }
 
-    fn all_of(account: &Account) -> Vec<Reservation> {
+    fn exhaust(account: &Account) -> Vec<Reservation> {
         std::iter::from_fn(|| account.reserve(1).ok()).collect()
     }
 
     #[test]
-    fn strangers_users_and_addresses_each_leave_room_for_the_others() {
+    fn no_user_or_address_can_exhaust_a_pool() {
         let memory = Memory::new(1_000, 100);
-        let user = |id, last| memory.of_user(UserId([id; 16]), at(last));
-        let stranger = all_of(&memory.of_stranger(at(1)));
-        let greedy = all_of(&user(1, 1));
-        assert_eq!((stranger.len(), greedy.len()), (50, 500));
+        let user = |id, octet| memory.user_account(UserId([id; 16]), address(octet));
+        let anonymous = exhaust(&memory.anonymous_account(address(1)));
+        let greedy = exhaust(&user(1, 1));
+        assert_eq!((anonymous.len(), greedy.len()), (50, 500));
         assert!(user(1, 2).reserve(1).is_err(), "another address gives a user no more");
-        assert!(memory.of_stranger(at(2)).reserve(10).is_ok());
-        let neighbours: Vec<_> = (2..100).flat_map(|id| all_of(&user(id, 1))).collect();
-        assert_eq!(neighbours.len(), 250, "an address has three quarters at most");
+        assert!(memory.anonymous_account(address(2)).reserve(10).is_ok());
+        let neighbors: Vec<_> = (2..100).flat_map(|id| exhaust(&user(id, 1))).collect();
+        assert_eq!(neighbors.len(), 250, "an address has three quarters at most");
         assert!(user(100, 2).reserve(50).is_ok());
-        drop((stranger, greedy, neighbours));
-        assert_eq!(memory.taken(), 0);
+        drop((anonymous, greedy, neighbors));
+        assert_eq!(memory.used_bytes(), 0);
     }
 
     #[test]
     fn bytes_are_charged_until_their_last_slice_is_dropped() {
         let memory = Memory::default();
-        let held = memory.of_stranger(at(1)).reserve(5).unwrap();
-        let last = charged(Bytes::from_static(b"hello"), held).slice(4..);
-        assert_eq!((memory.taken(), &last[..]), (5, &b"o"[..]));
-        drop(last);
-        assert_eq!(memory.taken(), 0);
+        let reservation = memory.anonymous_account(address(1)).reserve(5).unwrap();
+        let tail = attach_reservation(Bytes::from_static(b"hello"), reservation).slice(4..);
+        assert_eq!((memory.used_bytes(), &tail[..]), (5, &b"o"[..]));
+        drop(tail);
+        assert_eq!(memory.used_bytes(), 0);
     }
 
     #[test]
-    fn the_pools_fit_into_a_limit_and_are_whole_without_one() {
+    fn pools_fit_memory_limit_and_default_to_full_size() {
         for limit in [256 << 20, 512 << 20, 1 << 30, 2 << 30] {
-            let plan = MemoryPlan::within(Some(limit));
-            let pools = plan.users + plan.strangers + plan.refusals + plan.connections;
-            assert!(OWN_BYTES + pools <= limit, "{plan:?}");
-            let account = Memory::planned(plan).of_user(UserId([1; 16]), [192, 0, 2, 1].into());
-            assert!(account.reserve(BODY_COST * plan.body_bytes_max() + (1 << 20)).is_ok());
+            let plan = MemoryPlan::for_limit(Some(limit));
+            let pools = plan.users + plan.anonymous + plan.errors + plan.connections;
+            assert!(BASELINE_BYTES + pools <= limit, "{plan:?}");
+            let account =
+                Memory::with_plan(plan).user_account(UserId([1; 16]), [192, 0, 2, 1].into());
+            assert!(account.reserve(BODY_COST_FACTOR * plan.body_bytes_max() + (1 << 20)).is_ok());
         }
-        assert_eq!(MemoryPlan::within(Some(2_240 << 20)), MemoryPlan::within(None));
-        assert!(MemoryPlan::within(None).body_bytes_max() >= crate::limits::BODY_BYTES_TOP);
+        assert_eq!(MemoryPlan::for_limit(Some(2_240 << 20)), MemoryPlan::for_limit(None));
+        assert!(MemoryPlan::for_limit(None).body_bytes_max() >= crate::limits::BODY_BYTES_HARD_MAX);
     }
 }

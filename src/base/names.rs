@@ -27,7 +27,7 @@ pub enum NameError {
     Reserved,
 }
 
-fn check(text: &str) -> Result<(), NameError> {
+fn validate(text: &str) -> Result<(), NameError> {
     if text.is_empty() || text.len() > 128 {
         return Err(NameError::Length);
     }
@@ -53,7 +53,7 @@ macro_rules! name {
             /// # Errors
             /// [`NameError`] names the part of the rule that the text breaks.
             pub fn parse(text: &str) -> Result<Self, NameError> {
-                check(text)?;
+                validate(text)?;
                 if $reserved.contains(&text) {
                     return Err(NameError::Reserved);
                 }
@@ -97,14 +97,14 @@ name!(
 );
 
 /// The longest zone, in bytes.
-const ZONE_MAX: usize = 32;
+const ZONE_BYTES_MAX: usize = 32;
 
 /// Where a machine stands: a rack, a building. Follows the rule of names, with at most 32 characters, and is
 /// kept in place, so that a seat of the layout is copied like a number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Zone {
     /// Filled up with zeros, which no name has.
-    bytes: [u8; ZONE_MAX],
+    bytes: [u8; ZONE_BYTES_MAX],
 }
 
 impl Zone {
@@ -113,11 +113,11 @@ impl Zone {
     /// # Errors
     /// [`NameError`] names the part of the rule that the text breaks.
     pub fn parse(text: &str) -> Result<Self, NameError> {
-        if text.is_empty() || text.len() > ZONE_MAX {
+        if text.is_empty() || text.len() > ZONE_BYTES_MAX {
             return Err(NameError::ZoneLength);
         }
-        check(text)?;
-        let mut bytes = [0; ZONE_MAX];
+        validate(text)?;
+        let mut bytes = [0; ZONE_BYTES_MAX];
         bytes[..text.len()].copy_from_slice(text.as_bytes());
         Ok(Self { bytes })
     }
@@ -125,7 +125,7 @@ impl Zone {
     /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
-        let end = self.bytes.iter().position(|byte| *byte == 0).unwrap_or(ZONE_MAX);
+        let end = self.bytes.iter().position(|byte| *byte == 0).unwrap_or(ZONE_BYTES_MAX);
         std::str::from_utf8(&self.bytes[..end]).unwrap_or_default()
     }
 }
@@ -161,12 +161,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_zone_is_a_short_name() {
-        for good in ["a", "eu-south-2b", &"x".repeat(32)] {
-            let zone = Zone::parse(good).unwrap();
-            assert_eq!(zone.as_str(), good);
+    fn zone_is_validated_and_round_trips() {
+        for valid in ["a", "eu-south-2b", &"x".repeat(32)] {
+            let zone = Zone::parse(valid).unwrap();
+            assert_eq!(zone.as_str(), valid);
             let bytes = postcard::to_stdvec(&zone).unwrap();
-            assert_eq!((bytes.len(), postcard::from_bytes(&bytes)), (good.len() + 1, Ok(zone)));
+            assert_eq!((bytes.len(), postcard::from_bytes(&bytes)), (valid.len() + 1, Ok(zone)));
         }
         assert_eq!(Zone::parse(""), Err(NameError::ZoneLength));
         assert_eq!(Zone::parse(&"x".repeat(33)), Err(NameError::ZoneLength));
@@ -175,9 +175,9 @@ mod tests {
     }
 
     #[test]
-    fn names_follow_the_rule() {
-        for good in ["a", "A-1._x", &"x".repeat(128), "0"] {
-            assert!(QueueName::parse(good).is_ok(), "{good}");
+    fn names_are_validated() {
+        for valid in ["a", "A-1._x", &"x".repeat(128), "0"] {
+            assert!(QueueName::parse(valid).is_ok(), "{valid}");
         }
         assert_eq!(QueueName::parse(""), Err(NameError::Length));
         assert_eq!(QueueName::parse(&"x".repeat(129)), Err(NameError::Length));

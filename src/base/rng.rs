@@ -33,16 +33,16 @@ impl dyn Rng + '_ {
 }
 
 /// How much is asked of the operating system at once, in bytes: a message takes 28 of them.
-const DRAWN: usize = 512;
+const BLOCK_BYTES: usize = 512;
 
 /// What was drawn and not given out yet.
-struct Drawn {
-    bytes: [u8; DRAWN],
-    left: usize,
+struct EntropyBlock {
+    bytes: [u8; BLOCK_BYTES],
+    remaining: usize,
 }
 
 thread_local! {
-    static DRAWN_HERE: RefCell<Drawn> = const { RefCell::new(Drawn { bytes: [0; DRAWN], left: 0 }) };
+    static BLOCK: RefCell<EntropyBlock> = const { RefCell::new(EntropyBlock { bytes: [0; BLOCK_BYTES], remaining: 0 }) };
 }
 
 /// The operating system's entropy, drawn in blocks: each byte is given out once, and kept no longer.
@@ -51,25 +51,25 @@ pub struct SystemRng;
 
 /// Without entropy there are no keys: nothing sensible can go on.
 #[expect(clippy::disallowed_methods, reason = "the seam to the system's entropy")]
-fn ask_system(buffer: &mut [u8]) {
+fn fill_from_os(buffer: &mut [u8]) {
     getrandom::fill(buffer).expect("the operating system gives random bytes");
 }
 
 impl Rng for SystemRng {
     fn fill(&self, buffer: &mut [u8]) {
-        if buffer.len() > DRAWN {
-            return ask_system(buffer);
+        if buffer.len() > BLOCK_BYTES {
+            return fill_from_os(buffer);
         }
-        DRAWN_HERE.with_borrow_mut(|drawn| {
-            if drawn.left < buffer.len() {
-                ask_system(&mut drawn.bytes);
-                drawn.left = DRAWN;
+        BLOCK.with_borrow_mut(|block| {
+            if block.remaining < buffer.len() {
+                fill_from_os(&mut block.bytes);
+                block.remaining = BLOCK_BYTES;
             }
-            let from = drawn.left - buffer.len();
-            let given = &mut drawn.bytes[from..drawn.left];
-            buffer.copy_from_slice(given);
-            given.zeroize();
-            drawn.left = from;
+            let start = block.remaining - buffer.len();
+            let chunk = &mut block.bytes[start..block.remaining];
+            buffer.copy_from_slice(chunk);
+            chunk.zeroize();
+            block.remaining = start;
         });
     }
 }
@@ -80,18 +80,18 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn no_byte_is_given_out_twice_or_kept() {
+    fn returned_bytes_are_unique_and_zeroed() {
         let rng: &dyn Rng = &SystemRng;
-        let drawn: BTreeSet<[u8; 12]> = (0..1_000).map(|_| rng.bytes()).collect();
-        assert_eq!(drawn.len(), 1_000);
-        assert!(!drawn.contains(&[0; 12]));
-        DRAWN_HERE.with_borrow(|drawn| {
-            assert!(drawn.bytes[drawn.left..].iter().all(|byte| *byte == 0));
-            assert!(drawn.left > 0);
+        let values: BTreeSet<[u8; 12]> = (0..1_000).map(|_| rng.bytes()).collect();
+        assert_eq!(values.len(), 1_000);
+        assert!(!values.contains(&[0; 12]));
+        BLOCK.with_borrow(|values| {
+            assert!(values.bytes[values.remaining..].iter().all(|byte| *byte == 0));
+            assert!(values.remaining > 0);
         });
-        let (mut one, mut other) = ([0; DRAWN + 1], [0; DRAWN + 1]);
-        rng.fill(&mut one);
-        rng.fill(&mut other);
-        assert_ne!(one, other);
+        let (mut first, mut second) = ([0; BLOCK_BYTES + 1], [0; BLOCK_BYTES + 1]);
+        rng.fill(&mut first);
+        rng.fill(&mut second);
+        assert_ne!(first, second);
     }
 }

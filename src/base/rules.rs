@@ -5,7 +5,7 @@
 /// Writes the enum, the mark of each rule, and the lists.
 macro_rules! rules {
     ($($(#[$list_doc:meta])+ $list:ident: $count:literal = {
-        $($(#[$doc:meta])+ $name:ident = $mark:literal,)+
+        $($(#[$doc:meta])+ $name:ident = $id:literal,)+
     })+) => {
         /// A rule that a test can take out. `docs/protocol.md` has an entry for each mark.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,9 +18,9 @@ macro_rules! rules {
 
             /// The rule's mark in comments, in the names of tests, and in `docs/protocol.md`.
             #[must_use]
-            pub const fn mark(self) -> &'static str {
+            pub const fn id(self) -> &'static str {
                 match self {
-                    $($(Self::$name => $mark,)+)+
+                    $($(Self::$name => $id,)+)+
                 }
             }
         }
@@ -29,66 +29,66 @@ macro_rules! rules {
 
 rules! {
     /// Rules that replicas decide by. A schedule over their decisions runs without one of them.
-    ALL: 29 = {
+    REPLICA: 29 = {
         /// Numbers of messages are drawn under the boot number of the running process.
-        DotsNameTheBoot = "R10",
+        DotsIncludeIncarnation = "R10",
         /// A vote is about a content, not about a name alone.
-        VotesNameTheContent = "R11",
+        VotesCoverContent = "R11",
         /// A context grows only in the commit that stores the message, or with evidence that it is done
         /// with.
-        ContextNeedsPayload = "R12",
+        ContextRequiresPayload = "R12",
         /// A replica that cannot tell what it lacks gives no evidence.
-        DamagedGivesNoEvidence = "R13",
+        CorruptReplicasGiveNoEvidence = "R13",
         /// A store request from an earlier boot of a node is refused.
-        EarlierBootsAreRefused = "R17",
+        RejectOldIncarnations = "R17",
         /// Replicas count a lease a little longer than its holder.
-        ReplicasCountLeasesLonger = "R22",
+        ReplicasAddLeaseMargin = "R22",
         /// A renewal by the broker never shortens a lease.
         RenewalsNeverShorten = "R21",
         /// A time to live ends with the death of its message.
-        DeathEndsTheTimeToLive = "R35",
+        DeadLetteringClearsTtl = "R35",
         /// A dispatcher never draws a fence twice, even if its own replica granted nothing under it.
-        FencesAreDrawnOnce = "R23",
+        FencingTokensAreUnique = "R23",
         /// Fences only rise.
-        FencesRise = "R24",
+        FencingTokensIncrease = "R24",
         /// A replica grants only what it has stored.
-        GrantsNeedPayload = "R27",
+        GrantsRequirePayload = "R27",
         /// Only leases that a majority granted count as deliveries.
-        OnlyWonLeasesCount = "R28",
+        OnlyQuorumLeasesCount = "R28",
         /// A replica records a lease as given back only if its holder gave it back.
-        OnlyHoldersEndLeases = "R29",
+        OnlyHoldersRelease = "R29",
         /// "Not stored" needs the refusal of every replica.
-        RefusedMeansNotWritten = "R30",
+        RejectedMeansNotStored = "R30",
         /// The name of a keyed message identifies one send, so a reused key makes a new name.
-        NamesIdentifyOneSend = "R31",
+        KeyedIdsAreUniquePerSend = "R31",
         /// A purge settles exactly what a majority had seen when it began, also where a replica lacks a
         /// message.
-        PurgeCoversTheUnseen = "R32",
+        PurgeCoversMissingMessages = "R32",
         /// A replica remembers that a message was moved, and rejects the acknowledgement of an earlier lease.
-        MovesEndEarlierLeases = "R58",
+        MovesInvalidateOldLeases = "R58",
         /// A home that promised a ballot accepts nothing lower.
-        PromisesBind = "R37",
+        AcceptorsHonorPromises = "R37",
         /// A key is forgotten only when every replica has settled its message.
-        KeysWaitForAllReplicas = "F1",
+        KeyGcRequiresAllReplicas = "F1",
         /// A known key with another content is refused.
-        KeysBindContent = "F2",
+        RejectKeyConflicts = "F2",
         /// A replica with a later lease, or another one running, refuses the acknowledgement and does not
         /// store it.
-        SettlingNeedsTheLease = "F4",
+        AckRequiresCurrentLease = "F4",
         /// A sealed queue takes no sends.
-        SealedTakesNoSends = "F5",
+        SealedQueuesRejectSends = "F5",
         /// A receive request is not granted a message that it already has under lease.
-        NoGrantOverOwnLease = "F9",
+        NoDuplicateGrants = "F9",
         /// A replica that does not have a grant promises to refuse its fence, before the grant is dropped.
-        DisownedBallotsAreRefused = "F10",
+        RejectAbandonedBallots = "F10",
         /// A message is due when a majority of the replicas finds it due.
-        MajorityOfClocksDecides = "F11",
+        DeadlinesRequireMajority = "F11",
         /// The broker leases a message before it drops it or moves it to the dead letters.
-        BrokerLeasesToo = "F18",
+        MaintenanceRequiresLease = "F18",
         /// A lease that ends without an answer counts as a failure.
-        LapsesCountAsFailures = "F19",
+        ExpiredLeasesCountAsFailures = "F19",
         /// Of a group, the oldest message that is not done with comes first.
-        OldestOfGroupFirst = "F25",
+        OldestInGroupFirst = "F25",
         /// A node that replaces a damaged store never votes for a new cluster.
         ReplacementsDoNotBootstrap = "R59",
     }
@@ -97,66 +97,66 @@ rules! {
         /// A vote counts only from the node that was asked.
         OnlyReplicasVote = "R1",
         /// A replica whose copy of a stream is damaged does not vote on it until it has copied it anew.
-        DamagedDoNotVote = "R8",
+        CorruptReplicasDoNotVote = "R8",
         /// A number that its node has never drawn does not count as known.
-        NumbersComeFromTheirNode = "R14",
+        IgnoreUnallocatedSequences = "R14",
         /// A node that was no replica for a while begins with an empty copy.
-        FormerReplicasStartAnew = "R15",
+        FormerReplicasStartEmpty = "R15",
         /// A lease that ran out on its way to the client is not handed out.
-        LateLeasesAreDropped = "R20",
+        ExpiredLeasesAreNotDelivered = "R20",
         /// Leases that never reached their client are given back at once.
-        UnheardGrantsGoBack = "R25",
+        ReleaseUndeliveredLeases = "R25",
         /// "Empty" is answered only after a majority has been asked.
-        EmptyNeedsMajority = "R26",
+        EmptyRequiresMajority = "R26",
         /// A keyed publish is evaluated on the latest set of readers.
         KeyedPublishSeesAllReaders = "R36",
         /// A node that does not replicate a stream gives no evidence about it.
         OnlyReplicasGiveEvidence = "F15",
         /// A replica that never had a keyed message cannot record its acknowledgement.
-        UnseenIsNotSettled = "F23",
+        KeyedAckRequiresMessage = "F23",
         /// A keyed receive that is repeated gets the messages that the first one won.
-        RepeatedReceiveGetsItsLeases = "F26",
+        KeyedReceiveIsIdempotent = "F26",
         /// With `auto_ack`, a message is handed out only after a majority has settled it.
-        UncountedIsNotSettled = "F12",
+        AutoAckRequiresMajority = "F12",
         /// Numbers are closed as unused only if no replica has ever seen them.
-        GapsNeedAllReplicas = "F16",
+        ClosingGapsRequiresAllReplicas = "F16",
         /// The name of a linked copy follows from the original and the link.
-        CopiesAreNamedBySource = "F17",
+        CopyIdsDeriveFromSource = "F17",
         /// A replica whose record is older than the one that a request names does not act on the request.
-        OlderRecordsDoNotAct = "F20",
+        StaleRecordsAreNotUsed = "F20",
         /// A stream that no record knows is not kept.
-        OnlyKnownStreamsAreKept = "R40",
+        DropUnknownStreams = "R40",
     }
     /// Rules of names, rights and credentials. A test starts a complete node without one of them.
-    NAMES: 8 = {
+    METADATA: 8 = {
         /// Ending a right waits for every node that may still believe in it.
-        RevocationsReachAll = "F3",
+        RevocationsReachAllNodes = "F3",
         /// Versions of a name never start again, also when the name is made anew.
         VersionsNeverRestart = "F8",
         /// That nothing is known of a name is no proof that it ended.
-        IgnoranceEndsNothing = "F28",
+        UnknownIsNotDeleted = "F28",
         /// A password that was found right is remembered together with the version of the user.
-        PasswordsHaveVersions = "F21",
+        PasswordCacheIsVersioned = "F21",
         /// All data is stored under the generation, never under the name.
         DataIsKeyedByGeneration = "R39",
         /// A node that has not heard from the homes of a record for five seconds does not believe its copy.
-        IsolatedNodesTrustNothing = "R42",
+        CachedRecordsExpire = "R42",
         /// A change of a record builds on the version that it replaces.
-        ChangesBuildOnTheLatest = "R43",
+        UpdatesUseLatestVersion = "R43",
         /// The caller's rights are checked again when a message comes.
-        WaitersAreJudgedAgain = "R45",
+        LongPollsAreReauthorized = "R45",
     }
     /// Rules of look-ups. A test keeps a change from the node that is asked, with the rule and without.
-    LOOK_UPS: 2 = {
+    LOOKUPS: 2 = {
         /// "Not there" is answered only after the homes of the record were asked.
-        DenialsAreConfirmed = "R41",
+        NotFoundRequiresQuorum = "R41",
         /// The lease that a manager ends is looked up at a majority of the replicas.
-        EndedLeasesAreFoundByMajority = "R57",
+        ForceReleaseRequiresMajority = "R57",
     }
     /// Rules of the store. A test opens a store without one of them.
     STORAGE: 1 = {
         /// A start reads the disk, and not what a failed fsync has left in the page cache.
-        StartsDistrustTheCache = "R56",
+        StartupDropsPageCache = "R56",
     }
 }
 
@@ -172,7 +172,7 @@ pub const fn rule_on(_: Rule) -> bool {
 #[cfg(feature = "checks")]
 #[must_use]
 pub fn rule_on(rule: Rule) -> bool {
-    switches::OFF.get() != Some(rule) && *switches::OFF_EVERYWHERE != Some(rule)
+    switches::DISABLED_IN_THREAD.get() != Some(rule) && *switches::DISABLED_IN_PROCESS != Some(rule)
 }
 
 #[cfg(feature = "checks")]
@@ -182,35 +182,35 @@ mod switches {
     use std::sync::LazyLock;
 
     /// Names the rule that a process of a test does without.
-    pub const WITHOUT: &str = "TERTULIA_TEST_WITHOUT";
+    pub const DISABLED_RULE_VAR: &str = "TERTULIA_TEST_WITHOUT";
 
-    pub(super) static OFF_EVERYWHERE: LazyLock<Option<Rule>> = LazyLock::new(|| {
-        let name = std::env::var(WITHOUT).ok()?;
-        let mut rules = Rule::COORDINATION.into_iter().chain(Rule::NAMES);
-        rules.find(|rule| rule.mark() == name)
+    pub(super) static DISABLED_IN_PROCESS: LazyLock<Option<Rule>> = LazyLock::new(|| {
+        let name = std::env::var(DISABLED_RULE_VAR).ok()?;
+        let mut rules = Rule::COORDINATION.into_iter().chain(Rule::METADATA);
+        rules.find(|rule| rule.id() == name)
     });
 
     thread_local! {
-        pub(super) static OFF: Cell<Option<Rule>> = const { Cell::new(None) };
+        pub(super) static DISABLED_IN_THREAD: Cell<Option<Rule>> = const { Cell::new(None) };
     }
 
     /// Puts the rule back, also when the schedule panics.
-    struct Back;
+    struct ResetGuard;
 
-    impl Drop for Back {
+    impl Drop for ResetGuard {
         fn drop(&mut self) {
-            OFF.set(None);
+            DISABLED_IN_THREAD.set(None);
         }
     }
 
     /// Does something without a rule, for tests. On this thread only, so that tests beside it keep
     /// the rule: decisions that other threads make keep it too.
     pub fn without<T>(rule: Rule, run: impl FnOnce() -> T) -> T {
-        OFF.set(Some(rule));
-        let _back = Back;
+        DISABLED_IN_THREAD.set(Some(rule));
+        let _guard = ResetGuard;
         run()
     }
 }
 
 #[cfg(feature = "checks")]
-pub use switches::{WITHOUT, without};
+pub use switches::{DISABLED_RULE_VAR, without};

@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Whether a holder that has `held` of a pool gets `more`, when `total` of its `capacity` is taken.
+/// Whether a holder that has `held` of a pool gets `additional`, when `total` of its `capacity` is taken.
 #[must_use]
-pub fn is_fair(capacity: usize, total: usize, held: usize, more: usize) -> bool {
+pub fn is_fair(capacity: usize, total: usize, allocated: usize, additional: usize) -> bool {
     let free = capacity.saturating_sub(total);
-    total.saturating_add(more) <= capacity / 2 || held.saturating_add(more) <= free.div_ceil(4)
+    total.saturating_add(additional) <= capacity / 2
+        || allocated.saturating_add(additional) <= free.div_ceil(4)
 }
 
 /// The address by which a client's share is counted. An IPv6 client has a whole /64, which counts as one.
@@ -32,14 +33,14 @@ pub struct Ledger<K> {
     /// The sum of `held`.
     total: usize,
     /// Holders that have nothing are left out.
-    held: BTreeMap<K, usize>,
+    allocated: BTreeMap<K, usize>,
 }
 
 impl<K: Ord + Copy> Ledger<K> {
     /// A pool of which nothing is taken.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
-        Self { capacity, total: 0, held: BTreeMap::new() }
+        Self { capacity, total: 0, allocated: BTreeMap::new() }
     }
 
     /// What all holders have together.
@@ -50,16 +51,21 @@ impl<K: Ord + Copy> Ledger<K> {
 
     /// Whether a holder may take so much more.
     #[must_use]
-    pub fn allows(&self, holder: K, more: usize) -> bool {
-        is_fair(self.capacity, self.total, self.held.get(&holder).copied().unwrap_or(0), more)
+    pub fn allows(&self, holder: K, additional: usize) -> bool {
+        is_fair(
+            self.capacity,
+            self.total,
+            self.allocated.get(&holder).copied().unwrap_or(0),
+            additional,
+        )
     }
 
     /// Notes that a part of what a holder has changes its size, whether or not that is fair.
     pub fn resize(&mut self, holder: K, before: usize, after: usize) {
-        let held = self.held.entry(holder).or_default();
-        *held = *held + after - before;
-        if *held == 0 {
-            self.held.remove(&holder);
+        let allocated = self.allocated.entry(holder).or_default();
+        *allocated = *allocated + after - before;
+        if *allocated == 0 {
+            self.allocated.remove(&holder);
         }
         self.total = self.total + after - before;
     }
@@ -67,16 +73,16 @@ impl<K: Ord + Copy> Ledger<K> {
 
 /// A pool of places. Clones are the same pool.
 #[derive(Clone, Debug)]
-pub struct Shares<K>(Arc<Mutex<Ledger<K>>>);
+pub struct FairPool<K>(Arc<Mutex<Ledger<K>>>);
 
 /// One place of a pool, until it is dropped.
 #[derive(Debug)]
-pub struct Share<K: Ord + Copy> {
-    pool: Shares<K>,
+pub struct FairPermit<K: Ord + Copy> {
+    pool: FairPool<K>,
     holder: K,
 }
 
-impl<K: Ord + Copy> Shares<K> {
+impl<K: Ord + Copy> FairPool<K> {
     /// A pool of so many places.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
@@ -89,16 +95,16 @@ impl<K: Ord + Copy> Shares<K> {
 
     /// Takes a place; `None`: the holder has its share.
     #[must_use]
-    pub fn take(&self, holder: K) -> Option<Share<K>> {
+    pub fn try_acquire(&self, holder: K) -> Option<FairPermit<K>> {
         let mut ledger = self.lock();
         ledger.allows(holder, 1).then(|| {
             ledger.resize(holder, 0, 1);
-            Share { pool: self.clone(), holder }
+            FairPermit { pool: self.clone(), holder }
         })
     }
 }
 
-impl<K: Ord + Copy> Drop for Share<K> {
+impl<K: Ord + Copy> Drop for FairPermit<K> {
     fn drop(&mut self) {
         self.pool.lock().resize(self.holder, 1, 0);
     }
@@ -111,39 +117,40 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn one_holder_gets_half_and_each_further_one_a_fifth_of_the_rest() {
-        let pool = Shares::new(10_000);
-        let all = |holder: u8| std::iter::from_fn(|| pool.take(holder)).collect::<Vec<_>>();
-        let held: Vec<_> = (0..20).map(all).collect();
-        let counts: Vec<usize> = held.iter().map(Vec::len).collect();
+    fn first_holder_gets_half_and_others_a_fifth_of_the_rest() {
+        let pool = FairPool::new(10_000);
+        let exhaust =
+            |holder: u8| std::iter::from_fn(|| pool.try_acquire(holder)).collect::<Vec<_>>();
+        let permits: Vec<_> = (0..20).map(exhaust).collect();
+        let counts: Vec<usize> = permits.iter().map(Vec::len).collect();
         assert_eq!(counts[..4], [5_000, 1_000, 800, 640]);
-        assert!(pool.take(20).is_some(), "twenty greedy holders leave room");
-        drop(held);
+        assert!(pool.try_acquire(20).is_some(), "twenty greedy holders leave room");
+        drop(permits);
         let ledger = pool.lock();
-        assert_eq!((ledger.total, ledger.held.len()), (0, 0));
+        assert_eq!((ledger.total, ledger.allocated.len()), (0, 0));
     }
 
     #[test]
-    fn an_ipv6_network_is_one_holder() {
-        let of = |text: &str| network_of(text.parse().unwrap());
-        assert_eq!(of("2001:db8::1"), of("2001:db8::ffff:2"));
-        assert_ne!(of("2001:db8::1"), of("2001:db8:0:1::1"));
-        assert_eq!(of("::ffff:192.0.2.1"), of("192.0.2.1"));
+    fn ipv6_network_counts_as_one_holder() {
+        let network = |text: &str| network_of(text.parse().unwrap());
+        assert_eq!(network("2001:db8::1"), network("2001:db8::ffff:2"));
+        assert_ne!(network("2001:db8::1"), network("2001:db8:0:1::1"));
+        assert_eq!(network("::ffff:192.0.2.1"), network("192.0.2.1"));
     }
 
     proptest! {
         #[test]
-        fn fair_takes_never_exceed_the_pool(
+        fn allocations_never_exceed_capacity(
             capacity in 0usize..200,
-            takes in proptest::collection::vec((0u8..30, 1usize..60), 0..200),
+            requests in proptest::collection::vec((0u8..30, 1usize..60), 0..200),
         ) {
             let mut ledger = Ledger::new(capacity);
-            for (holder, more) in takes {
-                if ledger.allows(holder, more) {
-                    ledger.resize(holder, 0, more);
+            for (holder, additional) in requests {
+                if ledger.allows(holder, additional) {
+                    ledger.resize(holder, 0, additional);
                 }
                 prop_assert!(ledger.total() <= capacity);
-                prop_assert!(ledger.held.values().all(|held| *held <= capacity.div_ceil(2)));
+                prop_assert!(ledger.allocated.values().all(|allocated| *allocated <= capacity.div_ceil(2)));
             }
         }
     }

@@ -4,8 +4,8 @@
 /// Fails when something takes over a tenth more than it did when this was written, or over a tenth less:
 /// then the number is to be changed, and the change has a reason.
 #[track_caller]
-pub fn pin(what: &str, bytes: usize, pinned: usize) {
-    let slack = pinned / 10;
-    let fits = (pinned - slack..=pinned + slack).contains(&bytes);
-    assert!(fits, "{what}: {bytes} bytes, it was {pinned}");
+pub fn assert_size(label: &str, bytes: usize, expected: usize) {
+    let tolerance = expected / 10;
+    let is_within_tolerance = (expected - tolerance..=expected + tolerance).contains(&bytes);
+    assert!(is_within_tolerance, "{label}: {bytes} bytes, it was {expected}");
 }

@@ -3,17 +3,17 @@
 //! All lines have the target `audit` and the same fields, so that a filter sends them elsewhere and
 //! a machine reads them. None holds a secret, a hash or a message.
 
-use super::{Caller, Refusal, RequestOrigin};
+use super::{BrokerError, Caller, RequestOrigin};
 use tertulia_base::names::UserName;
 
 /// Done as asked.
 pub(super) const OK: &str = "ok";
 
 /// Logged in place of an invalid user name, which may be a password in the wrong field.
-pub(super) const NO_NAME: &str = "(no name)";
+pub(super) const INVALID_NAME: &str = "(no name)";
 
 /// One line of the audit log.
-pub(super) struct Act<'a> {
+pub(super) struct AuditEntry<'a> {
     /// What was done.
     pub(super) event: &'static str,
     /// The user that did it, or the name that a failed attempt claimed.
@@ -26,9 +26,9 @@ pub(super) struct Act<'a> {
     pub(super) detail: &'a str,
 }
 
-impl Act<'_> {
+impl AuditEntry<'_> {
     /// Writes the line.
-    pub(super) fn note(&self, origin: &RequestOrigin) {
+    pub(super) fn log(&self, origin: &RequestOrigin) {
         let Self { event, actor, object: (kind, name), outcome, detail } = *self;
         let (address, request_id) = (origin.address.to_canonical(), &*origin.request_id);
         tracing::info!(
@@ -40,37 +40,37 @@ impl Act<'_> {
 
 impl Caller {
     /// Notes what this caller has done.
-    pub(super) fn note(&self, event: &'static str, object: (&'static str, &str), detail: &str) {
+    pub(super) fn audit(&self, event: &'static str, object: (&'static str, &str), detail: &str) {
         let actor = self.name.as_str();
-        Act { event, actor, object, outcome: OK, detail }.note(&self.origin);
+        AuditEntry { event, actor, object, outcome: OK, detail }.log(&self.origin);
     }
 }
 
 /// Logs a refused attempt to register, to log in or to change a password.
-pub(super) fn note_refused(
+pub(super) fn log_rejection(
     event: &'static str,
     name: &str,
-    refusal: &Refusal,
+    error: &BrokerError,
     origin: &RequestOrigin,
 ) {
-    let name = UserName::parse(name).map_or(NO_NAME.to_owned(), |it| it.to_string());
+    let name = UserName::parse(name).map_or(INVALID_NAME.to_owned(), |it| it.to_string());
     let (actor, object) = (name.as_str(), ("user", name.as_str()));
-    Act { event, actor, object, outcome: outcome(refusal), detail: "" }.note(origin);
+    AuditEntry { event, actor, object, outcome: outcome_code(error), detail: "" }.log(origin);
 }
 
 /// A refusal as a short code, for the audit log and metrics.
-pub(super) fn outcome(refusal: &Refusal) -> &'static str {
-    match refusal {
-        Refusal::BadCredentials => "bad_credentials",
-        Refusal::RateLimited { .. } => "rate_limited",
-        Refusal::RegistrationClosed => "closed",
-        Refusal::NameTaken { .. } => "name_taken",
-        Refusal::Invalid(_) => "invalid",
-        Refusal::Unauthenticated => "unauthenticated",
-        Refusal::Forbidden { .. } | Refusal::OutOfScope { .. } | Refusal::NotOwner { .. } => {
-            "forbidden"
-        }
-        Refusal::NotEnoughReplicas { .. } => "unknown",
+pub(super) fn outcome_code(error: &BrokerError) -> &'static str {
+    match error {
+        BrokerError::BadCredentials => "bad_credentials",
+        BrokerError::RateLimited { .. } => "rate_limited",
+        BrokerError::RegistrationClosed => "closed",
+        BrokerError::AlreadyExists { .. } => "name_taken",
+        BrokerError::Invalid(_) => "invalid",
+        BrokerError::Unauthenticated => "unauthenticated",
+        BrokerError::Forbidden { .. }
+        | BrokerError::OutOfScope { .. }
+        | BrokerError::NotOwner { .. } => "forbidden",
+        BrokerError::NotEnoughReplicas { .. } => "unknown",
         _ => "overloaded",
     }
 }

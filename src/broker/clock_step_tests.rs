@@ -8,14 +8,14 @@ use super::{
 };
 use tertulia_protocol::settings::Ordering;
 
-fn grouped(text: &str) -> Vec<OutgoingMessage> {
-    let mut message = OutgoingMessage::of(Body::Text(text.to_owned()));
+fn grouped_message(text: &str) -> Vec<OutgoingMessage> {
+    let mut message = OutgoingMessage::from_body(Body::Text(text.to_owned()));
     message.content.group = Some("g".into());
     vec![message]
 }
 
 #[tokio::test]
-async fn g23_a_group_keeps_its_order_in_a_queue_and_through_a_link() {
+async fn g23_group_order_is_preserved_in_queue_and_through_link() {
     let (broker, clock) = broker_and_clock();
     let (ana, objects, messages) = (user(&broker, "ana").await, &broker.objects, &broker.messages);
     for queue in ["direct", "linked"] {
@@ -27,32 +27,40 @@ async fn g23_a_group_keeps_its_order_in_a_queue_and_through_a_link() {
     objects.put_subscription(&ana, "t", "link", &link).await.unwrap();
     let sends = [("first", 7_200_000), ("second", 3_600_000), ("third", 0)];
     for (text, ahead_ms) in sends {
-        clock.set_ahead_ms(ahead_ms);
-        messages.send(&ana, "direct", grouped(text), Durability::Quorum, None).await.unwrap();
-        messages.publish(&ana, "t", grouped(text), Durability::Quorum, false, None).await.unwrap();
+        clock.set_offset_ms(ahead_ms);
+        messages
+            .send(&ana, "direct", grouped_message(text), Durability::Quorum, None)
+            .await
+            .unwrap();
+        messages
+            .publish(&ana, "t", grouped_message(text), Durability::Quorum, false, None)
+            .await
+            .unwrap();
     }
     for queue in ["direct", "linked"] {
         for (text, _) in sends {
-            let one = ReceiveRequest { max_messages: 1, auto_ack: true, ..Default::default() };
-            let got = messages.receive(&ana, Source::Queue(queue), one, || ()).await.unwrap();
-            assert_eq!(got[0].content.body, Body::Text(text.into()), "{queue}");
+            let request = ReceiveRequest { max_messages: 1, auto_ack: true, ..Default::default() };
+            let received =
+                messages.receive(&ana, Source::Queue(queue), request, || ()).await.unwrap();
+            assert_eq!(received[0].content.body, Body::Text(text.into()), "{queue}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_grouped_message_ages_and_expires_by_the_time_of_its_send() {
+async fn grouped_message_ages_and_expires_by_send_time() {
     let (broker, clock) = broker_and_clock();
     let (ana, objects, messages) = (user(&broker, "ana").await, &broker.objects, &broker.messages);
     for (queue, ahead_ms) in [("before", 3_600_000), ("q", 0)] {
-        clock.set_ahead_ms(ahead_ms);
-        let brief = QueueChange { retention_seconds: Some(100), ..QueueChange::default() };
-        objects.put_queue(&ana, queue, brief).await.unwrap();
-        messages.send(&ana, queue, grouped("x"), Durability::Quorum, None).await.unwrap();
+        clock.set_offset_ms(ahead_ms);
+        let short_retention =
+            QueueChange { retention_seconds: Some(100), ..QueueChange::default() };
+        objects.put_queue(&ana, queue, short_retention).await.unwrap();
+        messages.send(&ana, queue, grouped_message("x"), Durability::Quorum, None).await.unwrap();
     }
     for expected in [(1, 60), (0, 0)] {
         clock.advance_ms(60_000);
-        messages.look_at_heads(None).await;
+        messages.scan_heads(None).await;
         let entry = objects.get_queue(&ana, "q").await.unwrap();
         let stats = messages.queue_stats(&entry).await.unwrap();
         assert_eq!((stats.ready, stats.oldest_age_seconds), expected);

@@ -1,32 +1,32 @@
 //! The members of the cluster and their problems, as far as this node can see.
 
+pub(super) mod exclusion;
 pub mod layout;
 pub(super) mod layout_changes;
-pub(super) mod replacing;
-pub(super) mod resting;
-pub(super) mod stepping_back;
+pub(super) mod replacement;
+pub(super) mod rollback;
 
 use super::access::Access;
-use super::{BrokerParts, BrokerResult, Caller, Page};
+use super::{BrokerDeps, BrokerResult, Caller, Page};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::env::Rng;
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
-use tertulia_base::roster::{Roster, WorkerState};
-use tertulia_base::seams::Rng;
+use tertulia_base::tasks::{TaskRegistry, TaskState};
 use tertulia_metadata::{Catalog, Registers};
-use tertulia_net::membership::{Ailments, Member, Members};
-use tertulia_protocol::layout::members::Layout;
-use tertulia_protocol::layout::seats::Seats;
+use tertulia_net::membership::{Health, Member, Members};
+use tertulia_protocol::layout::members::InitialLayout;
+use tertulia_protocol::layout::versions::Layout;
 use tertulia_replication::operations::Operations;
-use tertulia_replication::operations::stats::Lacking;
+use tertulia_replication::operations::stats::NodeLag;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::repair::Repairer;
 use tokio::sync::watch;
 
 /// What a broker knows of its cluster.
 #[derive(Clone)]
-pub struct ClusterParts {
+pub struct ClusterDeps {
     /// This node.
     pub node: NodeId,
     /// The host and port where clients connect to it.
@@ -34,7 +34,7 @@ pub struct ClusterParts {
     /// The zone of its machine, if configured.
     pub zone: Option<Zone>,
     /// The cluster's first layout, which the cluster's id comes from.
-    pub layout: Layout,
+    pub initial_layout: InitialLayout,
     /// The nodes that gossip knows of, and whether they seem alive.
     pub members: watch::Receiver<Members>,
 }
@@ -70,11 +70,11 @@ pub struct NodeState {
     /// Its release; empty: not known.
     pub version: String,
     /// Queues and topics that it keeps copies of.
-    pub streams: u64,
+    pub replica_count: u64,
     /// What it may lack of these queues and topics.
-    pub lacking: Lacking,
+    pub lag: NodeLag,
     /// What is wrong with its disk and its clock.
-    pub ailments: Ailments,
+    pub health: Health,
     /// The member whose damaged store it has set aside.
     pub replaces: Option<NodeId>,
 }
@@ -91,7 +91,7 @@ pub enum NodeRole {
     /// It replaces a member once it has copied that member's data.
     Learner,
     /// It is no member, and keeps no replicas.
-    Gateway,
+    NonMember,
 }
 
 /// Whether a node seems alive. A hint, never the truth.
@@ -114,22 +114,22 @@ pub struct ClusterControl {
     operations: Arc<Operations>,
     repairer: Arc<Repairer>,
     rng: Arc<dyn Rng>,
-    roster: Arc<Roster>,
-    cluster: ClusterParts,
+    tasks: Arc<TaskRegistry>,
+    cluster: ClusterDeps,
 }
 
 impl ClusterControl {
-    pub(super) fn new(parts: &BrokerParts, access: &Arc<Access>) -> Self {
+    pub(super) fn new(deps: &BrokerDeps, access: &Arc<Access>) -> Self {
         Self {
             access: access.clone(),
-            catalog: parts.registers.catalog().clone(),
-            registers: parts.registers.clone(),
-            coordinator: parts.replication.coordinator.clone(),
-            operations: parts.replication.operations.clone(),
-            repairer: parts.replication.repairer.clone(),
-            rng: parts.rng.clone(),
-            roster: parts.roster.clone(),
-            cluster: parts.cluster.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            coordinator: deps.replication.coordinator.clone(),
+            operations: deps.replication.operations.clone(),
+            repairer: deps.replication.repairer.clone(),
+            rng: deps.rng.clone(),
+            tasks: deps.tasks.clone(),
+            cluster: deps.cluster.clone(),
         }
     }
 
@@ -137,61 +137,61 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `Forbidden`.
-    pub async fn list_workers(&self, by: &Caller) -> BrokerResult<Page<(String, WorkerState)>> {
-        self.access.confirm_admin(by).await?;
-        Ok(Page { items: self.roster.all(), next: None })
+    pub async fn list_tasks(&self, caller: &Caller) -> BrokerResult<Page<(String, TaskState)>> {
+        self.access.confirm_admin(caller).await?;
+        Ok(Page { items: self.tasks.states(), next: None })
     }
 
     /// The problems of this node that do not keep it from serving requests.
     #[must_use]
-    pub fn own_problems(&self) -> Vec<String> {
-        problems_of(self.coordinator.ailments())
+    pub fn local_problems(&self) -> Vec<String> {
+        health_problems(self.coordinator.health())
     }
 
     /// The other members that do not answer.
     #[must_use]
-    pub fn members_away(&self) -> Vec<NodeId> {
-        let others = self.coordinator.layouts().others().into_iter();
-        others.filter(|node| !self.coordinator.is_up(*node)).collect()
+    pub fn offline_peers(&self) -> Vec<NodeId> {
+        let peers = self.coordinator.layouts().peers().into_iter();
+        peers.filter(|node| !self.coordinator.is_up(*node)).collect()
     }
 
     /// The cluster as this node sees it.
     ///
     /// Any user may read it, as it names no users, queues or topics.
     pub async fn state(&self) -> ClusterState {
-        let parts = &self.cluster;
-        let counted = self.operations.streams_by_member().await;
-        let mut gossip = parts.members.borrow().clone();
+        let deps = &self.cluster;
+        let replica_counts = self.operations.streams_by_member().await;
+        let mut gossip = deps.members.borrow().clone();
         // A cluster that was recovered from this one, or that this one was recovered from, may have nodes at
         // the same addresses. Clients must not be sent to them.
-        let first = parts.layout.id();
-        gossip.retain(|_, member| member.layout.is_none_or(|theirs| theirs == first));
-        let layout = self.coordinator.layouts().now();
-        let mut nodes = layout.seats.involved();
+        let initial_id = deps.initial_layout.id();
+        gossip.retain(|_, member| member.layout.is_none_or(|id| id == initial_id));
+        let active = self.coordinator.layouts().current();
+        let mut nodes = active.layout.participants();
         nodes.extend(gossip.keys());
         let members: Vec<NodeState> = nodes
             .into_iter()
-            .map(|node| self.node_state(node, &layout.seats, &gossip, &counted))
+            .map(|node| self.node_state(node, &active.layout, &gossip, &replica_counts))
             // A node that is no member and does not answer is left out.
-            .filter(|node| node.role != NodeRole::Gateway || node.liveness != NodeLiveness::Dead)
+            .filter(|node| node.role != NodeRole::NonMember || node.liveness != NodeLiveness::Dead)
             .collect();
-        let mut problems: Vec<String> = members.iter().filter_map(problem_of).collect();
+        let mut problems: Vec<String> = members.iter().filter_map(node_problem).collect();
         for member in members.iter().filter(|member| member.liveness != NodeLiveness::Dead) {
-            let of_it = problems_of(member.ailments);
-            let name = name_of(member.node, &member.address);
-            problems.extend(of_it.iter().map(|what| format!("{name}: {what}")));
-            if member.ailments.streams_to_copy > 0 {
-                let left = member.ailments.streams_to_copy;
-                problems.push(format!("{name} still has to copy queues and topics: {left}"));
+            let issues = health_problems(member.health);
+            let name = node_label(member.node, &member.address);
+            problems.extend(issues.iter().map(|problem| format!("{name}: {problem}")));
+            if member.health.replicas_pending > 0 {
+                let pending = member.health.replicas_pending;
+                problems.push(format!("{name} still has to copy queues and topics: {pending}"));
             }
         }
         if !self.registers.knows_layout() {
             problems.push("too few of the other members answer this node".to_owned());
         }
         ClusterState {
-            cluster_id: format!("{:016x}", parts.layout.id().hash),
-            node: parts.node,
-            layout_version: layout.seats.version,
+            cluster_id: format!("{:016x}", deps.initial_layout.id().hash),
+            node: deps.node,
+            layout_version: active.layout.version,
             problems,
             members,
         }
@@ -200,50 +200,55 @@ impl ClusterControl {
     fn node_state(
         &self,
         node: NodeId,
-        seats: &Seats,
+        layout: &Layout,
         gossip: &Members,
-        counted: &BTreeMap<NodeId, u64>,
+        replica_counts: &BTreeMap<NodeId, u64>,
     ) -> NodeState {
-        let parts = &self.cluster;
-        let is_me = node == parts.node;
-        let heard: Option<&Member> = gossip.get(&node);
+        let deps = &self.cluster;
+        let is_local = node == deps.node;
+        let gossiped: Option<&Member> = gossip.get(&node);
         // A seat is named after the node that had it first.
-        let has_own_seat = seats.goal().get(&node).is_some_and(|seat| seat.node == node);
-        let role = match (seats.has(node), seats.stays(node)) {
+        let has_own_placement_id =
+            layout.target_members().get(&node).is_some_and(|member| member.node == node);
+        let role = match (layout.is_member(node), layout.is_target_member(node)) {
             (true, false) => NodeRole::Draining,
             (true, true) => NodeRole::Member,
-            (false, true) if has_own_seat => NodeRole::Joining,
+            (false, true) if has_own_placement_id => NodeRole::Joining,
             (false, true) => NodeRole::Learner,
-            (false, false) => NodeRole::Gateway,
+            (false, false) => NodeRole::NonMember,
         };
-        let is_member = role != NodeRole::Gateway;
-        let calls = is_me || self.coordinator.is_up(node);
-        let gossips = is_me || heard.is_some_and(|member| member.is_alive);
+        let is_member = role != NodeRole::NonMember;
+        let is_rpc_up = is_local || self.coordinator.is_up(node);
+        let is_gossip_up = is_local || gossiped.is_some_and(|member| member.is_alive);
         // Only members are called: whether another node is alive is known from gossip alone.
-        let liveness = match (gossips, calls || !is_member) {
+        let liveness = match (is_gossip_up, is_rpc_up || !is_member) {
             (true, true) => NodeLiveness::Alive,
             (false, true) if !is_member => NodeLiveness::Dead,
             (false, false) => NodeLiveness::Dead,
             _ => NodeLiveness::Suspect,
         };
-        let own = |text: &str| if is_me { text.to_owned() } else { String::new() };
+        let if_local = |text: &str| if is_local { text.to_owned() } else { String::new() };
         NodeState {
             node,
-            address: heard.map_or_else(|| own(&parts.address), |member| member.http.clone()),
-            zone: match seats.seat_of(node) {
-                Some(seat) => seat.zone,
-                None => heard.and_then(|member| member.zone),
+            address: gossiped.map_or_else(|| if_local(&deps.address), |member| member.http.clone()),
+            zone: match layout.member(node) {
+                Some(member) => member.zone,
+                None => gossiped.and_then(|member| member.zone),
             },
             liveness,
             role,
-            version: heard
-                .map_or_else(|| own(env!("CARGO_PKG_VERSION")), |member| member.version.clone()),
-            streams: counted.get(&node).copied().unwrap_or(0),
-            lacking: if is_me { Lacking::default() } else { self.operations.lacking(node) },
-            replaces: heard.and_then(|member| member.replaces).filter(|old| seats.has(*old)),
-            ailments: match is_me {
-                true => self.coordinator.ailments(),
-                false => heard.map(|member| member.ailments).unwrap_or_default(),
+            version: gossiped.map_or_else(
+                || if_local(env!("CARGO_PKG_VERSION")),
+                |member| member.version.clone(),
+            ),
+            replica_count: replica_counts.get(&node).copied().unwrap_or(0),
+            lag: if is_local { NodeLag::default() } else { self.operations.lag_of(node) },
+            replaces: gossiped
+                .and_then(|member| member.replaces)
+                .filter(|old| layout.is_member(*old)),
+            health: match is_local {
+                true => self.coordinator.health(),
+                false => gossiped.map(|member| member.health).unwrap_or_default(),
             },
         }
     }
@@ -251,63 +256,63 @@ impl ClusterControl {
 
 /// The problems with its disk and its clock that a node reports, in words.
 #[must_use]
-pub fn problems_of(ailments: Ailments) -> Vec<String> {
-    let Ailments { is_disk_full, damaged_streams: damaged, damaged_messages, .. } = ailments;
-    let clock = problem_of_clock(ailments.seconds_ahead);
-    let room = match (is_disk_full, ailments.is_disk_low) {
+pub fn health_problems(health: Health) -> Vec<String> {
+    let Health { is_disk_full, corrupt_streams: streams, corrupt_messages, .. } = health;
+    let clock = clock_problem(health.clock_offset_seconds);
+    let disk = match (is_disk_full, health.is_disk_low) {
         (true, _) => Some("its disk is full up to the reserve: it stores nothing that is sent"),
         (false, true) => {
             Some("its disk is nearly full: make room, or it soon stores nothing that is sent")
         }
         (false, false) => None,
     };
-    let damaged = match damaged {
+    let streams = match streams {
         0 => None,
         1 => Some("a queue or topic is damaged on its disk; its log names it".to_owned()),
         _ => {
-            Some(format!("{damaged} queues and topics are damaged on its disk; its log names them"))
+            Some(format!("{streams} queues and topics are damaged on its disk; its log names them"))
         }
     };
-    let messages = match damaged_messages {
+    let messages = match corrupt_messages {
         0 => None,
         count => Some(format!("messages are damaged on its disk: {count}; its log names them")),
     };
-    let metadata = ailments.had_damaged_metadata.then(|| {
+    let metadata = health.had_corrupt_metadata.then(|| {
         "its tables were found damaged since it started: check its log and its disk".to_owned()
     });
-    [room.map(str::to_owned), metadata, damaged, messages, clock].into_iter().flatten().collect()
+    [disk.map(str::to_owned), metadata, streams, messages, clock].into_iter().flatten().collect()
 }
 
-fn problem_of_clock(seconds_ahead: i64) -> Option<String> {
-    let way = match seconds_ahead {
+fn clock_problem(offset_seconds: i64) -> Option<String> {
+    let direction = match offset_seconds {
         0 => return None,
         1.. => "ahead of",
         _ => "behind",
     };
-    let seconds = seconds_ahead.unsigned_abs();
+    let seconds = offset_seconds.unsigned_abs();
     Some(format!(
-        "its clock is {seconds} s {way} the time that the cluster goes by: compare the members' clocks, and set \
+        "its clock is {seconds} s {direction} the time that the cluster goes by: compare the members' clocks, and set \
          the wrong one right"
     ))
 }
 
-fn name_of(node: NodeId, address: &str) -> String {
+fn node_label(node: NodeId, address: &str) -> String {
     if address.is_empty() { node.to_string() } else { format!("{node} ({address})") }
 }
 
 /// What is wrong with a node, if anything is.
-fn problem_of(state: &NodeState) -> Option<String> {
-    let node = name_of(state.node, &state.address);
-    let lacks = match state.lacking.streams {
+fn node_problem(state: &NodeState) -> Option<String> {
+    let node = node_label(state.node, &state.address);
+    let lag = match state.lag.streams {
         0 => String::new(),
         streams => {
-            let seconds = state.lacking.oldest.as_secs();
+            let seconds = state.lag.oldest.as_secs();
             format!("may lack what is new in {streams} of its queues and topics, for {seconds} s")
         }
     };
     if let Some(old) = state.replaces {
         return Some(match state.role {
-            NodeRole::Gateway => format!(
+            NodeRole::NonMember => format!(
                 "{node} has set the damaged store of member {old} aside, and waits to replace it; if that lasts, \
                  `tertulia cluster replace {old} {} --dry-run` shows why",
                 state.node
@@ -317,18 +322,18 @@ fn problem_of(state: &NodeState) -> Option<String> {
             ),
         });
     }
-    match (state.liveness, lacks.as_str()) {
-        (_, _) if state.role == NodeRole::Gateway => {
+    match (state.liveness, lag.as_str()) {
+        (_, _) if state.role == NodeRole::NonMember => {
             Some(format!("{node} is no member: it keeps no copies"))
         }
         (NodeLiveness::Alive, _) if state.role == NodeRole::Learner => {
             Some(format!("{node} is no member yet: it copies what it has to know"))
         }
         (NodeLiveness::Alive, "") => None,
-        (NodeLiveness::Alive, lacks) => Some(format!("{node} {lacks}")),
+        (NodeLiveness::Alive, lag) => Some(format!("{node} {lag}")),
         (NodeLiveness::Suspect, "") => Some(format!("{node} can hardly be reached")),
-        (NodeLiveness::Suspect, lacks) => Some(format!("{node} can hardly be reached and {lacks}")),
+        (NodeLiveness::Suspect, lag) => Some(format!("{node} can hardly be reached and {lag}")),
         (NodeLiveness::Dead, "") => Some(format!("{node} does not answer")),
-        (NodeLiveness::Dead, lacks) => Some(format!("{node} does not answer and {lacks}")),
+        (NodeLiveness::Dead, lag) => Some(format!("{node} does not answer and {lag}")),
     }
 }

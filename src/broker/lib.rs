@@ -11,11 +11,11 @@
 
 pub mod access;
 mod audit;
-pub mod backlogs;
 #[cfg(test)]
 mod clock_step_tests;
 pub mod cluster;
 pub mod cursors;
+pub mod error;
 #[cfg(test)]
 mod loading_tests;
 #[cfg(test)]
@@ -26,55 +26,57 @@ pub mod objects;
 #[cfg(test)]
 mod publish_tests;
 mod records;
-pub mod refusal;
 #[cfg(test)]
 mod settings_tests;
+pub mod stats;
 #[cfg(any(test, feature = "checks"))]
 pub mod testing;
 
 pub use access::quotas::{Quota, QuotaChange};
-pub use access::sessions::{NewSession, SessionTerms};
+pub use access::sessions::{NewSession, SessionOptions};
 pub use access::users::UserPatch;
-pub use messages::consumers::{Consumer, End, Farewell, FlowControl, SourceName};
+pub use error::{BrokerError, FieldViolation, Outcome};
+pub use messages::consumers::{CloseMode, Consumer, FlowControl, SourceName, StopReason};
 pub use messages::publish::PublishResult;
 pub use messages::receive::{ReceiveRequest, ReceivedMessage};
 pub use messages::send::{Durability, OutgoingMessage, SendResult, SendStatus};
-pub use messages::settle::{Action, ExtendedLease, Settlement, Verdict};
+pub use messages::settle::{Action, ExtendedLease, SettleStatus, Settlement};
 pub use messages::sources::{Address, Source};
 pub use messages::usage::Usage;
-pub use objects::deletions::{Deleted, Messages};
-pub use objects::ownership::Owned;
+pub use objects::deletions::{DeletionOutcome, MessagePolicy};
+pub use objects::ownership::OwnershipPolicy;
 pub use objects::subscriptions::SubscriptionChange;
-pub use refusal::{Fault, Outcome, Refusal};
-pub use tertulia_protocol::message::envelope::{Body, Content, DeathReason, Died, Reason};
+pub use tertulia_protocol::message::envelope::{
+    Body, Content, DeadLetterInfo, DeadLetterReason, Reason,
+};
 pub use tertulia_protocol::op::ReleaseOutcome;
 pub use tertulia_protocol::settings::{DeliveryChange, Difference, QueueChange, TopicChange};
 
 use access::Access;
-use backlogs::Backlogs;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use cluster::{ClusterControl, ClusterParts};
+use cluster::{ClusterControl, ClusterDeps};
 use messages::Messaging;
 use objects::Objects;
 use records::Records;
 use sha2::{Digest as _, Sha256};
+use stats::StatsCollector;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
 use tertulia_base::memory::{Memory, MemoryFull};
 use tertulia_base::names::UserName;
-use tertulia_base::roster::Roster;
-use tertulia_base::seams::{Clock, Rng};
+use tertulia_base::tasks::TaskRegistry;
 use tertulia_metadata::{ChangeError, Registers};
-use tertulia_protocol::record::{Record, RecordKey, Right};
+use tertulia_protocol::record::{Permission, Record, RecordKey};
 use tertulia_replication::Replication;
-use tertulia_security::{Keys, Passwords, ReceiptSealer};
+use tertulia_security::{Keys, Passwords, ReceiptCipher};
 use tokio_util::sync::CancellationToken;
 
 /// What an operation of the broker answers.
-pub type BrokerResult<T> = Result<T, Refusal>;
+pub type BrokerResult<T> = Result<T, BrokerError>;
 
 /// Who may register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,11 +95,11 @@ pub struct BrokerSettings {
     /// Which clients may register a user; administrators always may.
     pub registration: RegistrationPolicy,
     /// `auth.admin_username` names an administrator, so the first user does not become one.
-    pub admin_configured: bool,
+    pub has_configured_admin: bool,
 }
 
 /// What a broker is made of.
-pub struct BrokerParts {
+pub struct BrokerDeps {
     /// The registers, with the catalog of decided records.
     pub registers: Arc<Registers>,
     /// The cluster's keys.
@@ -111,13 +113,13 @@ pub struct BrokerParts {
     /// The node's part in the replication of streams.
     pub replication: Replication,
     /// Seals receipts.
-    pub receipts: Arc<ReceiptSealer>,
+    pub receipts: Arc<ReceiptCipher>,
     /// Cancelled when the node stops: waits end early.
     pub stopping: CancellationToken,
     /// This node's identity, and its view of the cluster.
-    pub cluster: ClusterParts,
+    pub cluster: ClusterDeps,
     /// The node's background workers and their states.
-    pub roster: Arc<Roster>,
+    pub tasks: Arc<TaskRegistry>,
     /// The memory that clients make this node hold.
     pub memory: Memory,
     /// Settings.
@@ -138,7 +140,7 @@ pub struct Broker {
     /// Members and the layout.
     pub cluster: Arc<ClusterControl>,
     /// What waits where, now and over the last hour.
-    pub backlogs: Arc<Backlogs>,
+    pub stats: Arc<StatsCollector>,
     /// The memory that clients make this node hold.
     pub memory: Memory,
 }
@@ -146,14 +148,14 @@ pub struct Broker {
 impl Broker {
     /// Builds each part on those before it.
     #[must_use]
-    pub fn new(parts: &BrokerParts) -> Self {
-        let records = Arc::new(Records::new(parts));
-        let access = Arc::new(Access::new(parts, &records));
-        let objects = Arc::new(Objects::new(parts, &records, &access));
-        let memory = parts.memory.clone();
-        let messages = Arc::new(Messaging::new(parts, &records, &access, &objects, &memory));
-        let cluster = Arc::new(ClusterControl::new(parts, &access));
-        let backlogs = Arc::new(Backlogs::new(parts, &access, &objects, &cluster));
+    pub fn new(deps: &BrokerDeps) -> Self {
+        let records = Arc::new(Records::new(deps));
+        let access = Arc::new(Access::new(deps, &records));
+        let objects = Arc::new(Objects::new(deps, &records, &access));
+        let memory = deps.memory.clone();
+        let messages = Arc::new(Messaging::new(deps, &records, &access, &objects, &memory));
+        let cluster = Arc::new(ClusterControl::new(deps, &access));
+        let stats = Arc::new(StatsCollector::new(deps, &access, &objects, &cluster));
         Self {
             #[cfg(any(test, feature = "checks"))]
             records,
@@ -161,27 +163,27 @@ impl Broker {
             objects,
             messages,
             cluster,
-            backlogs,
+            stats,
             memory,
         }
     }
 }
 
-impl From<MemoryFull> for Refusal {
+impl From<MemoryFull> for BrokerError {
     fn from(MemoryFull: MemoryFull) -> Self {
-        Self::Overloaded { why: MemoryFull::WHY }
+        Self::Overloaded { reason: MemoryFull::MESSAGE }
     }
 }
 
 /// What a failed change of a record means to a client.
-fn refusal_of_change(error: &ChangeError) -> Refusal {
+fn map_change_error(error: &ChangeError) -> BrokerError {
     match error {
-        ChangeError::Conflict(_) => Refusal::PreconditionFailed,
-        ChangeError::NotStored(why) => Refusal::Overloaded { why },
-        ChangeError::Unknown | ChangeError::Overtaken => {
-            Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }
+        ChangeError::Conflict(_) => BrokerError::PreconditionFailed,
+        ChangeError::NotStored(reason) => BrokerError::Overloaded { reason },
+        ChangeError::Unknown | ChangeError::Superseded => {
+            BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }
         }
-        ChangeError::NoQuorum => Refusal::NotEnoughReplicas { outcome: Outcome::NotStored },
+        ChangeError::NoQuorum => BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored },
     }
 }
 
@@ -193,7 +195,7 @@ pub struct Caller {
     /// The user's name.
     pub name: UserName,
     /// Whether it was an administrator when it was authenticated.
-    pub admin: bool,
+    pub is_admin: bool,
     /// How it was authenticated.
     pub credential: Credential,
     /// Where its request comes from.
@@ -203,7 +205,7 @@ pub struct Caller {
 impl Caller {
     /// The rights that the caller's API key is limited to; `None`: there is no limit.
     #[must_use]
-    pub fn scopes(&self) -> Option<&BTreeSet<Right>> {
+    pub fn scopes(&self) -> Option<&BTreeSet<Permission>> {
         match &self.credential {
             Credential::ApiKey { scopes, .. } => scopes.as_ref(),
             Credential::Session { .. } | Credential::Password { .. } => None,
@@ -244,7 +246,7 @@ pub enum Credential {
         /// Its public id.
         id: ApiKeyId,
         /// The only rights that it gives; `None`: all rights of its user.
-        scopes: Option<BTreeSet<Right>>,
+        scopes: Option<BTreeSet<Permission>>,
     },
     /// User name and password.
     Password {
@@ -287,7 +289,9 @@ pub fn etag(record: &Record) -> String {
 /// Checks `If-Match` (without its quotes; `*` fits all).
 pub(crate) fn check_if_match(if_match: Option<&str>, record: &Record) -> BrokerResult<()> {
     match if_match {
-        Some(wanted) if wanted != "*" && wanted != etag(record) => Err(Refusal::PreconditionFailed),
+        Some(expected) if expected != "*" && expected != etag(record) => {
+            Err(BrokerError::PreconditionFailed)
+        }
         _ => Ok(()),
     }
 }
@@ -301,30 +305,33 @@ mod tests {
 
     fn record(generation: [u8; 16], version: u64) -> Record {
         let generation = Generation(generation);
-        Record { generation, version, state: RecordState::Live, value: Value::Nothing }
+        Record { generation, version, state: RecordState::Live, value: Value::Empty }
     }
 
     proptest! {
         #[test]
-        fn an_etag_names_one_version_of_one_creation(
-            (one, other) in any::<([u8; 16], [u8; 16])>(), version in 0u64..u64::MAX,
+        fn etag_identifies_generation_and_version(
+            (generation, other_generation) in any::<([u8; 16], [u8; 16])>(), version in 0u64..u64::MAX,
         ) {
-            let text = etag(&record(one, version));
-            prop_assert_eq!(text.len(), 22);
-            prop_assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-'));
-            prop_assert_eq!(&text, &etag(&record(one, version)));
-            prop_assert_ne!(&text, &etag(&record(one, version + 1)));
-            prop_assert!(one == other || text != etag(&record(other, version)));
-            prop_assert_eq!(check_if_match(Some(&text), &record(one, version)), Ok(()));
-            let next = check_if_match(Some(&text), &record(one, version + 1));
-            prop_assert_eq!(next, Err(Refusal::PreconditionFailed));
+            let tag = etag(&record(generation, version));
+            prop_assert_eq!(tag.len(), 22);
+            prop_assert!(tag.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-'));
+            prop_assert_eq!(&tag, &etag(&record(generation, version)));
+            prop_assert_ne!(&tag, &etag(&record(generation, version + 1)));
+            prop_assert!(generation == other_generation || tag != etag(&record(other_generation, version)));
+            prop_assert_eq!(check_if_match(Some(&tag), &record(generation, version)), Ok(()));
+            let next = check_if_match(Some(&tag), &record(generation, version + 1));
+            prop_assert_eq!(next, Err(BrokerError::PreconditionFailed));
         }
     }
 
     #[test]
-    fn no_if_match_and_a_star_fit_all() {
+    fn missing_or_wildcard_if_match_always_passes() {
         assert_eq!(check_if_match(None, &record([1; 16], 1)), Ok(()));
         assert_eq!(check_if_match(Some("*"), &record([1; 16], 1)), Ok(()));
-        assert_eq!(check_if_match(Some(""), &record([1; 16], 1)), Err(Refusal::PreconditionFailed));
+        assert_eq!(
+            check_if_match(Some(""), &record([1; 16], 1)),
+            Err(BrokerError::PreconditionFailed)
+        );
     }
 }

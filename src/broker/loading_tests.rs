@@ -19,25 +19,32 @@ use tertulia_store::{RowOp, Table, WriteClass};
 const QUEUES: usize = 6;
 const ROUNDS: usize = 40;
 
-fn named(n: usize) -> String {
+fn queue_name(n: usize) -> String {
     format!("queue-{n}")
 }
 
-async fn send(broker: &Arc<Broker>, by: &Caller, queue: &str, text: String, delay: i32) -> String {
+async fn send(
+    broker: &Arc<Broker>,
+    caller: &Caller,
+    queue: &str,
+    text: String,
+    delay: i32,
+) -> String {
     let due = if delay > 0 { Due::After(delay) } else { Due::Default };
-    let message = OutgoingMessage { due, ..OutgoingMessage::of(Body::Text(text)) };
-    let sent =
-        broker.messages.send(by, queue, vec![message], Durability::Quorum, None).await.unwrap();
-    match &sent[0].status {
+    let message = OutgoingMessage { due, ..OutgoingMessage::from_body(Body::Text(text)) };
+    let results =
+        broker.messages.send(caller, queue, vec![message], Durability::Quorum, None).await.unwrap();
+    match &results[0].status {
         SendStatus::Stored { id, .. } => id.clone(),
         other => panic!("{other:?}"),
     }
 }
 
-async fn receive(broker: &Broker, by: &Caller, queue: &str, wait_seconds: i32) -> Vec<String> {
+async fn receive(broker: &Broker, caller: &Caller, queue: &str, wait_seconds: i32) -> Vec<String> {
     let request =
         ReceiveRequest { max_messages: 100, auto_ack: true, wait_seconds, ..Default::default() };
-    let messages = broker.messages.receive(by, Source::Queue(queue), request, || {}).await.unwrap();
+    let messages =
+        broker.messages.receive(caller, Source::Queue(queue), request, || {}).await.unwrap();
     let text = |body: Body| match body {
         Body::Text(text) => text,
         Body::Binary(_) => panic!("no text"),
@@ -46,11 +53,11 @@ async fn receive(broker: &Broker, by: &Caller, queue: &str, wait_seconds: i32) -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn streams_that_are_let_go_while_they_are_used_lose_and_repeat_nothing() {
+async fn evicting_active_streams_causes_no_loss_or_duplicates() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     for n in 0..QUEUES {
-        broker.objects.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, &queue_name(n), QueueChange::default()).await.unwrap();
     }
     let tasks: Vec<_> = (0..QUEUES * 2)
         .map(|task| {
@@ -58,7 +65,7 @@ async fn streams_that_are_let_go_while_they_are_used_lose_and_repeat_nothing() {
             tokio::spawn(async move {
                 let (mut ids, mut received) = (BTreeSet::new(), Vec::new());
                 for round in 0..ROUNDS {
-                    let queue = named((task + round) % QUEUES);
+                    let queue = queue_name((task + round) % QUEUES);
                     let text = format!("{task} {round}");
                     ids.insert(send(&broker, &ana, &queue, text, 0).await);
                     if round % 3 == 0 {
@@ -77,84 +84,93 @@ async fn streams_that_are_let_go_while_they_are_used_lose_and_repeat_nothing() {
     }
     for n in 0..QUEUES {
         loop {
-            let more = receive(&broker, &ana, &named(n), 0).await;
-            if more.is_empty() {
+            let batch = receive(&broker, &ana, &queue_name(n), 0).await;
+            if batch.is_empty() {
                 break;
             }
-            received.extend(more);
+            received.extend(batch);
         }
     }
-    let all = QUEUES * 2 * ROUNDS;
-    assert_eq!(received.iter().collect::<BTreeSet<_>>().len(), all, "every message came");
-    assert_eq!(received.len(), all, "and none twice");
+    let total = QUEUES * 2 * ROUNDS;
+    assert_eq!(received.iter().collect::<BTreeSet<_>>().len(), total, "every message came");
+    assert_eq!(received.len(), total, "and none twice");
 }
 
 #[tokio::test]
-async fn a_receiver_keeps_its_stream_and_hears_of_what_comes() {
+async fn waiting_consumer_pins_its_stream_and_is_notified() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     for n in 0..QUEUES {
-        broker.objects.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, &queue_name(n), QueueChange::default()).await.unwrap();
     }
-    let (idle, mut idles) = tokio::sync::mpsc::unbounded_channel();
-    let waiting = {
+    let (idle_tx, mut idle_rx) = tokio::sync::mpsc::unbounded_channel();
+    let consumer = {
         let (broker, ana) = (broker.clone(), ana.clone());
         tokio::spawn(async move {
             let request =
                 ReceiveRequest { max_messages: 1, wait_seconds: 20, ..Default::default() };
-            let tell = || idle.send(()).unwrap();
-            broker.messages.receive(&ana, Source::Queue(&named(0)), request, tell).await.unwrap()
+            let on_idle = || idle_tx.send(()).unwrap();
+            broker
+                .messages
+                .receive(&ana, Source::Queue(&queue_name(0)), request, on_idle)
+                .await
+                .unwrap()
         })
     };
-    idles.recv().await.unwrap();
+    idle_rx.recv().await.unwrap();
     for _ in 0..4 {
         for n in 1..QUEUES {
-            send(&broker, &ana, &named(n), "other".to_owned(), 0).await;
+            send(&broker, &ana, &queue_name(n), "other".to_owned(), 0).await;
         }
     }
-    send(&broker, &ana, &named(0), "at last".to_owned(), 0).await;
-    let received = waiting.await.unwrap();
+    send(&broker, &ana, &queue_name(0), "at last".to_owned(), 0).await;
+    let received = consumer.await.unwrap();
     assert!(matches!(&received[0].content.body, Body::Text(text) if text == "at last"));
 }
 
 #[tokio::test]
-async fn what_was_delayed_and_let_go_comes_when_it_is_due() {
+async fn delayed_message_in_evicted_stream_is_delivered_when_due() {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
     for n in 0..QUEUES {
-        broker.objects.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, &queue_name(n), QueueChange::default()).await.unwrap();
     }
-    send(&broker, &ana, &named(0), "later".to_owned(), 60).await;
+    send(&broker, &ana, &queue_name(0), "later".to_owned(), 60).await;
     for _ in 0..4 {
         for n in 1..QUEUES {
-            send(&broker, &ana, &named(n), "other".to_owned(), 0).await;
+            send(&broker, &ana, &queue_name(n), "other".to_owned(), 0).await;
         }
     }
-    let record = broker.records.catalog.queue(&QueueName::parse(&named(0)).unwrap()).unwrap();
+    let record = broker.records.catalog.queue(&QueueName::parse(&queue_name(0)).unwrap()).unwrap();
     let replica = broker.messages.coordinator.replica().clone();
-    assert_eq!(replica.count_loaded(record.generation), None, "it was let go");
+    assert_eq!(replica.loaded_message_count(record.generation), None, "it was let go");
     clock.advance_ms(61_000);
-    let lapses = tokio::spawn(replica.lapses().clone().run());
-    let news = replica.left_over().news.notified();
-    tokio::time::timeout(Duration::from_secs(20), news).await.expect("the broker is told");
-    assert!(replica.left_over().take().contains(&record.generation), "the broker looks at it");
-    lapses.abort();
-    assert_eq!(receive(&broker, &ana, &named(0), 0).await, ["later"]);
+    let timers = tokio::spawn(replica.timers().clone().run());
+    let notified = replica.maintenance_queue().signal.notified();
+    tokio::time::timeout(Duration::from_secs(20), notified).await.expect("the broker is told");
+    assert!(
+        replica.maintenance_queue().take().contains(&record.generation),
+        "the broker looks at it"
+    );
+    timers.abort();
+    assert_eq!(receive(&broker, &ana, &queue_name(0), 0).await, ["later"]);
 }
 
 #[tokio::test]
-async fn r6_what_was_decided_and_let_go_is_on_the_disk_before_the_disk_is_asked() {
+async fn r6_evicted_stream_is_persisted_before_reload() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     let mut generations = Vec::new();
     for n in 0..QUEUES {
-        broker.objects.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
-        let name = QueueName::parse(&named(n)).unwrap();
+        broker.objects.put_queue(&ana, &queue_name(n), QueueChange::default()).await.unwrap();
+        let name = QueueName::parse(&queue_name(n)).unwrap();
         generations.push(broker.records.catalog.queue(&name).unwrap().generation);
     }
-    let id = send(&broker, &ana, &named(0), "leased".to_owned(), 0).await;
-    let Some(MessageId::At(place)) = MessageId::parse(&id, generations[0]) else { panic!("{id}") };
-    let record = broker.records.catalog.queue(&QueueName::parse(&named(0)).unwrap()).unwrap();
+    let id = send(&broker, &ana, &queue_name(0), "leased".to_owned(), 0).await;
+    let Some(MessageId::At(position)) = MessageId::parse(&id, generations[0]) else {
+        panic!("{id}")
+    };
+    let record = broker.records.catalog.queue(&QueueName::parse(&queue_name(0)).unwrap()).unwrap();
     let stream = broker.objects.live_stream(&record).unwrap();
     let replica = broker.messages.coordinator.replica().clone();
     // Keeps the disk busy for a while.
@@ -174,7 +190,7 @@ async fn r6_what_was_decided_and_let_go_is_on_the_disk_before_the_disk_is_asked(
         purpose: Purpose::Deliver,
         counter: 0,
         duration_ms: 60_000,
-        dots: vec![LeaseDot::bare(place)],
+        dots: vec![LeaseDot::without_payload(position)],
         failures: Vec::new(),
     };
     let cell = replica.cell(stream.generation).await.unwrap();
@@ -189,7 +205,7 @@ async fn r6_what_was_decided_and_let_go_is_on_the_disk_before_the_disk_is_asked(
             let _ = tokio::time::timeout(Duration::ZERO, load).await;
         }
     }
-    assert_eq!(replica.count_loaded(stream.generation), None, "it was let go");
+    assert_eq!(replica.loaded_message_count(stream.generation), None, "it was let go");
     let cell = replica.cell(stream.generation).await.unwrap();
     assert_eq!(cell.decide(|state| state.in_flight(SubscriptionId::QUEUE)), 1, "still leased");
 }

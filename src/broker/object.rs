@@ -1,13 +1,13 @@
 //! What queues and topics have in common: a name, an owner, grants, and messages under a key.
 
-use super::{BrokerResult, Refusal};
+use super::{BrokerError, BrokerResult};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::UserId;
 use tertulia_base::names::{QueueName, TopicName};
 use tertulia_metadata::Catalog;
 use tertulia_protocol::record::{
-    Ending, Grant, Grantee, Kind, Queue, Record, RecordKey, Right, Topic, Value,
+    DeletionState, Grant, Grantee, Kind, Permission, Queue, Record, RecordKey, Topic, Value,
 };
 
 /// A queue or a topic.
@@ -15,16 +15,16 @@ pub trait Object: Clone + Send + Sync {
     /// The kind of its record.
     const KIND: Kind;
     /// The kind as a word: `queue` or `topic`.
-    const WORD: &'static str;
+    const KIND_NAME: &'static str;
     /// All rights on it: what its owner holds, and what a grant may give.
-    const RIGHTS: &'static [Right];
-    /// [`Self::RIGHTS`] in words, for refusals.
-    const ANY_RIGHT: &'static str;
+    const PERMISSIONS: &'static [Permission];
+    /// [`Self::PERMISSIONS`] in words, for refusals.
+    const ANY_PERMISSION: &'static str;
     /// The refusal when no object has that name.
-    const NOT_FOUND: Refusal;
+    const NOT_FOUND: BrokerError;
 
     /// The object that a value describes, whatever its record's state.
-    fn of(value: &Value) -> Option<&Self>;
+    fn from_value(value: &Value) -> Option<&Self>;
     /// The value that describes it.
     fn into_value(self) -> Value;
     /// The key of its record, from a name in the path.
@@ -42,7 +42,7 @@ pub trait Object: Clone + Send + Sync {
     /// The rights of other users, to be changed.
     fn grants_mut(&mut self) -> &mut BTreeMap<Grantee, Grant>;
     /// Whether it is being deleted, and how.
-    fn ending(&self) -> Ending;
+    fn deletion(&self) -> DeletionState;
     /// The key that its messages are encrypted with, wrapped.
     fn data_key(&self) -> &[u8];
     /// How many replicas it shall have.
@@ -52,23 +52,23 @@ pub trait Object: Clone + Send + Sync {
     fn with_owner(self, owner: UserId) -> Self;
     /// This object with another ending.
     #[must_use]
-    fn with_ending(self, ending: Ending) -> Self;
+    fn with_deletion(self, deletion: DeletionState) -> Self;
     /// This object, marked as changed at that wall time in ms.
     #[must_use]
-    fn updated(self, now_ms: u64) -> Self;
+    fn with_updated_ms(self, now_ms: u64) -> Self;
 }
 
 macro_rules! object {
-    ($type:ident, $name:ident, $word:literal, $field:literal, $any:literal, $not_found:ident,
-        $owned:ident, [$($right:ident),*]) => {
+    ($type:ident, $name:ident, $kind_name:literal, $field:literal, $any_permission:literal, $not_found:ident,
+        $owned:ident, [$($permission:ident),*]) => {
         impl Object for $type {
             const KIND: Kind = Kind::$type;
-            const WORD: &'static str = $word;
-            const RIGHTS: &'static [Right] = &[$(Right::$right),*];
-            const ANY_RIGHT: &'static str = $any;
-            const NOT_FOUND: Refusal = Refusal::$not_found;
+            const KIND_NAME: &'static str = $kind_name;
+            const PERMISSIONS: &'static [Permission] = &[$(Permission::$permission),*];
+            const ANY_PERMISSION: &'static str = $any_permission;
+            const NOT_FOUND: BrokerError = BrokerError::$not_found;
 
-            fn of(value: &Value) -> Option<&Self> {
+            fn from_value(value: &Value) -> Option<&Self> {
                 match value {
                     Value::$type(object) => Some(object),
                     _ => None,
@@ -79,7 +79,7 @@ macro_rules! object {
             }
             fn key(name: &str) -> BrokerResult<RecordKey> {
                 let name = $name::parse(name);
-                let name = name.map_err(|e| Refusal::invalid($field, "name", e.to_string()))?;
+                let name = name.map_err(|e| BrokerError::invalid($field, "name", e.to_string()))?;
                 Ok(RecordKey::new(Kind::$type, name.as_str()))
             }
             fn owned_by(catalog: &Catalog, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
@@ -98,8 +98,8 @@ macro_rules! object {
             fn grants_mut(&mut self) -> &mut BTreeMap<Grantee, Grant> {
                 &mut self.grants
             }
-            fn ending(&self) -> Ending {
-                self.ending
+            fn deletion(&self) -> DeletionState {
+                self.deletion
             }
             fn data_key(&self) -> &[u8] {
                 &self.data_key
@@ -110,10 +110,10 @@ macro_rules! object {
             fn with_owner(self, owner: UserId) -> Self {
                 Self { owner, ..self }
             }
-            fn with_ending(self, ending: Ending) -> Self {
-                Self { ending, ..self }
+            fn with_deletion(self, deletion: DeletionState) -> Self {
+                Self { deletion, ..self }
             }
-            fn updated(self, now_ms: u64) -> Self {
+            fn with_updated_ms(self, now_ms: u64) -> Self {
                 Self { updated_ms: now_ms, ..self }
             }
         }

@@ -7,7 +7,7 @@
 //! A change applies a rule to the latest version, writes the result by compare-and-swap, and starts again
 //! after a conflict. So without `If-Match` the last writer wins, per field.
 
-use super::{BrokerParts, BrokerResult, Refusal, refusal_of_change};
+use super::{BrokerDeps, BrokerError, BrokerResult, map_change_error};
 use futures_util::future::{FutureExt as _, join_all};
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -17,9 +17,10 @@ use tertulia_metadata::{Catalog, ChangeError, Draft, KeyLocks, Registers};
 use tertulia_protocol::record::{Record, RecordKey, RecordState, Value};
 
 /// How many attempts a change has before the client is told to try again later.
-const TRIES_MAX: usize = 16;
+const ATTEMPTS_MAX: usize = 16;
 
-const CONTENDED: Refusal = Refusal::Overloaded { why: "others keep changing the same record" };
+const CONTENDED: BrokerError =
+    BrokerError::Overloaded { reason: "others keep changing the same record" };
 
 /// What a rule makes of a record's latest version.
 // A step is short-lived and never stored, so boxing the large variant would save nothing.
@@ -45,16 +46,16 @@ pub struct Records {
     pub(super) registers: Arc<Registers>,
     /// Changes that have met a conflict go on one after the other. Otherwise only one of this node's changes
     /// would win each attempt, and the others would run out of attempts.
-    contended: KeyLocks,
+    conflict_locks: KeyLocks,
 }
 
 impl Records {
-    pub(super) fn new(parts: &BrokerParts) -> Self {
-        let (catalog, registers) = (parts.registers.catalog().clone(), parts.registers.clone());
-        Self { catalog, registers, contended: KeyLocks::default() }
+    pub(super) fn new(deps: &BrokerDeps) -> Self {
+        let (catalog, registers) = (deps.registers.catalog().clone(), deps.registers.clone());
+        Self { catalog, registers, conflict_locks: KeyLocks::default() }
     }
 
-    /// Judges a request by this node's copies of the records under `keys`. If `judge` refuses, the copies are
+    /// Judges a request by this node's copies of the records under `keys`. If `check` refuses, the copies are
     /// brought up to date and it judges once more.
     ///
     /// # Errors
@@ -62,29 +63,30 @@ impl Records {
     pub(crate) async fn look_up<T>(
         &self,
         keys: &[RecordKey],
-        judge: impl Fn() -> BrokerResult<T> + Send,
+        check: impl Fn() -> BrokerResult<T> + Send,
     ) -> BrokerResult<T> {
         self.refresh(keys).await?;
-        if let Ok(found) = judge() {
-            return Ok(found);
+        if let Ok(value) = check() {
+            return Ok(value);
         }
         self.confirm_all(keys).await?;
-        judge()
+        check()
     }
 
-    /// The live record under a key; the refusal `missing` if its homes have none either.
+    /// The live record under a key; the refusal `not_found` if its homes have none either.
     pub(crate) async fn find(
         &self,
         key: &RecordKey,
-        missing: Refusal,
+        not_found: BrokerError,
     ) -> BrokerResult<Arc<Record>> {
-        self.look_up(from_ref(key), || self.catalog.live(key).ok_or_else(|| missing.clone())).await
+        self.look_up(from_ref(key), || self.catalog.live(key).ok_or_else(|| not_found.clone()))
+            .await
     }
 
     /// Brings this node's copy of a record up to the latest decided version.
     pub(crate) async fn confirm(&self, key: &RecordKey) -> BrokerResult<()> {
         // Boxed: few requests get here, and all would carry the size of this future.
-        self.registers.confirm(key).boxed().await.map_err(|error| refusal_of_change(&error))
+        self.registers.confirm(key).boxed().await.map_err(|error| map_change_error(&error))
     }
 
     /// Brings this node's copies of several records up to their latest decided versions.
@@ -98,7 +100,7 @@ impl Records {
     /// Asks for those records of which this node may have missed a revocation; usually for none.
     pub(crate) async fn refresh(&self, keys: &[RecordKey]) -> BrokerResult<()> {
         for key in keys {
-            self.registers.ensure(key).await.map_err(|error| refusal_of_change(&error))?;
+            self.registers.ensure_fresh(key).await.map_err(|error| map_change_error(&error))?;
         }
         Ok(())
     }
@@ -106,16 +108,16 @@ impl Records {
     /// Changes a record by a rule, which gets the latest version, or `None` if there never was one. A refusal
     /// of the rule and `Step::Keep` stand only after the record's homes have confirmed the version. If an
     /// earlier attempt may have succeeded, a refusal becomes an unknown outcome.
-    pub(crate) async fn alter(
+    pub(crate) async fn update(
         &self,
         key: &RecordKey,
         rule: impl ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
-        self.alter_with(key, &[], rule).await
+        self.update_with(key, &[], rule).await
     }
 
-    /// [`Self::alter`] for a rule that also reads the records under `related`.
-    pub(crate) async fn alter_with(
+    /// [`Self::update`] for a rule that also reads the records under `related`.
+    pub(crate) async fn update_with(
         &self,
         key: &RecordKey,
         related: &[RecordKey],
@@ -135,22 +137,24 @@ impl Records {
         mut unconfirmed: &[RecordKey],
         rule: &mut dyn ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
-        let mut overtaken: Option<(ChangeError, Generation)> = None;
-        let first = self.catalog.get(key);
-        let (mut is_sure, mut turn) = (false, None);
-        for _ in 0..TRIES_MAX {
+        let mut superseded: Option<(ChangeError, Generation)> = None;
+        let initial = self.catalog.get(key);
+        let (mut is_confirmed, mut guard) = (false, None);
+        for _ in 0..ATTEMPTS_MAX {
             // After an attempt that may have succeeded, no failure means that nothing was stored.
-            let unknown = overtaken.as_ref().map(|(error, _)| refusal_of_change(error));
+            let unknown_outcome = superseded.as_ref().map(|(error, _)| map_change_error(error));
             let latest = self.catalog.get(key);
-            let judged = if rule_on(Rule::ChangesBuildOnTheLatest) { &latest } else { &first };
-            let next = match (rule(judged.as_ref()), &overtaken) {
+            let base = if rule_on(Rule::UpdatesUseLatestVersion) { &latest } else { &initial };
+            let next = match (rule(base.as_ref()), &superseded) {
                 // An earlier attempt may have succeeded, and this record be of a later creation of the name.
-                (Ok(Step::Keep(record)), Some((error, made))) if record.generation != *made => {
-                    return Err(refusal_of_change(error));
+                (Ok(Step::Keep(record)), Some((error, generation)))
+                    if record.generation != *generation =>
+                {
+                    return Err(map_change_error(error));
                 }
-                (Ok(Step::Keep(_)), _) | (Err(_), None) if !is_sure => {
-                    self.confirm(key).await.map_err(|refusal| unknown.unwrap_or(refusal))?;
-                    is_sure = true;
+                (Ok(Step::Keep(_)), _) | (Err(_), None) if !is_confirmed => {
+                    self.confirm(key).await.map_err(|error| unknown_outcome.unwrap_or(error))?;
+                    is_confirmed = true;
                     continue;
                 }
                 (Err(_), None) if !unconfirmed.is_empty() => {
@@ -160,34 +164,37 @@ impl Records {
                 (Ok(Step::Keep(record)), _) => return Ok(record),
                 // It may have been created before, and deleted since: it is not created again.
                 (Ok(Step::Write(_)), Some((error, _))) if !is_live(latest.as_ref()) => {
-                    return Err(refusal_of_change(error));
+                    return Err(map_change_error(error));
                 }
                 (Ok(Step::Write(next)), _) => next,
-                (Err(refusal), None) => return Err(refusal),
-                (Err(_), Some((error, _))) => return Err(refusal_of_change(error)),
+                (Err(error), None) => return Err(error),
+                (Err(_), Some((error, _))) => return Err(map_change_error(error)),
             };
-            let (version, made) = (latest.map_or(0, |record| record.version), next.generation);
+            let (version, generation) =
+                (latest.map_or(0, |record| record.version), next.generation);
             match self.registers.change(key.clone(), version, next).await {
                 Ok(record) => return Ok(record),
-                Err(ChangeError::Conflict(_)) if turn.is_none() => {
-                    (is_sure, turn) = (true, Some(self.contended.take(key).await));
+                Err(ChangeError::Conflict(_)) if guard.is_none() => {
+                    (is_confirmed, guard) = (true, Some(self.conflict_locks.lock(key).await));
                 }
                 Err(ChangeError::Conflict(_)) => {}
                 // If this attempt did succeed, the rule has nothing to change next time.
-                Err(error @ ChangeError::Overtaken) => overtaken = Some((error, made)),
-                Err(error) => return Err(unknown.unwrap_or_else(|| refusal_of_change(&error))),
+                Err(error @ ChangeError::Superseded) => superseded = Some((error, generation)),
+                Err(error) => {
+                    return Err(unknown_outcome.unwrap_or_else(|| map_change_error(&error)));
+                }
             }
         }
-        Err(overtaken.map_or(CONTENDED, |(error, _)| refusal_of_change(&error)))
+        Err(superseded.map_or(CONTENDED, |(error, _)| map_change_error(&error)))
     }
 
     /// Frees a record, whatever its version. Answers whether it was in use until now.
     pub(crate) async fn free(&self, key: &RecordKey) -> BrokerResult<bool> {
-        for _ in 0..TRIES_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             // `None` means free, too: freed sessions and API keys are forgotten.
             let latest = self.catalog.get(key).filter(|record| record.state != RecordState::Free);
             let Some(latest) = latest else { return Ok(false) };
-            if self.swap(key, latest.version, free_draft(&latest)).await?.is_some() {
+            if self.compare_and_swap(key, latest.version, free_draft(&latest)).await?.is_some() {
                 return Ok(true);
             }
         }
@@ -199,17 +206,17 @@ impl Records {
     pub(crate) async fn revoke(&self, key: &RecordKey) -> BrokerResult<()> {
         match self.free(key).await? {
             true => Ok(()),
-            false => self.await_known(key).await,
+            false => self.wait_until_propagated(key).await,
         }
     }
 
     /// Waits until no other node can still act on an older version of a record than this node's.
-    pub(crate) async fn await_known(&self, key: &RecordKey) -> BrokerResult<()> {
-        self.registers.await_known(key).await.map_err(|error| refusal_of_change(&error))
+    pub(crate) async fn wait_until_propagated(&self, key: &RecordKey) -> BrokerResult<()> {
+        self.registers.wait_until_propagated(key).await.map_err(|error| map_change_error(&error))
     }
 
     /// One compare-and-swap; `None` after a conflict with another change.
-    async fn swap(
+    async fn compare_and_swap(
         &self,
         key: &RecordKey,
         version: u64,
@@ -217,8 +224,8 @@ impl Records {
     ) -> BrokerResult<Option<Arc<Record>>> {
         match self.registers.change(key.clone(), version, next).await {
             Ok(record) => Ok(Some(record)),
-            Err(ChangeError::Conflict(_) | ChangeError::Overtaken) => Ok(None),
-            Err(error) => Err(refusal_of_change(&error)),
+            Err(ChangeError::Conflict(_) | ChangeError::Superseded) => Ok(None),
+            Err(error) => Err(map_change_error(&error)),
         }
     }
 
@@ -237,5 +244,5 @@ fn is_live(latest: Option<&Arc<Record>>) -> bool {
 
 /// The draft that frees a record's name.
 pub(crate) fn free_draft(record: &Record) -> Draft {
-    Draft { generation: record.generation, state: RecordState::Free, value: Value::Nothing }
+    Draft { generation: record.generation, state: RecordState::Free, value: Value::Empty }
 }

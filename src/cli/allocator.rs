@@ -8,13 +8,13 @@ use tertulia_base::container;
 
 const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
 /// Under a memory limit below this many bytes, memory counts for more than speed.
-const SMALL_BYTES: usize = 1 << 30;
+const LOW_MEMORY_BYTES: usize = 1 << 30;
 
 /// In a small container, replaces the process by the same program with the setting; the process keeps its id. Returns
 /// if there is no need, if the operator has chosen a value, or if that fails: the node then runs as it is.
-pub(super) fn fit_to_container() {
-    let is_small = container::memory_limit().is_some_and(|bytes| bytes < SMALL_BYTES);
-    if !is_small || std::env::var_os(PURGE_DELAY).is_some() {
+pub(super) fn tune_for_container() {
+    let is_low_memory = container::memory_limit().is_some_and(|bytes| bytes < LOW_MEMORY_BYTES);
+    if !is_low_memory || std::env::var_os(PURGE_DELAY).is_some() {
         return;
     }
     let mut arguments = std::env::args_os();

@@ -1,9 +1,9 @@
 //! `tertulia bench`: from flags to a run, and its figures.
 
 use super::env::{BENCH_PASSWORD_VARIABLE, BENCH_TOKEN_VARIABLE};
-use super::exit::{Ends, FAILURE, USAGE};
+use super::exit::{CliError, FAILURE, USAGE};
 use super::process::print;
-use super::secrets::secret_in;
+use super::secrets::secret_from_file_or_env;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
@@ -12,20 +12,20 @@ use std::io::{BufWriter, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::env::{Spawn as _, SystemNet, SystemSpawn};
 use tertulia_base::limits;
 use tertulia_base::names::QueueName;
 use tertulia_base::rng::SystemRng;
-use tertulia_base::seams::{Spawn as _, SystemNet, SystemSpawn};
 use tertulia_client::Endpoint;
 use tertulia_client::bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
-use tertulia_client::bench::{BenchLogin, BenchParts, Plan, run};
+use tertulia_client::bench::{BenchDeps, BenchLogin, Plan, run};
 use tokio::sync::mpsc;
 
 /// How many producers there are where nothing is said.
-const PRODUCERS: usize = 8;
+const DEFAULT_PRODUCERS: usize = 8;
 
 /// A number of things, within bounds.
-fn within(min: usize, max: usize) -> RangedU64ValueParser<usize> {
+fn in_range(min: usize, max: usize) -> RangedU64ValueParser<usize> {
     RangedU64ValueParser::new().range(min as u64..=max as u64)
 }
 
@@ -58,30 +58,30 @@ pub(super) struct BenchFlags {
     #[arg(long, value_name = "NAME", value_parser = QueueName::parse)]
     queue: Option<QueueName>,
     /// Senders that number their messages [default: 8, or --in-flight if that is fewer]
-    #[arg(long, value_name = "N", value_parser = within(1, PRODUCERS_MAX))]
+    #[arg(long, value_name = "N", value_parser = in_range(1, PRODUCERS_MAX))]
     producers: Option<usize>,
     /// Sends under way at once, all producers together; each takes a connection
     /// [default: one per producer]
-    #[arg(long, value_name = "N", value_parser = within(1, limits::CONNECTIONS_MAX))]
+    #[arg(long, value_name = "N", value_parser = in_range(1, limits::CONNECTIONS_MAX))]
     in_flight: Option<usize>,
     /// Receivers, each with a connection
     #[arg(long, value_name = "N", default_value_t = 2,
-          value_parser = within(1, limits::CONNECTIONS_MAX))]
+          value_parser = in_range(1, limits::CONNECTIONS_MAX))]
     consumers: usize,
     /// Send only: nothing is received, nothing is checked
     #[arg(long, conflicts_with_all = ["consumers", "receive_batch", "drain_seconds"])]
     no_consume: bool,
     /// Messages of one send
     #[arg(long, value_name = "N", default_value_t = 1,
-          value_parser = within(1, limits::SEND_BATCH_MAX))]
+          value_parser = in_range(1, limits::SEND_BATCH_MAX))]
     batch: usize,
     /// Messages of one receive
     #[arg(long, value_name = "N", default_value_t = 100,
-          value_parser = within(1, limits::RECEIVE_BATCH_MAX as usize))]
+          value_parser = in_range(1, limits::RECEIVE_BATCH_MAX as usize))]
     receive_batch: usize,
     /// Bytes of a message's body
     #[arg(long, value_name = "BYTES", default_value_t = 128,
-          value_parser = within(SIZE_BYTES_MIN, limits::MESSAGE_BYTES_MAX as usize))]
+          value_parser = in_range(SIZE_BYTES_MIN, limits::MESSAGE_BYTES_MAX as usize))]
     size: usize,
     /// Messages per second, whatever the answers do; 0: each send follows the last one's answer
     #[arg(long, value_name = "MESSAGES", default_value_t = 0,
@@ -105,24 +105,27 @@ pub(super) struct BenchFlags {
     #[arg(long)]
     progress: bool,
     /// Threads of the bench itself
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = within(1, 64))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = in_range(1, 64))]
     threads: usize,
 }
 
 fn credentials(flags: &BenchFlags) -> anyhow::Result<BenchLogin> {
     if let Some(username) = flags.username.clone() {
-        let Some(password) = secret_in(flags.password_file.as_deref(), BENCH_PASSWORD_VARIABLE)?
+        let Some(password) =
+            secret_from_file_or_env(flags.password_file.as_deref(), BENCH_PASSWORD_VARIABLE)?
         else {
             bail!("--username needs {BENCH_PASSWORD_VARIABLE} or --password-file");
         };
         return Ok(BenchLogin::Password { username, password });
     }
-    let token = secret_in(flags.token_file.as_deref(), BENCH_TOKEN_VARIABLE)?;
+    let token = secret_from_file_or_env(flags.token_file.as_deref(), BENCH_TOKEN_VARIABLE)?;
     Ok(token.map_or(BenchLogin::Register, BenchLogin::Token))
 }
 
-fn plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
-    let producers = flags.producers.unwrap_or(PRODUCERS.min(flags.in_flight.unwrap_or(PRODUCERS)));
+fn build_plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
+    let producers = flags
+        .producers
+        .unwrap_or(DEFAULT_PRODUCERS.min(flags.in_flight.unwrap_or(DEFAULT_PRODUCERS)));
     let in_flight = flags.in_flight.unwrap_or(producers);
     if in_flight < producers {
         bail!("--in-flight {in_flight} leaves none for some of {producers} --producers");
@@ -154,50 +157,50 @@ fn plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
 }
 
 /// `tertulia bench`.
-pub(super) fn bench(flags: &BenchFlags) -> Result<(), Ends> {
-    let fails = |error: anyhow::Error| Ends { code: FAILURE, error };
-    let plan = plan(flags).map_err(|error| Ends { code: USAGE, error })?;
-    let history = flags.history.as_deref().map(created).transpose().map_err(fails)?;
+pub(super) fn bench(flags: &BenchFlags) -> Result<(), CliError> {
+    let fail = |error: anyhow::Error| CliError { code: FAILURE, error };
+    let plan = build_plan(flags).map_err(|error| CliError { code: USAGE, error })?;
+    let history = flags.history.as_deref().map(create_history_file).transpose().map_err(fail)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(flags.threads)
         .enable_all()
         .build()
-        .map_err(|error| Ends::with(FAILURE, error))?;
-    let done = runtime.block_on(async {
-        let (interrupted, interrupts) = mpsc::channel(2);
+        .map_err(|error| CliError::new(FAILURE, error))?;
+    let output = runtime.block_on(async {
+        let (interrupt_tx, interrupts) = mpsc::channel(2);
         SystemSpawn.task(Box::pin(async move {
-            while tokio::signal::ctrl_c().await.is_ok() && interrupted.send(()).await.is_ok() {}
+            while tokio::signal::ctrl_c().await.is_ok() && interrupt_tx.send(()).await.is_ok() {}
         }));
-        let shown = flags.progress || std::io::stderr().is_terminal();
-        let show = |line: &str| eprintln!("{line}");
-        let parts = BenchParts {
+        let show_progress = flags.progress || std::io::stderr().is_terminal();
+        let print_progress = |line: &str| eprintln!("{line}");
+        let deps = BenchDeps {
             net: Arc::new(SystemNet),
             rng: Arc::new(SystemRng),
             spawn: Arc::new(SystemSpawn),
             history,
-            progress: shown.then(|| Box::new(show) as _),
+            progress: show_progress.then(|| Box::new(print_progress) as _),
             interrupts,
         };
-        run(parts, plan).await
+        run(deps, plan).await
     });
     runtime.shutdown_background();
-    let done = done.map_err(|error| Ends::with(FAILURE, error))?;
-    let report = &done.report;
-    for remark in &report.remarks {
-        eprintln!("tertulia bench: {remark}");
+    let output = output.map_err(|error| CliError::new(FAILURE, error))?;
+    let report = &output.report;
+    for warning in &report.warnings {
+        eprintln!("tertulia bench: {warning}");
     }
-    print(&if flags.json { report.json() } else { report.text() })?;
-    done.history.context("the history is cut off").map_err(fails)?;
-    if !report.kept_promises() {
-        return Err(Ends::with(USAGE, anyhow!("the broker broke its promise; see `lost`")));
+    print(&if flags.json { report.to_json() } else { report.to_text() })?;
+    output.history.context("the history is cut off").map_err(fail)?;
+    if !report.guarantees_held() {
+        return Err(CliError::new(USAGE, anyhow!("the broker broke its promise; see `lost`")));
     }
     if report.sent == 0 {
-        return Err(Ends::with(FAILURE, anyhow!("nothing was sent; see `errors`")));
+        return Err(CliError::new(FAILURE, anyhow!("nothing was sent; see `errors`")));
     }
     Ok(())
 }
 
-fn created(path: &Path) -> anyhow::Result<Box<dyn Write + Send>> {
+fn create_history_file(path: &Path) -> anyhow::Result<Box<dyn Write + Send>> {
     let file = File::create(path).with_context(|| path.display().to_string())?;
     Ok(Box::new(BufWriter::with_capacity(1 << 18, file)))
 }

@@ -7,23 +7,23 @@ pub(super) const USAGE: u8 = 2;
 /// The configuration is invalid.
 pub(super) const CONFIGURATION: u8 = 3;
 /// The data directory is in use, or was created with another secret.
-pub(super) const FOLDER: u8 = 4;
+pub(super) const DATA_DIR: u8 = 4;
 /// There was no message to receive.
-pub(super) const NOTHING: u8 = 5;
+pub(super) const NO_MESSAGES: u8 = 5;
 
 /// A fatal error with its exit code.
-pub(super) struct Ends {
+pub(super) struct CliError {
     pub(super) code: u8,
     pub(super) error: anyhow::Error,
 }
 
-impl Ends {
-    pub(super) fn with(code: u8, error: impl Into<anyhow::Error>) -> Self {
+impl CliError {
+    pub(super) fn new(code: u8, error: impl Into<anyhow::Error>) -> Self {
         Self { code, error: error.into() }
     }
 }
 
-impl From<anyhow::Error> for Ends {
+impl From<anyhow::Error> for CliError {
     fn from(error: anyhow::Error) -> Self {
         Self { code: FAILURE, error }
     }

@@ -10,16 +10,16 @@ mod dev;
 mod env;
 mod exit;
 mod process;
-mod recovering;
+mod recover;
 mod remote;
-mod restarting;
+mod restart;
 mod secrets;
 mod serve;
 mod systemd;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
-use exit::Ends;
+use exit::CliError;
 use process::print;
 use serve::ServeFlags;
 use std::ffi::OsString;
@@ -30,7 +30,7 @@ use std::io::ErrorKind;
 #[command(name = "tertulia", version, after_help = EXIT_CODES, args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
-    verb: Option<Verb>,
+    command: Option<Command>,
     #[command(flatten)]
     serve: ServeFlags,
 }
@@ -39,7 +39,7 @@ const EXIT_CODES: &str = "Exit codes: 0 done, 1 failure, 2 usage, 3 settings, 4 
                           use or made with another secret, 5 no message to receive.";
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Run a node (what happens without a verb)
     Serve(ServeFlags),
     /// Print the OpenAPI document
@@ -55,7 +55,7 @@ enum Verb {
     /// Run a cluster of real processes on this machine, to try things out
     Dev(dev::DevFlags),
     #[command(flatten)]
-    Remote(Box<remote::RemoteVerb>),
+    Remote(Box<remote::RemoteCommand>),
     /// Load a running broker, and check that nothing is lost
     Bench(Box<bench::BenchFlags>),
     /// Print what has a shell complete these commands
@@ -70,45 +70,45 @@ enum Verb {
 /// Runs what the command line asks for; returns the exit code.
 #[must_use]
 pub fn run() -> u8 {
-    let cli = Cli::parse_from(verb_first(std::env::args_os().collect()));
-    let done = match cli.verb {
+    let cli = Cli::parse_from(move_command_first(std::env::args_os().collect()));
+    let result = match cli.command {
         None => serve::serve(&cli.serve),
-        Some(Verb::Serve(flags)) => serve::serve(&flags),
-        Some(Verb::Openapi { yaml }) => {
+        Some(Command::Serve(flags)) => serve::serve(&flags),
+        Some(Command::Openapi { yaml }) => {
             print(if yaml { tertulia_api::spec::yaml() } else { tertulia_api::spec::json() })
         }
-        Some(Verb::Ca(flags)) => serve::ca(&flags),
-        Some(Verb::Compact(flags)) => serve::compact(&flags),
-        Some(Verb::Dev(flags)) => dev::dev(&flags),
-        Some(Verb::Remote(verb)) => remote::run(*verb),
-        Some(Verb::Bench(flags)) => bench::bench(&flags),
-        Some(Verb::Completions { shell }) => completions(shell),
+        Some(Command::Ca(flags)) => serve::ca(&flags),
+        Some(Command::Compact(flags)) => serve::compact(&flags),
+        Some(Command::Dev(flags)) => dev::dev(&flags),
+        Some(Command::Remote(command)) => remote::run(*command),
+        Some(Command::Bench(flags)) => bench::bench(&flags),
+        Some(Command::Completions { shell }) => completions(shell),
     };
-    let (code, last_words) = match done {
+    let (code, exit_message) = match result {
         Ok(()) => (0, String::new()),
         // Whoever read what was printed has read enough.
-        Err(Ends { code, error }) if is_broken_pipe(&error) => (code, String::new()),
-        Err(Ends { code, error }) => (code, format!("tertulia: {error:#}\n")),
+        Err(CliError { code, error }) if is_broken_pipe(&error) => (code, String::new()),
+        Err(CliError { code, error }) => (code, format!("tertulia: {error:#}\n")),
     };
-    tertulia_node::telemetry::end_log(&last_words);
+    tertulia_node::telemetry::flush_log(&exit_message);
     code
 }
 
 /// Moves the flags that say which broker is meant behind the verb, where they belong: people write them first.
-fn verb_first(mut words: Vec<OsString>) -> Vec<OsString> {
+fn move_command_first(mut args: Vec<OsString>) -> Vec<OsString> {
     const FLAGS: [&str; 6] = ["--endpoint", "--ca", "--token-file", "--profile", "--output", "-o"];
-    let mut verb = 1;
-    while let Some(word) = words.get(verb).and_then(|word| word.to_str()) {
-        match word.split_once('=') {
-            Some((flag, _)) if FLAGS.contains(&flag) => verb += 1,
-            None if FLAGS.contains(&word) => verb += 2,
+    let mut index = 1;
+    while let Some(arg) = args.get(index).and_then(|arg| arg.to_str()) {
+        match arg.split_once('=') {
+            Some((flag, _)) if FLAGS.contains(&flag) => index += 1,
+            None if FLAGS.contains(&arg) => index += 2,
             _ => {
-                words[1..=verb].rotate_right(1);
+                args[1..=index].rotate_right(1);
                 break;
             }
         }
     }
-    words
+    args
 }
 
 fn is_broken_pipe(error: &anyhow::Error) -> bool {
@@ -116,10 +116,10 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
     io.is_some_and(|error| error.kind() == ErrorKind::BrokenPipe)
 }
 
-fn completions(shell: Shell) -> Result<(), Ends> {
+fn completions(shell: Shell) -> Result<(), CliError> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "tertulia", &mut script);
-    script.extend(remote::names::completion(shell).bytes());
+    script.extend(remote::names::completion_script(shell).bytes());
     print(script)
 }
 
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_and_names_may_begin_like_flags() {
+    fn ids_and_keys_may_start_with_a_hyphen() {
         let parse = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
         assert!(parse("tertulia key delete -hXy_1"));
         assert!(parse("tertulia send orders one --key -order"));

@@ -1,9 +1,9 @@
 //! `tertulia serve`: from settings to a running node, and down again.
 
 use super::env::CLIENT_VARIABLES;
-use super::exit::{CONFIGURATION, Ends, FAILURE, FOLDER};
+use super::exit::{CONFIGURATION, CliError, DATA_DIR, FAILURE};
 use super::process::{print, shutdown_signal};
-use super::{restarting, systemd};
+use super::{restart, systemd};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use rustix::process::{Resource, Rlimit};
@@ -14,15 +14,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;
+use tertulia_base::env::{Clock as _, Spawn as _, SystemSpawn};
 use tertulia_base::rng::SystemRng;
-use tertulia_base::seams::{Clock as _, Spawn as _, SystemSpawn};
 use tertulia_node::config::{self, LogFormat, Overrides, SECRET_VARIABLE, Settings};
+use tertulia_node::deps::Hook;
 use tertulia_node::member_file::MemberFile;
-use tertulia_node::parts::Hook;
-use tertulia_node::telemetry::{self, Lines};
-use tertulia_node::{Node, Parts, StartError, folder, uncertified};
+use tertulia_node::telemetry::{self, LineFormat};
+use tertulia_node::{Node, NodeDeps, StartError, certificate_warning, data_dir};
 use tertulia_security::{ClientCa, ClusterSecret, Keys};
-use tertulia_store::{FileDisk, LockedOrIo, Store, StoreSettings};
+use tertulia_store::{DiskOpenError, FileDisk, Store, StoreSettings};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
@@ -33,11 +33,11 @@ const BUILD_YEAR_MS: u64 = 1_767_225_600_000;
 /// The flag by which a node ends with the process that started it.
 pub(super) const UNTIL_STDIN_CLOSES: &str = "--until-stdin-closes";
 /// How often recorded metrics are moved on.
-const UPKEEP: Duration = Duration::from_secs(5);
+const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a node looks whether its cluster has an administrator by now.
-const SETUP_PERIOD: Duration = Duration::from_secs(1);
+const SETUP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the first words wait for the other nodes.
-const WELCOME_WAIT: Duration = Duration::from_secs(10);
+const BANNER_WAIT: Duration = Duration::from_secs(10);
 /// Pages of the store that are held in memory while it is compacted, in bytes.
 const COMPACT_CACHE_BYTES: usize = 256 << 20;
 /// File descriptors without which a node is of little use.
@@ -90,85 +90,89 @@ impl ServeFlags {
     }
 }
 
-pub(super) fn settings(flags: &ServeFlags) -> Result<Settings, Ends> {
+pub(super) fn load_settings(flags: &ServeFlags) -> Result<Settings, CliError> {
     // Who uses a broker from this shell may start one from it too.
-    let of_clients = |name: &OsStr| CLIENT_VARIABLES.iter().any(|variable| *name == **variable);
-    let variables = std::env::vars_os().filter(|(name, _)| !of_clients(name));
+    let is_client_variable =
+        |name: &OsStr| CLIENT_VARIABLES.iter().any(|variable| *name == **variable);
+    let variables = std::env::vars_os().filter(|(name, _)| !is_client_variable(name));
     config::load(flags.config.as_deref(), variables, &flags.overrides())
-        .map_err(|error| Ends::with(CONFIGURATION, error))
+        .map_err(|error| CliError::new(CONFIGURATION, error))
 }
 
-pub(super) fn secret(settings: &Settings) -> Result<ClusterSecret, Ends> {
+pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError> {
     let from_environment = match std::env::var(SECRET_VARIABLE) {
         Ok(text) if !text.is_empty() => Some(Zeroizing::new(text)),
         Ok(_) | Err(std::env::VarError::NotPresent) => None,
-        Err(error) => return Err(Ends::with(CONFIGURATION, anyhow!("{SECRET_VARIABLE}: {error}"))),
+        Err(error) => {
+            return Err(CliError::new(CONFIGURATION, anyhow!("{SECRET_VARIABLE}: {error}")));
+        }
     };
     let file = settings.secret_file.as_deref();
-    folder::secret(&settings.data_dir, from_environment, file, &SystemRng)
-        .map_err(|error| Ends::with(CONFIGURATION, error))
+    data_dir::load_secret(&settings.data_dir, from_environment, file, &SystemRng)
+        .map_err(|error| CliError::new(CONFIGURATION, error))
 }
 
 /// `tertulia ca`.
-pub(super) fn ca(flags: &ServeFlags) -> Result<(), Ends> {
-    let settings = settings(flags)?;
-    let path = settings.data_dir.join(folder::SECRET);
-    let elsewhere = settings.secret_file.is_some() || std::env::var_os(SECRET_VARIABLE).is_some();
-    if !elsewhere && !path.exists() {
+pub(super) fn ca(flags: &ServeFlags) -> Result<(), CliError> {
+    let settings = load_settings(flags)?;
+    let path = settings.data_dir.join(data_dir::SECRET);
+    let has_external_secret =
+        settings.secret_file.is_some() || std::env::var_os(SECRET_VARIABLE).is_some();
+    if !has_external_secret && !path.exists() {
         let hint = anyhow!("{} does not exist; start the node once first", path.display());
-        return Err(Ends::with(FAILURE, hint));
+        return Err(CliError::new(FAILURE, hint));
     }
-    let keys = Keys::derive(&secret(&settings)?, &settings.cluster.name);
-    print(ClientCa::derive(&keys, &settings.cluster.name, &settings.http.certificate_names).pem())
+    let keys = Keys::derive(&load_secret(&settings)?, &settings.cluster.name);
+    print(ClientCa::derive(&keys, &settings.cluster.name, &settings.http.ca_permitted_names).pem())
 }
 
 /// `tertulia compact`.
-pub(super) fn compact(flags: &ServeFlags) -> Result<(), Ends> {
-    let settings = settings(flags)?;
-    let path = settings.data_dir.join(folder::STORE);
-    let bytes = || FileDisk::taken_bytes(&path).with_context(|| path.display().to_string());
+pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
+    let settings = load_settings(flags)?;
+    let path = settings.data_dir.join(data_dir::STORE);
+    let bytes = || FileDisk::allocated_bytes(&path).with_context(|| path.display().to_string());
     // One that is not there must not be made.
     let before = bytes()?;
-    let store = disk(&settings)?;
+    let store = open_disk(&settings)?;
     Store::compact(&store, &StoreSettings { cache_bytes: COMPACT_CACHE_BYTES, ..settings.store })
-        .map_err(|error| Ends::with(FAILURE, error))?;
+        .map_err(|error| CliError::new(FAILURE, error))?;
     print(format!("{}: {before} bytes before, {} now\n", path.display(), bytes()?))
 }
 
 /// The files of the store, for this process alone.
-pub(super) fn disk(settings: &Settings) -> Result<FileDisk, Ends> {
-    FileDisk::open(settings.data_dir.join(folder::STORE)).map_err(|error| {
-        let code = if matches!(error, LockedOrIo::Locked { .. }) { FOLDER } else { FAILURE };
-        Ends::with(code, error)
+pub(super) fn open_disk(settings: &Settings) -> Result<FileDisk, CliError> {
+    FileDisk::open(settings.data_dir.join(data_dir::STORE)).map_err(|error| {
+        let code = if matches!(error, DiskOpenError::Locked { .. }) { DATA_DIR } else { FAILURE };
+        CliError::new(code, error)
     })
 }
 
 /// `tertulia serve`.
-pub(super) fn serve(flags: &ServeFlags) -> Result<(), Ends> {
-    super::allocator::fit_to_container();
-    let settings = settings(flags)?;
+pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
+    super::allocator::tune_for_container();
+    let settings = load_settings(flags)?;
     let lines = match settings.log.format {
-        LogFormat::Text => Lines::Text,
-        LogFormat::Json => Lines::Json,
+        LogFormat::Text => LineFormat::Text,
+        LogFormat::Json => LineFormat::Json,
     };
     telemetry::init_log(lines, &settings.log.level)
-        .map_err(|error| Ends::with(CONFIGURATION, error))?;
+        .map_err(|error| CliError::new(CONFIGURATION, error))?;
     check_machine()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(|error| Ends::with(FAILURE, error))?;
-    let ended = runtime.block_on(run(settings, flags.until_stdin_closes));
+        .map_err(|error| CliError::new(FAILURE, error))?;
+    let result = runtime.block_on(run(settings, flags.until_stdin_closes));
     // Whatever still hangs on a disk or a hash is not waited for.
     runtime.shutdown_background();
-    ended
+    result
 }
 
-fn check_machine() -> Result<(), Ends> {
+fn check_machine() -> Result<(), CliError> {
     let now_ms = tertulia_base::clock::SystemClock.wall_ms();
     if now_ms < BUILD_YEAR_MS {
         let error = anyhow!("the machine's clock is before this release was built; set it right");
-        return Err(Ends::with(FAILURE, error));
+        return Err(CliError::new(FAILURE, error));
     }
     let limits = rustix::process::getrlimit(Resource::Nofile);
     // Each client takes one; the usual soft limit is far below what the machine allows.
@@ -181,173 +185,173 @@ fn check_machine() -> Result<(), Ends> {
         let error = anyhow!(
             "the process may open {files} files, a node needs {DESCRIPTORS_MIN}; raise `ulimit -n`"
         );
-        return Err(Ends::with(FAILURE, error));
+        return Err(CliError::new(FAILURE, error));
     }
     Ok(())
 }
 
-fn parts(settings: &Settings) -> Result<Parts, Ends> {
+fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
     let data_dir = &settings.data_dir;
     // A first start that finds its port taken, mostly by a broker that runs already, must leave no folder behind.
-    let at = settings.http.listen;
+    let addr = settings.http.listen;
     if !data_dir.exists()
-        && let Err(error) = std::net::TcpListener::bind(at)
+        && let Err(error) = std::net::TcpListener::bind(addr)
     {
-        return Err(Ends::with(FAILURE, StartError::Listen { at, error }));
+        return Err(CliError::new(FAILURE, StartError::Listen { addr, error }));
     }
-    folder::prepare(data_dir).map_err(|error| Ends::with(FOLDER, error))?;
-    let disk = disk(settings)?;
-    let secret = secret(settings)?;
-    let metrics = telemetry::install().map_err(|error| Ends::with(FAILURE, error))?;
-    let rendered = metrics.clone();
-    let mut parts = Parts::system(Arc::new(disk), secret, Arc::new(move || rendered.render()));
-    parts.spawn.task(Box::pin(async move {
+    data_dir::prepare(data_dir).map_err(|error| CliError::new(DATA_DIR, error))?;
+    let disk = open_disk(settings)?;
+    let secret = load_secret(settings)?;
+    let metrics = telemetry::install().map_err(|error| CliError::new(FAILURE, error))?;
+    let handle = metrics.clone();
+    let mut deps = NodeDeps::system(Arc::new(disk), secret, Arc::new(move || handle.render()));
+    deps.spawn.task(Box::pin(async move {
         loop {
-            tokio::time::sleep(UPKEEP).await;
-            metrics.run_upkeep();
+            tokio::time::sleep(METRICS_INTERVAL).await;
+            metrics.run_maintenance();
         }
     }));
-    parts.spawn.task(Box::pin(systemd::report(parts.readiness.subscribe())));
-    parts.admin_password = admin_password(settings)?;
+    deps.spawn.task(Box::pin(systemd::report(deps.readiness.subscribe())));
+    deps.admin_password = admin_password(settings)?;
     // Before the store is opened, which may take long.
-    folder::publish(&data_dir.join(folder::PID), &std::process::id().to_string(), 0o644)
-        .map_err(|error| Ends::with(FOLDER, error))?;
-    Ok(parts)
+    data_dir::publish(&data_dir.join(data_dir::PID), &std::process::id().to_string(), 0o644)
+        .map_err(|error| CliError::new(DATA_DIR, error))?;
+    Ok(deps)
 }
 
 /// The password of the configured administrator. Only the first start needs its file.
-fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, Ends> {
+fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, CliError> {
     let Some(admin) = &settings.auth.first_admin else { return Ok(None) };
     // Not the store: a member that has lost or set aside its store gets the administrator from the others.
     let (file, has_run) =
-        (admin.password_file.display(), settings.data_dir.join(folder::PID).exists());
+        (admin.password_file.display(), settings.data_dir.join(data_dir::PID).exists());
     match std::fs::read_to_string(&admin.password_file).map(Zeroizing::new) {
         Ok(text) => Ok(Some(Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned()))),
         Err(error) if error.kind() == ErrorKind::NotFound && has_run => {
             tracing::info!(%file, "auth.admin_password_file is gone: no administrator is made");
             Ok(None)
         }
-        Err(error) => Err(Ends::with(CONFIGURATION, anyhow!("{file}: {error}"))),
+        Err(error) => Err(CliError::new(CONFIGURATION, anyhow!("{file}: {error}"))),
     }
 }
 
-async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
-    let fails = |error: std::io::Error| Ends::with(FAILURE, error);
-    let mut terminate = signal(SignalKind::terminate()).map_err(fails)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(fails)?;
+async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), CliError> {
+    let fail = |error: std::io::Error| CliError::new(FAILURE, error);
+    let mut terminate = signal(SignalKind::terminate()).map_err(fail)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(fail)?;
     // Elsewhere SIGHUP ends the process, as a closed terminal should.
     let hangup = match &settings.http.certificate {
-        Some(_) => Some(signal(SignalKind::hangup()).map_err(fails)?),
+        Some(_) => Some(signal(SignalKind::hangup()).map_err(fail)?),
         None => None,
     };
-    let left_alone = stdin_closed(until_stdin_closes);
-    let mut parts = parts(&settings)?;
+    let parent_exited = stdin_closed(until_stdin_closes);
+    let mut deps = build_deps(&settings)?;
     if let Some(member) = MemberFile::awaiting_replacement(&settings.data_dir) {
         // A member needs no seeds, so the settings may have none.
         settings.cluster.seeds.extend(member.peers.iter().map(ToString::to_string));
-        parts.replaces = Some(member.node);
+        deps.replaces = Some(member.node);
     }
-    parts.before_serving = Some(publish_files(&parts, &settings));
-    let started = start(parts, &settings, &left_alone, (&mut terminate, &mut interrupt)).await?;
+    deps.before_serving = Some(publish_files(&deps, &settings));
+    let started = start(deps, &settings, &parent_exited, (&mut terminate, &mut interrupt)).await?;
     let node = match started {
         Ok(node) => node,
-        Err(StartError::GivenUp) => return Ok(()),
+        Err(StartError::Cancelled) => return Ok(()),
         Err(error) => {
-            let failed = restarting::with_new_store(&settings.data_dir, &error);
-            return Err(failed.unwrap_or_else(|| Ends::with(code_of(&error), error)));
+            let restart_error = restart::with_new_store(&settings.data_dir, &error);
+            return Err(restart_error.unwrap_or_else(|| CliError::new(exit_code(&error), error)));
         }
     };
-    let greets_and_looks = async {
+    let background = async {
         // The others answer within moments, or it is said that they do not.
-        node.ready_within(WELCOME_WAIT).await;
+        node.wait_until_ready(BANNER_WAIT).await;
         // Nobody may be reading: that is no reason to end, nor to wait.
-        let text = welcome(&settings, &node);
+        let text = banner(&settings, &node);
         SystemSpawn.blocking(Box::new(move || drop(print(text))));
-        tokio::join!(looking(&node, hangup), retire_setup_token(&settings, &node));
+        tokio::join!(reload_on_sighup(&node, hangup), clean_up_setup_token(&settings, &node));
     };
     // A person at the terminal, or the process that started this one, has no load balancer to wait for.
-    let notice = tokio::select! {
-        _ = terminate.recv() => settings.shutdown.notice,
+    let delay = tokio::select! {
+        _ = terminate.recv() => settings.shutdown.delay,
         _ = interrupt.recv() => Some(Duration::ZERO),
-        () = left_alone.cancelled() => Some(Duration::ZERO),
-        why = node.must_end() => {
-            if !node.has_damaged_pages() {
-                return Err(Ends::with(FAILURE, anyhow!(why)));
+        () = parent_exited.cancelled() => Some(Duration::ZERO),
+        reason = node.wait_for_fatal_error() => {
+            if !node.has_corrupt_pages() {
+                return Err(CliError::new(FAILURE, anyhow!(reason)));
             }
-            tracing::error!(why, "restarting to repair the tables");
-            return Err(restarting::restart());
+            tracing::error!(reason, "restarting to repair the tables");
+            return Err(restart::restart());
         }
-        () = greets_and_looks => None,
-        () = restarting::maintain_member_file(&settings.data_dir, &node) => None,
+        () = background => None,
+        () = restart::maintain_member_file(&settings.data_dir, &node) => None,
     };
-    let ending = async {
+    let shutdown = async {
         tokio::select! {
-            () = node.give_notice(notice) => {}
-            why = node.must_end() => return Err(Ends::with(FAILURE, anyhow!(why))),
+            () = node.announce_shutdown(delay) => {}
+            reason = node.wait_for_fatal_error() => return Err(CliError::new(FAILURE, anyhow!(reason))),
         }
         node.stop().await;
         Ok(())
     };
-    unless_told_again((&mut terminate, &mut interrupt), ending).await?
+    unless_signaled((&mut terminate, &mut interrupt), shutdown).await?
 }
 
 /// Writes the files for clients, which must not happen before the data is known to belong to this secret.
-fn publish_files(parts: &Parts, settings: &Settings) -> Hook {
-    let keys = Keys::derive(&parts.secret, &settings.cluster.name);
+fn publish_files(deps: &NodeDeps, settings: &Settings) -> Hook {
+    let keys = Keys::derive(&deps.secret, &settings.cluster.name);
     let ca =
-        ClientCa::derive(&keys, &settings.cluster.name, &settings.http.certificate_names).pem();
+        ClientCa::derive(&keys, &settings.cluster.name, &settings.http.ca_permitted_names).pem();
     let data_dir = settings.data_dir.clone();
     Box::new(move |lacks_admin| {
         let write = |name, text: &str, mode| {
-            folder::publish(&data_dir.join(name), text, mode).map_err(|it| it.to_string())
+            data_dir::publish(&data_dir.join(name), text, mode).map_err(|it| it.to_string())
         };
         if lacks_admin {
-            write(folder::SETUP_TOKEN, &keys.setup_token(), 0o600)?;
+            write(data_dir::SETUP_TOKEN, &keys.setup_token(), 0o600)?;
         }
-        write(folder::CA, &ca, 0o644)
+        write(data_dir::CA, &ca, 0o644)
     })
 }
 
 /// Starts the node. It may wait for long until its cluster is born: it is told to end even then, and has
 /// closed its store when this returns.
 async fn start(
-    parts: Parts,
+    deps: NodeDeps,
     settings: &Settings,
-    left_alone: &CancellationToken,
+    parent_exited: &CancellationToken,
     (terminate, interrupt): (&mut Signal, &mut Signal),
-) -> Result<Result<Node, StartError>, Ends> {
-    let told = CancellationToken::new();
-    let start = Node::start_unless(told.clone().cancelled_owned(), parts, settings.clone());
+) -> Result<Result<Node, StartError>, CliError> {
+    let cancel = CancellationToken::new();
+    let start = Node::start_with_cancel(cancel.clone().cancelled_owned(), deps, settings.clone());
     let mut start = pin!(start);
     tokio::select! {
         started = &mut start => return Ok(started),
         () = shutdown_signal(terminate, interrupt) => {}
-        () = left_alone.cancelled() => {}
+        () = parent_exited.cancelled() => {}
     }
-    told.cancel();
-    unless_told_again((terminate, interrupt), start).await
+    cancel.cancel();
+    unless_signaled((terminate, interrupt), start).await
 }
 
 /// Waits for what brings the node to its end. Told once more, the process does not wait.
-async fn unless_told_again<T>(
+async fn unless_signaled<T>(
     (terminate, interrupt): (&mut Signal, &mut Signal),
-    ending: impl Future<Output = T>,
-) -> Result<T, Ends> {
+    shutdown: impl Future<Output = T>,
+) -> Result<T, CliError> {
     tokio::select! {
-        done = ending => Ok(done),
+        output = shutdown => Ok(output),
         () = shutdown_signal(terminate, interrupt) => {
-            Err(Ends::with(FAILURE, anyhow!("told twice: ended at once")))
+            Err(CliError::new(FAILURE, anyhow!("told twice: ended at once")))
         }
     }
 }
 
-fn code_of(error: &StartError) -> u8 {
+fn exit_code(error: &StartError) -> u8 {
     match error {
-        StartError::WrongSecret { .. } | StartError::OfACluster | StartError::OlderCopy { .. } => {
-            FOLDER
-        }
+        StartError::WrongSecret { .. }
+        | StartError::SeedsMissing
+        | StartError::StaleData { .. } => DATA_DIR,
         StartError::Admin(_)
-        | StartError::Birth(_)
+        | StartError::BootstrapSettings(_)
         | StartError::Certificate(_)
         | StartError::Advertise { .. } => CONFIGURATION,
         _ => FAILURE,
@@ -355,9 +359,9 @@ fn code_of(error: &StartError) -> u8 {
 }
 
 /// Cancelled when standard input ends, if anybody cares.
-fn stdin_closed(matters: bool) -> CancellationToken {
+fn stdin_closed(is_enabled: bool) -> CancellationToken {
     let closed = CancellationToken::new();
-    if matters {
+    if is_enabled {
         let guard = closed.clone().drop_guard();
         SystemSpawn.blocking(Box::new(move || {
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
@@ -367,36 +371,36 @@ fn stdin_closed(matters: bool) -> CancellationToken {
     closed
 }
 
-/// The address of the API in a line of [`welcome`].
-pub(super) fn url_in(line: &str) -> Option<String> {
+/// The address of the API in a line of [`banner`].
+pub(super) fn parse_api_url(line: &str) -> Option<String> {
     line.trim().strip_prefix("API")?.trim().strip_suffix("/v1").map(str::to_owned)
 }
 
 /// Removes the file with the setup token once the cluster has an administrator: the token is void then.
-async fn retire_setup_token(settings: &Settings, node: &Node) {
-    let file = settings.data_dir.join(folder::SETUP_TOKEN);
-    if node.wants_first_admin() {
+async fn clean_up_setup_token(settings: &Settings, node: &Node) {
+    let file = settings.data_dir.join(data_dir::SETUP_TOKEN);
+    if node.needs_first_admin() {
         tracing::info!(file = %file.display(), "the first administrator may register with the setup token");
     }
-    while node.wants_first_admin() {
-        tokio::time::sleep(SETUP_PERIOD).await;
+    while node.needs_first_admin() {
+        tokio::time::sleep(SETUP_POLL_INTERVAL).await;
     }
     // A file that stays behind opens nothing.
     let _ = std::fs::remove_file(file);
 }
 
 /// Looks at the operator's certificate on each SIGHUP, for ever.
-async fn looking(node: &Node, hangup: Option<Signal>) {
+async fn reload_on_sighup(node: &Node, hangup: Option<Signal>) {
     if let Some(mut hangup) = hangup {
         while hangup.recv().await.is_some() {
-            node.look_at_certificate().await;
+            node.reload_certificate().await;
         }
     }
     std::future::pending().await
 }
 
 /// What a newcomer is told: where to click, and a first command that works as it stands.
-fn welcome(settings: &Settings, node: &Node) -> String {
+fn banner(settings: &Settings, node: &Node) -> String {
     let scheme = if settings.http.tls { "https" } else { "http" };
     let local = node.local_addr();
     let host = match &settings.http.advertise {
@@ -405,28 +409,29 @@ fn welcome(settings: &Settings, node: &Node) -> String {
         None => local.to_string(),
     };
     let url = format!("{scheme}://{host}");
-    let ca = settings.data_dir.join(folder::CA);
-    let own = settings.http.tls && settings.http.certificate.is_none();
-    let trust = if own { format!("--cacert {} ", ca.display()) } else { String::new() };
+    let ca = settings.data_dir.join(data_dir::CA);
+    let uses_builtin_ca = settings.http.tls && settings.http.certificate.is_none();
+    let ca_flag =
+        if uses_builtin_ca { format!("--cacert {} ", ca.display()) } else { String::new() };
     let mut text = match node.readiness() {
-        Readiness::NotAMember(why) => format!("Tertulia {VERSION} runs, but {why}.\n\n"),
-        Readiness::NotReady(why) | Readiness::Starting(why) => {
-            format!("Tertulia {VERSION} runs, and is not ready yet: {why}.\n\n")
+        Readiness::NotAMember(reason) => format!("Tertulia {VERSION} runs, but {reason}.\n\n"),
+        Readiness::NotReady(reason) | Readiness::Starting(reason) => {
+            format!("Tertulia {VERSION} runs, and is not ready yet: {reason}.\n\n")
         }
         Readiness::Ready | Readiness::Stopping => format!("Tertulia {VERSION} is ready.\n\n"),
     };
     text += &format!("  Console     {url}/\n  API         {url}/v1\n  Swagger UI  {url}/docs/\n");
-    if own {
+    if uses_builtin_ca {
         text += &format!("  CA file     {}  (what clients trust)\n", ca.display());
     }
     text += &format!("  Data        {}\n\n", settings.data_dir.display());
-    if let Some(why) = uncertified(settings) {
-        text += &format!("Clients cannot connect yet: {why}.\n\n");
+    if let Some(reason) = certificate_warning(settings) {
+        text += &format!("Clients cannot connect yet: {reason}.\n\n");
     }
-    if node.wants_first_admin() {
-        let file = settings.data_dir.join(folder::SETUP_TOKEN);
-        let is_local = settings.admits_local_admin() && settings.http.advertise.is_none();
-        let (who, token) = match is_local {
+    if node.needs_first_admin() {
+        let file = settings.data_dir.join(data_dir::SETUP_TOKEN);
+        let is_local = settings.allows_local_admin() && settings.http.advertise.is_none();
+        let (subject, token) = match is_local {
             true => ("The first user", String::new()),
             false => {
                 let field = format!(",\"setup_token\":\"'\"$(cat {})\"'\"", file.display());
@@ -434,11 +439,11 @@ fn welcome(settings: &Settings, node: &Node) -> String {
             }
         };
         text += &format!(
-            "{who} becomes the administrator:\n\n  curl {trust}-H 'content-type: application/json' \\\n    \
+            "{subject} becomes the administrator:\n\n  curl {ca_flag}-H 'content-type: application/json' \\\n    \
              -d '{{\"username\":\"alice\",\"password\":\"correct horse\"{token}}}' {url}/v1/users\n"
         );
     } else {
-        text += &format!("Is it there?\n\n  curl {trust}{url}/readyz\n");
+        text += &format!("Is it there?\n\n  curl {ca_flag}{url}/readyz\n");
     }
     text
 }

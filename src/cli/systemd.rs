@@ -14,8 +14,8 @@ use tokio::sync::watch;
 pub(super) async fn report(mut readiness: watch::Receiver<Readiness>) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET") else { return };
     loop {
-        let text = text_of(&readiness.borrow_and_update());
-        let sent = || -> io::Result<usize> {
+        let text = format_state(&readiness.borrow_and_update());
+        let send = || -> io::Result<usize> {
             let address = match name.as_bytes().strip_prefix(b"@") {
                 Some(name) => SocketAddr::from_abstract_name(name)?,
                 None => SocketAddr::from_pathname(&name)?,
@@ -24,7 +24,7 @@ pub(super) async fn report(mut readiness: watch::Receiver<Readiness>) {
             socket.set_nonblocking(true)?;
             socket.send_to_addr(text.as_bytes(), &address)
         };
-        if let Err(error) = sent() {
+        if let Err(error) = send() {
             tracing::warn!(%error, "the service manager at NOTIFY_SOCKET cannot be told the node's state");
         }
         if readiness.changed().await.is_err() {
@@ -33,13 +33,13 @@ pub(super) async fn report(mut readiness: watch::Receiver<Readiness>) {
     }
 }
 
-fn text_of(readiness: &Readiness) -> String {
+fn format_state(readiness: &Readiness) -> String {
     match readiness {
         Readiness::Ready => "READY=1\nSTATUS=ready\n".to_owned(),
         // Its start is over: it waits for an administrator.
-        Readiness::NotAMember(why) => format!("READY=1\nSTATUS={why}\n"),
-        Readiness::Starting(why) | Readiness::NotReady(why) => {
-            format!("STATUS={}\n", why.replace('\n', " "))
+        Readiness::NotAMember(reason) => format!("READY=1\nSTATUS={reason}\n"),
+        Readiness::Starting(reason) | Readiness::NotReady(reason) => {
+            format!("STATUS={}\n", reason.replace('\n', " "))
         }
         Readiness::Stopping => "STOPPING=1\nSTATUS=stopping\n".to_owned(),
     }

@@ -13,7 +13,7 @@ pub struct Endpoint {
     pub(super) host: String,
     pub(super) port: u16,
     /// What its certificate has to name; `None`: it speaks plain HTTP.
-    pub(super) name: Option<ServerName<'static>>,
+    pub(super) tls_name: Option<ServerName<'static>>,
     /// The header that names it.
     pub(super) authority: HeaderValue,
 }
@@ -23,20 +23,20 @@ pub struct Endpoint {
 #[error(
     "{0:?} is no endpoint; it looks like https://host:7420, and only one on this machine may begin with http://"
 )]
-pub struct BadEndpoint(String);
+pub struct InvalidEndpoint(String);
 
 impl std::str::FromStr for Endpoint {
-    type Err = BadEndpoint;
+    type Err = InvalidEndpoint;
 
-    fn from_str(text: &str) -> Result<Self, BadEndpoint> {
+    fn from_str(text: &str) -> Result<Self, InvalidEndpoint> {
         Self::parse(text)
     }
 }
 
 impl TryFrom<String> for Endpoint {
-    type Error = BadEndpoint;
+    type Error = InvalidEndpoint;
 
-    fn try_from(text: String) -> Result<Self, BadEndpoint> {
+    fn try_from(text: String) -> Result<Self, InvalidEndpoint> {
         Self::parse(&text)
     }
 }
@@ -65,33 +65,34 @@ impl Endpoint {
     /// Whether it speaks plain HTTP: no certificate says who answers.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        self.name.is_none()
+        self.tls_name.is_none()
     }
 
     /// Reads `https://host[:port]` or `http://localhost[:port]`; the port is the scheme's where none is given.
     ///
     /// # Errors
-    /// [`BadEndpoint`] for another scheme, a path, no host, or plain HTTP to another machine.
-    pub fn parse(text: &str) -> Result<Self, BadEndpoint> {
-        let bad = || BadEndpoint(text.to_owned());
-        let uri: Uri = text.parse().map_err(|_| bad())?;
-        let authority = uri.authority().filter(|a| !a.as_str().contains('@')).ok_or_else(bad)?;
+    /// [`InvalidEndpoint`] for another scheme, a path, no host, or plain HTTP to another machine.
+    pub fn parse(text: &str) -> Result<Self, InvalidEndpoint> {
+        let invalid = || InvalidEndpoint(text.to_owned());
+        let uri: Uri = text.parse().map_err(|_| invalid())?;
+        let authority =
+            uri.authority().filter(|a| !a.as_str().contains('@')).ok_or_else(invalid)?;
         let (is_plain, default_port) = match uri.scheme_str() {
             Some("https") => (false, 443),
             Some("http") => (true, 80),
-            _ => return Err(bad()),
+            _ => return Err(invalid()),
         };
         if uri.path() != "/" || uri.query().is_some() {
-            return Err(bad());
+            return Err(invalid());
         }
         let host = authority.host().trim_matches(['[', ']']).to_owned();
-        let name =
-            Some(ServerName::try_from(host.clone()).map_err(|_| bad())?).filter(|_| !is_plain);
+        let tls_name =
+            Some(ServerName::try_from(host.clone()).map_err(|_| invalid())?).filter(|_| !is_plain);
         let port = authority.port_u16().unwrap_or(default_port);
-        let authority = HeaderValue::from_str(authority.as_str()).map_err(|_| bad())?;
-        Some(Self { host, port, name, authority })
+        let authority = HeaderValue::from_str(authority.as_str()).map_err(|_| invalid())?;
+        Some(Self { host, port, tls_name, authority })
             .filter(|it| !is_plain || it.is_loopback())
-            .ok_or_else(bad)
+            .ok_or_else(invalid)
     }
 }
 
@@ -102,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_https_hosts_or_on_this_machine() {
+    fn endpoint_must_be_https_or_loopback() {
         let endpoint = Endpoint::parse("https://localhost:7420").unwrap();
         assert_eq!((endpoint.host.as_str(), endpoint.port), ("localhost", 7420));
         let endpoint = Endpoint::parse("https://[::1]:7421/").unwrap();
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_survives_its_text() {
+    fn endpoint_round_trips_through_display() {
         for text in ["https://localhost:7420", "http://[::1]:7421", "https://broker.example"] {
             let endpoint = Endpoint::parse(text).unwrap();
             assert_eq!(endpoint.to_string(), text);

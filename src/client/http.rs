@@ -1,8 +1,8 @@
 //! An HTTPS client that costs little: one HTTP/1.1 connection, one request at a time.
 
-use super::CONNECT_TIME;
-use super::answer::{ClientAnswer, Failure, NoConnection};
+use super::CONNECT_TIMEOUT;
 use super::endpoint::Endpoint;
+use super::response::{ConnectError, Response, TransportError};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1;
@@ -15,15 +15,15 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::env::{Net, Spawn};
 use tertulia_base::limits;
-use tertulia_base::seams::{Net, Spawn};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// Bytes of an answer: a full receive, its receipts, and what JSON adds.
-const ANSWER_BYTES_MAX: usize = 4 * limits::RECEIVE_BYTES_MAX;
+const RESPONSE_BYTES_MAX: usize = 4 * limits::RECEIVE_BYTES_MAX;
 
 /// Why there is no client.
 #[derive(Debug, thiserror::Error)]
@@ -46,14 +46,14 @@ pub struct Call<'a> {
     /// The body; empty: none.
     pub body: Bytes,
     /// The `Idempotency-Key`, of a send, publish or receive.
-    pub key: Option<&'a str>,
+    pub idempotency_key: Option<&'a str>,
 }
 
 impl<'a> Call<'a> {
     /// A request without a key.
     #[must_use]
     pub fn new(method: Method, path: &'a str, body: Bytes) -> Self {
-        Self { method, path, body, key: None }
+        Self { method, path, body, idempotency_key: None }
     }
 }
 
@@ -93,11 +93,11 @@ impl Client {
         Ok(Self { net, spawn, tls, endpoints })
     }
 
-    /// A connection that is opened when it is needed, to the endpoint whose turn `turn` is.
+    /// A connection that is opened when it is needed, to the endpoint whose turn `index` is.
     #[must_use]
-    pub fn connection(self: &Arc<Self>, turn: usize) -> Connection {
-        let endpoint = turn % self.endpoints.len();
-        Connection { client: self.clone(), endpoint, open: None, authorization: None }
+    pub fn connection(self: &Arc<Self>, index: usize) -> Connection {
+        let endpoint = index % self.endpoints.len();
+        Connection { client: self.clone(), endpoint, sender: None, authorization: None }
     }
 }
 
@@ -105,7 +105,7 @@ impl Client {
 pub struct Connection {
     client: Arc<Client>,
     endpoint: usize,
-    open: Option<http1::SendRequest<Full<Bytes>>>,
+    sender: Option<http1::SendRequest<Full<Bytes>>>,
     authorization: Option<HeaderValue>,
 }
 
@@ -136,114 +136,120 @@ impl Connection {
     }
 
     /// Turns to the next endpoint.
-    pub fn turn(&mut self) {
-        self.open = None;
+    pub fn next_endpoint(&mut self) {
+        self.sender = None;
         self.endpoint = (self.endpoint + 1) % self.client.endpoints.len();
     }
 
     /// Asks once. A connection that was closed while it was idle is opened anew.
     ///
     /// # Errors
-    /// [`Failure`]; the next request goes to the next endpoint then.
-    pub async fn call(&mut self, call: &Call<'_>, time: Duration) -> Result<ClientAnswer, Failure> {
-        let answer = timeout(time, self.call_untimed(call)).await;
-        let answer = answer.unwrap_or(Err(Failure::Timeout));
-        if answer.is_err() {
-            self.turn();
+    /// [`TransportError`]; the next request goes to the next endpoint then.
+    pub async fn call(
+        &mut self,
+        call: &Call<'_>,
+        limit: Duration,
+    ) -> Result<Response, TransportError> {
+        let result = timeout(limit, self.call_without_timeout(call)).await;
+        let result = result.unwrap_or(Err(TransportError::Timeout));
+        if result.is_err() {
+            self.next_endpoint();
         }
-        answer
+        result
     }
 
-    async fn call_untimed(&mut self, call: &Call<'_>) -> Result<ClientAnswer, Failure> {
-        let mut reused = self.open.is_some();
-        let mut request = self.request(call)?;
+    async fn call_without_timeout(&mut self, call: &Call<'_>) -> Result<Response, TransportError> {
+        let mut is_reused = self.sender.is_some();
+        let mut request = self.build_request(call)?;
         loop {
-            let mut open = match self.open.take() {
-                Some(open) => open,
-                None => self.connect_in_time().await.map_err(Failure::Connect)?,
+            let mut sender = match self.sender.take() {
+                Some(sender) => sender,
+                None => self.connect_with_timeout().await.map_err(TransportError::Connect)?,
             };
-            let sent = match open.ready().await {
-                Ok(()) => open.try_send_request(request).await,
-                Err(_) if reused => {
-                    reused = false;
+            let sent = match sender.ready().await {
+                Ok(()) => sender.try_send_request(request).await,
+                Err(_) if is_reused => {
+                    is_reused = false;
                     continue;
                 }
-                Err(_) => return Err(Failure::Connect(NoConnection::NoBroker)),
+                Err(_) => return Err(TransportError::Connect(ConnectError::Protocol)),
             };
             match sent {
-                Ok(answer) => {
-                    let answer = read(answer).await?;
-                    self.open = Some(open);
-                    return Ok(answer);
+                Ok(response) => {
+                    let response = read_response(response).await?;
+                    self.sender = Some(sender);
+                    return Ok(response);
                 }
                 // Not a byte of it was written.
                 Err(mut error) => match error.take_message() {
-                    Some(unsent) if reused => {
-                        reused = false;
+                    Some(unsent) if is_reused => {
+                        is_reused = false;
                         request = unsent;
                     }
-                    Some(_) => return Err(Failure::Connect(NoConnection::NoBroker)),
-                    None => return Err(Failure::Broken),
+                    Some(_) => return Err(TransportError::Connect(ConnectError::Protocol)),
+                    None => return Err(TransportError::Disconnected),
                 },
             }
         }
     }
 
-    fn request(&self, call: &Call<'_>) -> Result<Request<Full<Bytes>>, Failure> {
+    fn build_request(&self, call: &Call<'_>) -> Result<Request<Full<Bytes>>, TransportError> {
         let authority = self.endpoint().authority.clone();
         let mut request =
             Request::builder().method(call.method.clone()).uri(call.path).header(HOST, authority);
         if !call.body.is_empty() {
             request = request.header(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         }
-        if let Some(key) = call.key {
+        if let Some(key) = call.idempotency_key {
             request = request.header(IDEMPOTENCY_KEY, key);
         }
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization.clone());
         }
         // Paths are made of validated names and receipts; what fits no URL is asked nowhere.
-        let unfit = |_| Failure::Connect(NoConnection::System(io::ErrorKind::InvalidInput));
-        request.body(Full::new(call.body.clone())).map_err(unfit)
+        let invalid = |_| TransportError::Connect(ConnectError::Io(io::ErrorKind::InvalidInput));
+        request.body(Full::new(call.body.clone())).map_err(invalid)
     }
 
-    async fn connect_in_time(&self) -> Result<http1::SendRequest<Full<Bytes>>, NoConnection> {
-        timeout(CONNECT_TIME, self.connect()).await.unwrap_or(Err(NoConnection::Silence))
+    async fn connect_with_timeout(&self) -> Result<http1::SendRequest<Full<Bytes>>, ConnectError> {
+        timeout(CONNECT_TIMEOUT, self.connect()).await.unwrap_or(Err(ConnectError::Timeout))
     }
 
-    async fn connect(&self) -> Result<http1::SendRequest<Full<Bytes>>, NoConnection> {
+    async fn connect(&self) -> Result<http1::SendRequest<Full<Bytes>>, ConnectError> {
         let endpoint = self.endpoint();
         let addresses = tokio::net::lookup_host((endpoint.host.as_str(), endpoint.port)).await;
-        let mut stream = Err(NoConnection::Host);
+        let mut stream = Err(ConnectError::UnknownHost);
         // A password must not leave this machine in the clear, whatever `localhost` is said to be.
         let is_safe = |address: &SocketAddr| !endpoint.is_plain() || address.ip().is_loopback();
-        for address in addresses.map_err(|_| NoConnection::Host)?.filter(is_safe) {
-            stream = self.client.net.connect(address).await.map_err(NoConnection::from);
+        for address in addresses.map_err(|_| ConnectError::UnknownHost)?.filter(is_safe) {
+            stream = self.client.net.connect(address).await.map_err(ConnectError::from);
             if stream.is_ok() {
                 break;
             }
         }
         let mut stream = stream?;
-        if let Some(name) = endpoint.name.clone() {
+        if let Some(name) = endpoint.tls_name.clone() {
             stream = Box::new(self.client.tls.connect(name, stream).await?);
         }
-        let shaken = http1::handshake(TokioIo::new(stream)).await;
-        let (open, connection) = shaken.map_err(|_| NoConnection::NoBroker)?;
+        let handshake = http1::handshake(TokioIo::new(stream)).await;
+        let (sender, connection) = handshake.map_err(|_| ConnectError::Protocol)?;
         self.client.spawn.task(Box::pin(async move {
             // What goes wrong here is what the request is answered with.
             let _ = connection.await;
         }));
-        Ok(open)
+        Ok(sender)
     }
 }
 
-async fn read(answer: hyper::Response<hyper::body::Incoming>) -> Result<ClientAnswer, Failure> {
-    let status = answer.status().as_u16();
-    let retry_after = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+async fn read_response(
+    response: hyper::Response<hyper::body::Incoming>,
+) -> Result<Response, TransportError> {
+    let status = response.status().as_u16();
+    let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
     let retry_after_seconds = retry_after.and_then(|text| text.parse().ok());
-    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-    let body = body.map_err(|_| Failure::Broken)?.to_bytes();
-    Ok(ClientAnswer { status, retry_after_seconds, body })
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+    let body = body.map_err(|_| TransportError::Disconnected)?.to_bytes();
+    Ok(Response { status, retry_after_seconds, body })
 }
 
 #[cfg(test)]
@@ -253,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_token_is_printed() {
+    fn token_is_hidden_from_debug_output() {
         let token = Authorization::bearer("tts_secret").unwrap();
         assert!(!format!("{:?}", token.0).contains("secret"));
         assert!(Authorization::bearer("two\nlines").is_none());

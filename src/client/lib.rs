@@ -8,18 +8,18 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod answer;
 pub mod bench;
 mod endpoint;
 mod http;
+mod response;
 
-pub use answer::{ClientAnswer, Failure, FieldFault, NoConnection, Problem, pause};
-pub use endpoint::{BadEndpoint, Endpoint};
+pub use endpoint::{Endpoint, InvalidEndpoint};
 pub use http::{Authorization, Call, Client, ClientError, Connection};
+pub use response::{ConnectError, FieldError, Problem, Response, TransportError, retry_delay};
 
 use std::time::Duration;
 
 /// Time for a request, waits for messages apart: longer than the broker takes for any.
-pub const REQUEST_TIME: Duration = Duration::from_secs(15);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time to reach a broker and shake hands with it.
-pub const CONNECT_TIME: Duration = Duration::from_secs(5);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

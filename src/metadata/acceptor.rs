@@ -1,18 +1,18 @@
 //! The acceptor: what this node, as a home, promises and accepts; durable before it is answered [R6].
 
 use super::rows;
-use super::version_floor::Floors;
-use super::wire::Version;
+use super::version_floor::SharedFloor;
+use super::wire::KeyVersion;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tertulia_base::env::Spawn;
 use tertulia_base::limits::PULL_RECORDS_BYTES_MAX;
-use tertulia_base::seams::Spawn;
 use tertulia_protocol::record::{RecordKey, RecordState};
 use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Floor};
-use tertulia_store::{Corrupt, NoRoom, ReadError, RowOp, Store, Table, Ticket, WriteClass};
+use tertulia_store::{CorruptRow, NoSpace, ReadError, RowOp, Store, Table, Ticket, WriteClass};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -23,20 +23,20 @@ const FORMAT: u8 = 1;
 const FLOOR_BYTES: usize = 128;
 
 /// Rows read from the store at once.
-const PAGE: usize = 1_000;
+const PAGE_ROWS: usize = 1_000;
 
 /// A name and the state of an acceptor for it.
 type NamedAcceptor = (RecordKey, Acceptor);
 
 /// Why an acceptor does not answer, as a text for people. The proposer counts no vote from it then.
 #[derive(Debug)]
-pub(super) struct Mute(pub(super) &'static str);
+pub(super) struct Unavailable(pub(super) &'static str);
 
-impl From<NoRoom> for Mute {
-    fn from(refused: NoRoom) -> Self {
-        Self(match refused {
-            NoRoom::DiskFull => "the disk is full",
-            NoRoom::Full => "too many writes are waiting for the disk",
+impl From<NoSpace> for Unavailable {
+    fn from(error: NoSpace) -> Self {
+        Self(match error {
+            NoSpace::DiskFull => "the disk is full",
+            NoSpace::QueueFull => "too many writes are waiting for the disk",
         })
     }
 }
@@ -48,27 +48,27 @@ pub(super) fn put(key: Vec<u8>, state: &Acceptor) -> RowOp {
 }
 
 /// Maps any error of a store that cannot be read.
-fn unread<T>(_: T) -> Mute {
-    Mute("the store cannot be read")
+fn read_error<T>(_: T) -> Unavailable {
+    Unavailable("the store cannot be read")
 }
 
 /// Maps any error of a store that closed before it confirmed a write.
-fn closed<T>(_: T) -> Mute {
-    Mute("the store is closed")
+fn closed_error<T>(_: T) -> Unavailable {
+    Unavailable("the store is closed")
 }
 
 /// The answer of an acceptor, with the ticket of the write that has to be durable before it is sent.
-pub(super) struct Asked<T> {
-    pub(super) answer: T,
+pub(super) struct PendingResponse<T> {
+    pub(super) response: T,
     pub(super) ticket: Ticket,
 }
 
 /// A row that cannot be read.
 #[derive(Clone, Copy)]
-struct Damage {
+struct Corruption {
     since: Instant,
     /// Whether this very name was asked for. If not, the key of the row may be damaged, too.
-    is_asked: bool,
+    was_requested: bool,
 }
 
 /// States on their way to the disk, each with its number of unfinished writes.
@@ -78,18 +78,22 @@ type PendingVotes = BTreeMap<RecordKey, (Acceptor, usize)>;
 pub(super) struct Acceptors {
     store: Store,
     spawn: Arc<dyn Spawn>,
-    floors: Arc<Floors>,
+    shared_floor: Arc<SharedFloor>,
     /// States that are not durable yet: the next request builds on them. Each is handed to the store under
     /// this lock, so the store writes them in the order in which they were made.
     pending: Mutex<PendingVotes>,
     /// Names whose rows cannot be read here.
-    damaged: Mutex<BTreeMap<RecordKey, Damage>>,
+    corrupt: Mutex<BTreeMap<RecordKey, Corruption>>,
 }
 
 impl Acceptors {
-    pub(super) fn new(store: Store, spawn: Arc<dyn Spawn>, floors: Arc<Floors>) -> Arc<Self> {
-        let (pending, damaged) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { store, spawn, floors, pending, damaged })
+    pub(super) fn new(
+        store: Store,
+        spawn: Arc<dyn Spawn>,
+        shared_floor: Arc<SharedFloor>,
+    ) -> Arc<Self> {
+        let (pending, corrupt) = (Mutex::default(), Mutex::default());
+        Arc::new(Self { store, spawn, shared_floor, pending, corrupt })
     }
 
     fn pending(&self) -> MutexGuard<'_, PendingVotes> {
@@ -97,70 +101,75 @@ impl Acceptors {
     }
 
     /// A damaged row does not count as absent: a home that forgot a promise must not vote before it is
-    /// [`healed`](Self::heal).
-    fn load(&self, key: &RecordKey) -> Result<Acceptor, Mute> {
+    /// [`is_healed`](Self::heal).
+    fn load(&self, key: &RecordKey) -> Result<Acceptor, Unavailable> {
         let state = match self.store.get(Table::Acceptors, &rows::row_key(key)) {
-            Ok(None) => return Ok(self.floors.get().acceptor()),
+            Ok(None) => return Ok(self.shared_floor.get().acceptor()),
             Ok(Some(row)) if row.tag == FORMAT => postcard::from_bytes(&row.bytes).ok(),
             // If a neighbouring row is damaged, the store cannot tell whether the name has a row.
-            Err(ReadError::Corrupt(Corrupt { key: found, .. })) => {
+            Err(ReadError::Corrupt(CorruptRow { key: found, .. })) => {
                 if let Ok(found) = rows::record_key(&found) {
-                    self.note_damage(&found, found == *key);
+                    self.record_corruption(&found, found == *key);
                 }
-                return Err(unread(()));
+                return Err(read_error(()));
             }
-            other => return Err(unread(other)),
+            other => return Err(read_error(other)),
         };
         state.ok_or_else(|| {
-            self.note_damage(key, true);
-            unread(())
+            self.record_corruption(key, true);
+            read_error(())
         })
     }
 
-    fn note_damage(&self, key: &RecordKey, is_asked: bool) {
-        let mut damaged = self.damaged();
-        let new = Damage { since: Instant::now(), is_asked };
-        damaged.entry(key.clone()).or_insert(new).is_asked |= is_asked;
+    fn record_corruption(&self, key: &RecordKey, was_requested: bool) {
+        let mut corrupt = self.corrupt();
+        let corruption = Corruption { since: Instant::now(), was_requested };
+        corrupt.entry(key.clone()).or_insert(corruption).was_requested |= was_requested;
     }
 
-    fn damaged(&self) -> MutexGuard<'_, BTreeMap<RecordKey, Damage>> {
-        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
+    fn corrupt(&self) -> MutexGuard<'_, BTreeMap<RecordKey, Corruption>> {
+        self.corrupt.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Names whose rows have been unreadable for `time`. `is_name` says whether a record of that name
+    /// Names whose rows have been unreadable for `min_age`. `record_exists` says whether a record of that name
     /// exists; it is asked about names that are known only from the key of a damaged row.
-    pub(super) fn damaged_for(
+    pub(super) fn corrupt_keys(
         &self,
-        time: Duration,
-        is_name: impl Fn(&RecordKey) -> bool,
+        min_age: Duration,
+        record_exists: impl Fn(&RecordKey) -> bool,
     ) -> Vec<RecordKey> {
-        let damaged = self.damaged().clone();
-        let is_due = |(key, it): &(RecordKey, Damage)| {
-            it.since.elapsed() >= time && (it.is_asked || is_name(key))
+        let corrupt = self.corrupt().clone();
+        let is_due = |(key, corruption): &(RecordKey, Corruption)| {
+            corruption.since.elapsed() >= min_age
+                && (corruption.was_requested || record_exists(key))
         };
-        damaged.into_iter().filter(is_due).map(|(key, _)| key).collect()
+        corrupt.into_iter().filter(is_due).map(|(key, _)| key).collect()
     }
 
     /// Durably replaces a row that cannot be read by the state from which this home goes on.
-    pub(super) async fn heal(&self, key: &RecordKey, state: &Acceptor) -> Result<(), Mute> {
-        let written = {
+    pub(super) async fn repair(
+        &self,
+        key: &RecordKey,
+        state: &Acceptor,
+    ) -> Result<(), Unavailable> {
+        let ticket = {
             let pending = self.pending();
             if pending.contains_key(key) || self.load(key).is_ok() {
                 // The row can be read again, or a write of it is under way: that state counts.
-                self.damaged().remove(key);
+                self.corrupt().remove(key);
                 return Ok(());
             }
             let row = put(rows::row_key(key), state);
             let admission = self.store.admit(WriteClass::Reserve, row.bytes())?;
             self.store.submit(admission, vec![row])
         };
-        written.await.map_err(closed)?;
-        self.damaged().remove(key);
+        ticket.await.map_err(closed_error)?;
+        self.corrupt().remove(key);
         Ok(())
     }
 
     /// The state of the acceptor for a record, once it is durable.
-    pub(super) async fn read(&self, key: &RecordKey) -> Result<Acceptor, Mute> {
+    pub(super) async fn read(&self, key: &RecordKey) -> Result<Acceptor, Unavailable> {
         let (state, durable) = {
             let pending = self.pending();
             match pending.get(key) {
@@ -169,74 +178,77 @@ impl Acceptors {
             }
         };
         if let Some(durable) = durable {
-            durable.await.map_err(closed)?;
+            durable.await.map_err(closed_error)?;
         }
         Ok(state)
     }
 
     /// Runs a request on the acceptor of a record, and returns its answer once the new state is durable.
-    pub(super) async fn ask<T, E>(
+    pub(super) async fn execute<T, E>(
         self: &Arc<Self>,
         key: &RecordKey,
         class: WriteClass,
-        ask: impl FnOnce(&mut Acceptor) -> Result<T, E> + Send,
-    ) -> Result<Result<T, E>, Mute> {
-        let asked = self.begin(key, class, |state| Ok((ask(state)?, None)))?;
-        let Asked { answer, ticket } = match asked {
-            Ok(asked) => asked,
-            Err(refused) => return Ok(Err(refused)),
+        operation: impl FnOnce(&mut Acceptor) -> Result<T, E> + Send,
+    ) -> Result<Result<T, E>, Unavailable> {
+        let submitted = self.submit(key, class, |state| Ok((operation(state)?, None)))?;
+        let PendingResponse { response, ticket } = match submitted {
+            Ok(submitted) => submitted,
+            Err(error) => return Ok(Err(error)),
         };
         // The caller may be cancelled: a task of its own keeps the state in `pending` until it is durable.
-        let (done, durable) = oneshot::channel();
-        let (acceptors, written) = (Arc::clone(self), key.clone());
+        let (sender, durable) = oneshot::channel();
+        let (acceptors, written_key) = (Arc::clone(self), key.clone());
         self.spawn.task(Box::pin(async move {
             let is_durable = ticket.await.is_ok();
             if is_durable {
-                acceptors.is_written(&written);
+                acceptors.mark_durable(&written_key);
             }
-            let _ = done.send(is_durable);
+            let _ = sender.send(is_durable);
         }));
         match durable.await {
-            Ok(true) => Ok(Ok(answer)),
-            _ => Err(closed(())),
+            Ok(true) => Ok(Ok(response)),
+            _ => Err(closed_error(())),
         }
     }
 
     /// Runs a request on the acceptor of a record and hands the new state to the store, without waiting for
-    /// the disk: the caller waits, then calls `is_written`. `ask` may add one more row to that commit.
-    pub(super) fn begin<T, E>(
+    /// the disk: the caller waits, then calls `mark_durable`. `operation` may add one more row to that commit.
+    pub(super) fn submit<T, E>(
         &self,
         key: &RecordKey,
         class: WriteClass,
-        ask: impl FnOnce(&mut Acceptor) -> Result<(T, Option<RowOp>), E>,
-    ) -> Result<Result<Asked<T>, E>, Mute> {
+        operation: impl FnOnce(&mut Acceptor) -> Result<(T, Option<RowOp>), E>,
+    ) -> Result<Result<PendingResponse<T>, E>, Unavailable> {
         let mut pending = self.pending();
         let mut state = match pending.get(key) {
             Some((state, _)) => state.clone(),
             None => self.load(key)?,
         };
-        let (answer, beside) = match ask(&mut state) {
-            Ok(answer) => answer,
+        let (response, extra_row) = match operation(&mut state) {
+            Ok(response) => response,
             Err(error) => return Ok(Err(error)),
         };
         let mut ops = vec![put(rows::row_key(key), &state)];
-        ops.extend(beside);
+        ops.extend(extra_row);
         let admission = self.store.admit(class, ops.iter().map(RowOp::bytes).sum())?;
         let ticket = self.store.submit(admission, ops);
         let writes = pending.get(key).map_or(0, |(_, writes)| *writes);
         pending.insert(key.clone(), (state, writes + 1));
-        Ok(Ok(Asked { answer, ticket }))
+        Ok(Ok(PendingResponse { response, ticket }))
     }
 
     /// Removes registers that are free at these versions, with their records, in one commit. Returns those
     /// that were removed: a register that is being written stays [F28].
-    pub(super) fn remove(&self, names: Vec<Version>) -> Result<(Vec<Version>, Ticket), Mute> {
+    pub(super) fn remove(
+        &self,
+        names: Vec<KeyVersion>,
+    ) -> Result<(Vec<KeyVersion>, Ticket), Unavailable> {
         let pending = self.pending();
         let (mut floor, mut ops, mut removed) = (Floor::default(), Vec::new(), Vec::new());
         for (key, version) in names {
             let state = self.load(&key)?;
-            let is_free = |it: &Accepted| {
-                (it.record.state, it.record.version) == (RecordState::Free, version)
+            let is_free = |vote: &Accepted| {
+                (vote.record.state, vote.record.version) == (RecordState::Free, version)
             };
             if pending.contains_key(&key) || !state.accepted.as_ref().is_none_or(is_free) {
                 continue;
@@ -251,68 +263,73 @@ impl Acceptors {
         }
         let bytes = ops.iter().map(RowOp::bytes).sum::<usize>() + FLOOR_BYTES;
         let admission = self.store.admit(WriteClass::Reserve, bytes)?;
-        ops.push(self.floors.raise(floor));
+        ops.push(self.shared_floor.raise(floor));
         Ok((removed, self.store.submit(admission, ops)))
     }
 
-    /// The states of the names that `wanted` accepts, in order, from the one after `after`; and the name
-    /// after which the next page begins. A damaged row is an error only if its name is `needed`.
+    /// The states of the names that `include` accepts, in order, from the one after `after`; and the name
+    /// after which the next page begins. A damaged row is an error only if its name is `is_required`.
     pub(super) async fn page(
         &self,
         after: Option<&RecordKey>,
-        wanted: impl Fn(&RecordKey) -> bool,
-        needed: impl Fn(&RecordKey) -> bool,
-    ) -> Result<(Vec<NamedAcceptor>, Option<RecordKey>), Mute> {
+        include: impl Fn(&RecordKey) -> bool,
+        is_required: impl Fn(&RecordKey) -> bool,
+    ) -> Result<(Vec<NamedAcceptor>, Option<RecordKey>), Unavailable> {
         // Promises may still be on their way to the disk.
-        self.store.barrier().await.map_err(closed)?;
+        self.store.barrier().await.map_err(closed_error)?;
         let from = after.map(rows::row_key);
         let from = from.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let read =
-            self.store.scan(Table::Acceptors, from, Bound::Unbounded, PAGE).map_err(unread)?;
-        let (mut is_end, mut bytes) = (read.len() < PAGE, 0);
+        let scanned = self
+            .store
+            .scan(Table::Acceptors, from, Bound::Unbounded, PAGE_ROWS)
+            .map_err(read_error)?;
+        let (mut is_last_page, mut bytes) = (scanned.len() < PAGE_ROWS, 0);
         let (mut states, mut last) = (Vec::new(), None);
-        for (row_key, row) in read {
-            let key = rows::record_key(&row_key).map_err(unread)?;
-            let is_sound = row.is_ok();
+        for (row_key, row) in scanned {
+            let key = rows::record_key(&row_key).map_err(read_error)?;
+            let is_intact = row.is_ok();
             let row = row.ok().filter(|row| row.tag == FORMAT);
-            if row.is_none() && needed(&key) {
-                self.note_damage(&key, false);
-                return Err(unread(()));
+            if row.is_none() && is_required(&key) {
+                self.record_corruption(&key, false);
+                return Err(read_error(()));
             }
-            if let Some(row) = row.filter(|_| wanted(&key)) {
+            if let Some(row) = row.filter(|_| include(&key)) {
                 bytes += row_key.len() + row.bytes.len();
                 // A single state always fits a frame, and so do several up to this size.
                 if !states.is_empty() && bytes > PULL_RECORDS_BYTES_MAX {
-                    is_end = false;
+                    is_last_page = false;
                     break;
                 }
-                states.push((key.clone(), postcard::from_bytes(&row.bytes).map_err(unread)?));
+                states.push((key.clone(), postcard::from_bytes(&row.bytes).map_err(read_error)?));
             }
             // The key of a damaged row may be wrong, so the next page cannot begin after it.
-            last = is_sound.then_some(key).or(last);
+            last = is_intact.then_some(key).or(last);
         }
-        Ok((states, last.filter(|_| !is_end)))
+        Ok((states, last.filter(|_| !is_last_page)))
     }
 
     /// Removes the states of some names. There must be no requests for them meanwhile.
-    pub(super) async fn shed(&self, is_old: impl Fn(&RecordKey) -> bool) -> Result<(), Mute> {
+    pub(super) async fn remove_stale(
+        &self,
+        is_stale: impl Fn(&RecordKey) -> bool,
+    ) -> Result<(), Unavailable> {
         let mut after: Option<Vec<u8>> = None;
         loop {
-            self.store.barrier().await.map_err(closed)?;
+            self.store.barrier().await.map_err(closed_error)?;
             let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let keys = self.store.keys(Table::Acceptors, from, Bound::Unbounded, PAGE);
-            let keys = keys.map_err(unread)?;
+            let keys = self.store.keys(Table::Acceptors, from, Bound::Unbounded, PAGE_ROWS);
+            let keys = keys.map_err(read_error)?;
             // The key of a damaged row may be wrong: going on after it could find the same rows for ever.
             after = keys.iter().rfind(|(_, size)| size.is_some()).map(|(key, _)| key.clone());
-            let is_old =
-                |row_key: &Vec<u8>| rows::record_key(row_key).is_ok_and(|key| is_old(&key));
-            let old = keys.into_iter().map(|(key, _)| key).filter(is_old);
+            let is_stale =
+                |row_key: &Vec<u8>| rows::record_key(row_key).is_ok_and(|key| is_stale(&key));
+            let stale = keys.into_iter().map(|(key, _)| key).filter(is_stale);
             let ops: Vec<RowOp> =
-                old.map(|key| RowOp::Delete { table: Table::Acceptors, key }).collect();
+                stale.map(|key| RowOp::Delete { table: Table::Acceptors, key }).collect();
             if !ops.is_empty() {
                 let bytes = ops.iter().map(RowOp::bytes).sum();
                 let admission = self.store.admit(WriteClass::Reserve, bytes)?;
-                self.store.submit(admission, ops).await.map_err(closed)?;
+                self.store.submit(admission, ops).await.map_err(closed_error)?;
             }
             if after.is_none() {
                 return Ok(());
@@ -327,35 +344,36 @@ impl Acceptors {
         self: &Arc<Self>,
         floor: Floor,
         states: Vec<NamedAcceptor>,
-    ) -> Result<Vec<(RecordKey, Accepted)>, Mute> {
-        let raised = {
+    ) -> Result<Vec<(RecordKey, Accepted)>, Unavailable> {
+        let ticket = {
             let _pending = self.pending();
             let admission = self.store.admit(WriteClass::Reserve, FLOOR_BYTES)?;
-            self.store.submit(admission, vec![self.floors.raise(floor)])
+            self.store.submit(admission, vec![self.shared_floor.raise(floor)])
         };
-        raised.await.map_err(closed)?;
+        ticket.await.map_err(closed_error)?;
         // The floor's ballot is of forgotten names: for a name without a row nothing was promised.
-        let unknown = self.floors.get().acceptor();
-        let join = |own: &mut Acceptor, theirs: &Acceptor| {
-            let before = own.clone();
-            if before == unknown && theirs.accepted.is_some() {
-                own.promised = Ballot::default();
+        let absent = self.shared_floor.get().acceptor();
+        let join = |local: &mut Acceptor, remote: &Acceptor| {
+            let before = local.clone();
+            if before == absent && remote.accepted.is_some() {
+                local.promised = Ballot::default();
             }
-            let is_sure = own.join(theirs);
+            let is_certain = local.join(remote);
             // A state that did not change is not written.
-            if *own == before { Err(is_sure) } else { Ok(is_sure) }
+            if *local == before { Err(is_certain) } else { Ok(is_certain) }
         };
-        let (join, mut unsure) = (&join, Vec::new());
-        let merging = states.into_iter().map(|(key, theirs)| async move {
-            let merged = self.ask(&key, WriteClass::Reserve, |own| join(own, &theirs)).await;
-            merged.map(|(Ok(is_sure) | Err(is_sure))| {
-                theirs.accepted.filter(|_| !is_sure).map(|vote| (key, vote))
+        let (join, mut uncertain) = (&join, Vec::new());
+        let merges = states.into_iter().map(|(key, remote)| async move {
+            let merged =
+                self.execute(&key, WriteClass::Reserve, |local| join(local, &remote)).await;
+            merged.map(|(Ok(is_certain) | Err(is_certain))| {
+                remote.accepted.filter(|_| !is_certain).map(|vote| (key, vote))
             })
         });
-        for merged in join_all(merging).await {
-            unsure.extend(merged?);
+        for merged in join_all(merges).await {
+            uncertain.extend(merged?);
         }
-        Ok(unsure)
+        Ok(uncertain)
     }
 
     /// Durably takes a vote that [`merge`](Self::merge) has left out: see [`Acceptor::salvage`].
@@ -363,16 +381,16 @@ impl Acceptors {
         self: &Arc<Self>,
         key: &RecordKey,
         vote: Accepted,
-    ) -> Result<(), Mute> {
-        let salvage = |own: &mut Acceptor| {
-            own.salvage(vote);
+    ) -> Result<(), Unavailable> {
+        let salvage = |local: &mut Acceptor| {
+            local.salvage(vote);
             Ok(())
         };
-        self.ask(key, WriteClass::Reserve, salvage).await?
+        self.execute(key, WriteClass::Reserve, salvage).await?
     }
 
     /// Notes that one write of the state is durable. After the last one the store has the latest state.
-    pub(super) fn is_written(&self, key: &RecordKey) {
+    pub(super) fn mark_durable(&self, key: &RecordKey) {
         let mut pending = self.pending();
         if let Some((_, writes)) = pending.get_mut(key) {
             *writes -= 1;
@@ -387,8 +405,8 @@ impl Acceptors {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use tertulia_base::env::SystemSpawn;
     use tertulia_base::ids::{Generation, SubscriptionId};
-    use tertulia_base::seams::SystemSpawn;
     use tertulia_protocol::record::{Filter, Kind, Record, Value};
     use tertulia_protocol::stream::SubscriptionSet;
 
@@ -408,14 +426,14 @@ mod tests {
                 Arc::new(Record { generation, version: 1, state: RecordState::Live, value });
             let key = RecordKey::new(Kind::Readers, std::str::from_utf8(&[b'a' + n]).unwrap());
             let accept = |it: &mut Acceptor| it.accept(Ballot::default(), record);
-            acceptors.ask(&key, WriteClass::Reserve, accept).await.unwrap().unwrap();
+            acceptors.execute(&key, WriteClass::Reserve, accept).await.unwrap().unwrap();
         }
         acceptors
     }
 
     /// A frame that is too large for its peer would hold a new node up for ever.
     #[tokio::test]
-    async fn pages_of_large_records_are_small_and_leave_none_out() {
+    async fn pages_of_large_records_are_bounded_and_complete() {
         let acceptors = with_large_records(7).await;
         let (mut after, mut found, mut pages) = (None, 0, 0);
         loop {
@@ -431,12 +449,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_shed_is_as_if_it_had_never_been() {
+    async fn removed_state_reads_as_default() {
         let acceptors = with_large_records(3).await;
-        let old = RecordKey::new(Kind::Readers, "b");
-        acceptors.shed(|key| *key == old).await.unwrap();
+        let stale = RecordKey::new(Kind::Readers, "b");
+        acceptors.remove_stale(|key| *key == stale).await.unwrap();
         let (states, _) = acceptors.page(None, |_| true, |_| true).await.unwrap();
         assert_eq!(states.len(), 2);
-        assert_eq!(acceptors.read(&old).await.unwrap(), Acceptor::default());
+        assert_eq!(acceptors.read(&stale).await.unwrap(), Acceptor::default());
     }
 }

@@ -1,9 +1,9 @@
 //! Spreads decided records: pushed to all nodes at once; and each node asks all others every second.
 
-use super::homes::Homes;
-use super::index::is_long_over;
+use super::client::AcceptorClient;
+use super::index::is_long_expired;
 use super::registers::ChangeError;
-use super::wire::{Named, Question, RegisterReply, Version};
+use super::wire::{KeyVersion, NamedRecord, Request, Response};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,264 +11,269 @@ use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{
-    COMPARE_RECORDS_PERIOD, NEWS_PERIOD, PULL_RECORDS_MAX, RECORDS_APART_TIME, REGISTER_CALL_TIME,
-    REVOKE_TIME, SPREAD_TIME,
+    BROADCAST_TIMEOUT, CHANGES_POLL_INTERVAL, COMPARE_RECORDS_INTERVAL, DIGEST_MISMATCH_GRACE,
+    PULL_RECORDS_MAX, REGISTER_CALL_TIMEOUT, REVOCATION_TIMEOUT,
 };
-use tertulia_base::roster::Worker;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::quorum::reached;
+use tertulia_base::tasks::Task;
+use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::record::{Record, RecordKey};
 use tokio::time::Instant;
 
 /// Whether all records are compared with those of a member when it is asked for its changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Compare {
+pub(super) enum CompareMode {
     /// Only when its feed does not go back far enough.
     IfNeeded,
     /// In any case.
-    All,
+    Always,
     /// In any case. The homes of each name that the member lacks are asked whether it was forgotten.
-    AndForget,
+    AlwaysAndCollect,
 }
 
 /// The digests of all records here and at another member, while gossip says that they differ.
 #[derive(Debug, Default)]
-struct Apart {
+struct DigestMismatch {
     digests: Option<(u64, u64)>,
     since: Option<Instant>,
 }
 
-impl Apart {
+impl DigestMismatch {
     /// Whether to compare all records: the same two digests have differed for so long that no change on its
     /// way explains it. Returns `true` once.
     fn is_due(&mut self, digests: Option<(u64, u64)>) -> bool {
         if digests != self.digests {
             *self = Self { digests, since: digests.map(|_| Instant::now()) };
         }
-        self.since.take_if(|since| since.elapsed() >= RECORDS_APART_TIME).is_some()
+        self.since.take_if(|since| since.elapsed() >= DIGEST_MISMATCH_GRACE).is_some()
     }
 }
 
 /// This node's position in the feed of another.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct FeedPosition {
-    feed: u64,
+pub(super) struct ChangelogCursor {
+    log_id: u64,
     after: u64,
 }
 
-impl Homes {
+impl AcceptorClient {
     /// Makes a decided record known. If it revokes a right, on return every member knows it, or has heard
     /// nothing for so long that it asks a majority before it trusts its copy [R42, F3]. Any other record is
-    /// known on return to all members that seem alive, as far as they answer in [`SPREAD_TIME`].
+    /// known on return to all members that seem alive, as far as they answer in [`BROADCAST_TIMEOUT`].
     ///
     /// # Errors
     /// [`ChangeError::Unknown`]: the record is decided, but too few nodes have confirmed that they know it.
-    pub(super) async fn spread(
+    pub(super) async fn broadcast(
         self: &Arc<Self>,
         key: &RecordKey,
         record: &Arc<Record>,
-        revokes: bool,
+        is_revocation: bool,
     ) -> Result<(), ChangeError> {
-        let named = || vec![(key.clone(), Arc::clone(record))];
-        let question = Question::Decided(named());
-        let mut answers = self.ask_all(&self.others(), &question, REGISTER_CALL_TIME);
-        self.learn(named()).await?;
-        let mut awaited: BTreeSet<NodeId> =
-            self.others().into_iter().filter(|node| revokes || self.is_up(*node)).collect();
-        let mut knowing = BTreeSet::from([self.parts.node]);
+        let records = || vec![(key.clone(), Arc::clone(record))];
+        let request = Request::Decided(records());
+        let mut responses = self.call_all(&self.peers(), &request, REGISTER_CALL_TIMEOUT);
+        self.learn(records()).await?;
+        let mut pending: BTreeSet<NodeId> =
+            self.peers().into_iter().filter(|node| is_revocation || self.is_up(*node)).collect();
+        let mut acked = BTreeSet::from([self.deps.node]);
         let view = self.view_of(key);
-        let (began, mut enough) = (Instant::now(), None);
-        let time = if revokes { REGISTER_CALL_TIME } else { SPREAD_TIME };
-        while !awaited.is_empty() {
-            if enough.is_none() && reached(&view, &knowing) {
-                enough = Some(Instant::now());
+        let (started, mut quorum_at) = (Instant::now(), None);
+        let timeout = if is_revocation { REGISTER_CALL_TIMEOUT } else { BROADCAST_TIMEOUT };
+        while !pending.is_empty() {
+            if quorum_at.is_none() && is_quorum(&view, &acked) {
+                quorum_at = Some(Instant::now());
             }
-            let told = tokio::time::timeout_at(began + time, answers.recv()).await;
-            let Ok(Some((node, reply))) = told else { break };
-            if let Some(RegisterReply::Learned) = reply {
-                knowing.insert(node);
-                awaited.remove(&node);
-            } else if !revokes {
-                awaited.remove(&node);
+            let next_response = tokio::time::timeout_at(started + timeout, responses.recv()).await;
+            let Ok(Some((node, response))) = next_response else { break };
+            if let Some(Response::Learned) = response {
+                acked.insert(node);
+                pending.remove(&node);
+            } else if !is_revocation {
+                pending.remove(&node);
             }
         }
         // A node that has left by the last layout may not know that yet, and trust its copy.
-        let is_quiet = self.known_layout.load(Ordering::SeqCst) >= self.layout_version();
-        if !revokes || (awaited.is_empty() && is_quiet) || !rule_on(Rule::RevocationsReachAll) {
+        let is_layout_propagated =
+            self.propagated_layout.load(Ordering::SeqCst) >= self.layout_version();
+        if !is_revocation
+            || (pending.is_empty() && is_layout_propagated)
+            || !rule_on(Rule::RevocationsReachAllNodes)
+        {
             return Ok(());
         }
-        let enough = match enough {
-            None if reached(&view, &knowing) => Instant::now(),
+        let quorum_at = match quorum_at {
+            None if is_quorum(&view, &acked) => Instant::now(),
             None => return Err(ChangeError::Unknown),
-            Some(enough) => enough,
+            Some(quorum_at) => quorum_at,
         };
-        tokio::time::sleep_until(enough + REVOKE_TIME).await;
+        tokio::time::sleep_until(quorum_at + REVOCATION_TIMEOUT).await;
         Ok(())
     }
 
     /// Asks each other member for its changes every second, until that member has left or this node stops.
-    pub(super) fn follow_all(self: &Arc<Self>) {
-        let homes = Arc::clone(self);
-        self.parts.spawn.task(Box::pin(async move { homes.follow_layouts().await }));
+    pub(super) fn start_sync(self: &Arc<Self>) {
+        let client = Arc::clone(self);
+        self.deps.spawn.task(Box::pin(async move { client.watch_layout().await }));
     }
 
-    async fn follow_layouts(self: Arc<Self>) {
-        let mut followed = BTreeSet::new();
+    async fn watch_layout(self: Arc<Self>) {
+        let mut known_peers = BTreeSet::new();
         loop {
-            let others = self.parts.layouts.others();
-            for node in others.difference(&followed).copied() {
-                let homes = Arc::clone(&self);
-                let worker = self.parts.roster.enter(format!("records of {node}"));
-                self.parts.spawn.task(Box::pin(async move { homes.follow(node, worker).await }));
+            let peers = self.deps.layouts.peers();
+            for node in peers.difference(&known_peers).copied() {
+                let client = Arc::clone(&self);
+                let task = self.deps.tasks.register(format!("records of {node}"));
+                self.deps.spawn.task(Box::pin(async move { client.sync_loop(node, task).await }));
             }
-            self.parts.clock.keep(&others);
-            self.parts.clock.set_member(self.parts.layouts.now().seats.involves(self.parts.node));
-            followed = others;
+            self.deps.clock.retain_members(&peers);
+            self.deps
+                .clock
+                .set_member(self.deps.layouts.current().layout.is_participant(self.deps.node));
+            known_peers = peers;
             let version = self.layout_version();
             if version > 1 {
-                let homes = Arc::clone(&self);
-                self.parts
+                let client = Arc::clone(&self);
+                self.deps
                     .spawn
-                    .task(Box::pin(async move { homes.make_layout_known(version).await }));
+                    .task(Box::pin(async move { client.propagate_layout(version).await }));
             }
-            self.parts.layouts.after(version).await;
+            self.deps.layouts.wait_for_newer(version).await;
         }
     }
 
     pub(super) fn layout_version(&self) -> u64 {
-        self.parts.layouts.now().seats.version
+        self.deps.layouts.current().layout.version
     }
 
     /// Waits until no node goes by an earlier layout any more: from then on a revocation has to wait only
     /// for the members of this one.
-    async fn make_layout_known(self: Arc<Self>, version: u64) {
+    async fn propagate_layout(self: Arc<Self>, version: u64) {
         let key = RecordKey::layout();
         while self.layout_version() == version {
-            let Some(record) = self.parts.catalog.get(&key) else { return };
-            if self.spread(&key, &record, true).await.is_ok() {
-                tokio::time::sleep(REVOKE_TIME).await;
-                self.known_layout.fetch_max(version, Ordering::SeqCst);
+            let Some(record) = self.deps.catalog.get(&key) else { return };
+            if self.broadcast(&key, &record, true).await.is_ok() {
+                tokio::time::sleep(REVOCATION_TIMEOUT).await;
+                self.propagated_layout.fetch_max(version, Ordering::SeqCst);
                 return;
             }
-            tokio::time::sleep(NEWS_PERIOD).await;
+            tokio::time::sleep(CHANGES_POLL_INTERVAL).await;
         }
     }
 
-    async fn follow(self: Arc<Self>, node: NodeId, worker: Worker) {
-        let mut place = FeedPosition::default();
-        let mut compared: Option<Instant> = None;
-        let mut apart = Apart::default();
-        while self.parts.layouts.others().contains(&node) {
-            let due = compared.is_none_or(|at| at.elapsed() >= COMPARE_RECORDS_PERIOD)
-                | apart.is_due(self.digests_apart(node));
-            let compare = if due { Compare::All } else { Compare::IfNeeded };
-            worker.begins();
-            let heard = self.hear(node, &mut place, compare).await;
-            worker.rests(0, heard.is_none().then(|| "the node does not answer".to_owned()));
-            match heard {
-                Some(true) => compared = Some(Instant::now()),
+    async fn sync_loop(self: Arc<Self>, node: NodeId, task: Task) {
+        let mut cursor = ChangelogCursor::default();
+        let mut compared_at: Option<Instant> = None;
+        let mut mismatch = DigestMismatch::default();
+        while self.deps.layouts.peers().contains(&node) {
+            let is_due = compared_at.is_none_or(|at| at.elapsed() >= COMPARE_RECORDS_INTERVAL)
+                | mismatch.is_due(self.mismatched_digests(node));
+            let mode = if is_due { CompareMode::Always } else { CompareMode::IfNeeded };
+            task.start_run();
+            let result = self.sync_from(node, &mut cursor, mode).await;
+            task.finish_run(0, result.is_none().then(|| "the node does not answer".to_owned()));
+            match result {
+                Some(true) => compared_at = Some(Instant::now()),
                 Some(false) => {}
                 // The member may have restarted: everything is compared again.
-                None => compared = None,
+                None => compared_at = None,
             }
-            let period_ms = u64::try_from(NEWS_PERIOD.as_millis()).unwrap_or(1_000);
-            let cut = (*self.parts.rng).u64() % (period_ms / 4);
-            tokio::time::sleep(Duration::from_millis(period_ms - cut)).await;
+            let period_ms = u64::try_from(CHANGES_POLL_INTERVAL.as_millis()).unwrap_or(1_000);
+            let jitter_ms = (*self.deps.rng).u64() % (period_ms / 4);
+            tokio::time::sleep(Duration::from_millis(period_ms - jitter_ms)).await;
         }
     }
 
-    fn digests_apart(&self, node: NodeId) -> Option<(u64, u64)> {
-        let theirs = self.parts.members.borrow().get(&node)?.records?;
-        Some((self.parts.catalog.digest(), theirs)).filter(|(ours, theirs)| ours != theirs)
+    fn mismatched_digests(&self, node: NodeId) -> Option<(u64, u64)> {
+        let remote = self.deps.members.borrow().get(&node)?.records?;
+        Some((self.deps.catalog.digest(), remote)).filter(|(local, remote)| local != remote)
     }
 
     /// Takes over all that a member knows now; returns whether all records were compared.
-    pub(super) async fn hear(
+    pub(super) async fn sync_from(
         self: &Arc<Self>,
         node: NodeId,
-        place: &mut FeedPosition,
-        compare: Compare,
+        cursor: &mut ChangelogCursor,
+        mode: CompareMode,
     ) -> Option<bool> {
-        let asked_ms = self.parts.clock.boottime_ms();
-        let mut compared = false;
+        let sync_started_ms = self.deps.clock.boottime_ms();
+        let mut has_compared = false;
         loop {
-            let question = Question::News { feed: place.feed, after: place.after };
-            let began_ms = self.parts.clock.boottime_ms();
-            let RegisterReply::News { feed, upto, changed, clocks } =
-                self.ask(node, &question).await?
+            let request = Request::Changes { log_id: cursor.log_id, after: cursor.after };
+            let sent_ms = self.deps.clock.boottime_ms();
+            let Response::Changes { log_id, next_position, changed, clocks } =
+                self.call(node, &request).await?
             else {
                 return None;
             };
-            self.hear_clocks(node, &clocks, began_ms);
+            self.record_clocks(node, &clocks, sent_ms);
             let Some(changed) = changed else {
                 // Later changes follow that position in the feed; comparing finds all earlier ones.
-                self.compare_with(node, compare).await?;
-                compared = true;
-                *place = FeedPosition { feed, after: upto };
+                self.compare_with(node, mode).await?;
+                has_compared = true;
+                *cursor = ChangelogCursor { log_id, after: next_position };
                 continue;
             };
-            let is_all = changed.is_empty();
-            let wanted = self.lacking(changed);
-            self.pull(node, wanted).await?;
-            *place = FeedPosition { feed, after: upto };
-            if is_all {
+            let is_caught_up = changed.is_empty();
+            let keys = self.outdated_keys(changed);
+            self.pull(node, keys).await?;
+            *cursor = ChangelogCursor { log_id, after: next_position };
+            if is_caught_up {
                 break;
             }
         }
-        if compare != Compare::IfNeeded && !compared {
-            self.compare_with(node, compare).await?;
-            compared = true;
+        if mode != CompareMode::IfNeeded && !has_compared {
+            self.compare_with(node, mode).await?;
+            has_compared = true;
         }
-        self.has_heard(node, asked_ms);
-        Some(compared)
+        self.record_sync(node, sync_started_ms);
+        Some(has_compared)
     }
 
-    /// A member has told the time after it was asked at `began_ms`, on the boottime clock.
-    fn hear_clocks(&self, teller: NodeId, clocks: &[(NodeId, u64)], began_ms: u64) {
-        let clock = &self.parts.clock;
-        let read_at = began_ms..=clock.boottime_ms();
-        for (member, wall_ms) in clocks.iter().filter(|(member, _)| *member != self.parts.node) {
-            match *member == teller {
-                true => clock.hear(*member, *wall_ms, &read_at),
-                false => clock.hear_of(*member, *wall_ms, &read_at),
+    /// A member has told the time after it was asked at `sent_ms`, on the boottime clock.
+    fn record_clocks(&self, peer: NodeId, clocks: &[(NodeId, u64)], sent_ms: u64) {
+        let clock = &self.deps.clock;
+        let read_at = sent_ms..=clock.boottime_ms();
+        for (member, wall_ms) in clocks.iter().filter(|(member, _)| *member != self.deps.node) {
+            match *member == peer {
+                true => clock.observe(*member, *wall_ms, &read_at),
+                false => clock.observe_indirect(*member, *wall_ms, &read_at),
             }
         }
         // One of them may have left while it was asked.
-        clock.keep(&self.parts.layouts.others());
+        clock.retain_members(&self.deps.layouts.peers());
     }
 
     /// Compares all records by digest and takes over what is newer there.
-    async fn compare_with(self: &Arc<Self>, node: NodeId, compare: Compare) -> Option<()> {
-        let RegisterReply::Digests(theirs) = self.ask(node, &Question::Digests).await? else {
+    async fn compare_with(self: &Arc<Self>, node: NodeId, mode: CompareMode) -> Option<()> {
+        let Response::Digests(remote) = self.call(node, &Request::Digests).await? else {
             return None;
         };
-        let ours = self.parts.catalog.digests();
+        let local = self.deps.catalog.digests();
         // Each node begins with another bucket: what was pulled from one is not pulled from the next.
         let first = node.0.to_le_bytes()[0];
         for bucket in (0..=u8::MAX).map(|step| first.wrapping_add(step)) {
-            if ours.get(usize::from(bucket)) == theirs.get(usize::from(bucket)) {
+            if local.get(usize::from(bucket)) == remote.get(usize::from(bucket)) {
                 continue;
             }
-            let RegisterReply::Versions(versions) =
-                self.ask(node, &Question::Versions(bucket)).await?
+            let Response::Versions(versions) = self.call(node, &Request::Versions(bucket)).await?
             else {
                 return None;
             };
-            if compare == Compare::AndForget {
-                self.free_forgotten(bucket, &versions).await?;
+            if mode == CompareMode::AlwaysAndCollect {
+                self.free_collected(bucket, &versions).await?;
             }
-            let wanted = self.lacking(versions);
-            self.pull(node, wanted).await?;
+            let keys = self.outdated_keys(versions);
+            self.pull(node, keys).await?;
         }
         Some(())
     }
 
     /// Asks the homes about all names in a bucket that are known here, but not to a member.
-    async fn free_forgotten(self: &Arc<Self>, bucket: u8, known: &[Version]) -> Option<()> {
-        let known: BTreeSet<&RecordKey> = known.iter().map(|(key, _)| key).collect();
-        for (key, _) in self.parts.catalog.versions(bucket) {
+    async fn free_collected(self: &Arc<Self>, bucket: u8, peer_keys: &[KeyVersion]) -> Option<()> {
+        let peer_keys: BTreeSet<&RecordKey> = peer_keys.iter().map(|(key, _)| key).collect();
+        for (key, _) in self.deps.catalog.versions(bucket) {
             // Homes of which most are lost and given up cannot answer.
-            if !known.contains(&key) && self.may_decide(&key) {
+            if !peer_keys.contains(&key) && self.has_surviving_quorum(&key) {
                 self.confirm(&key).await.ok()?;
             }
         }
@@ -276,38 +281,37 @@ impl Homes {
     }
 
     /// The names of the reported records that are newer than those here.
-    fn lacking(&self, told: Vec<Version>) -> Vec<RecordKey> {
-        let is_newer = |(key, version): &Version| {
-            self.parts.catalog.get(key).map_or(0, |held| held.version) < *version
+    fn outdated_keys(&self, reported: Vec<KeyVersion>) -> Vec<RecordKey> {
+        let is_newer = |(key, version): &KeyVersion| {
+            self.deps.catalog.get(key).map_or(0, |record| record.version) < *version
         };
         let newer: BTreeSet<RecordKey> =
-            told.into_iter().filter(is_newer).map(|(key, _)| key).collect();
+            reported.into_iter().filter(is_newer).map(|(key, _)| key).collect();
         newer.into_iter().collect()
     }
 
-    async fn pull(self: &Arc<Self>, node: NodeId, mut wanted: Vec<RecordKey>) -> Option<()> {
-        while !wanted.is_empty() {
-            let some: Vec<RecordKey> = wanted.iter().take(PULL_RECORDS_MAX).cloned().collect();
-            let RegisterReply::Records(records) =
-                self.ask(node, &Question::Pull(some.clone())).await?
+    async fn pull(self: &Arc<Self>, node: NodeId, mut keys: Vec<RecordKey>) -> Option<()> {
+        while !keys.is_empty() {
+            let batch: Vec<RecordKey> = keys.iter().take(PULL_RECORDS_MAX).cloned().collect();
+            let Response::Records(records) = self.call(node, &Request::Pull(batch.clone())).await?
             else {
                 return None;
             };
-            let got: BTreeSet<&RecordKey> = records.iter().map(|(key, _)| key).collect();
-            match got.iter().next_back() {
+            let received: BTreeSet<&RecordKey> = records.iter().map(|(key, _)| key).collect();
+            match received.iter().next_back() {
                 // The answer has the order of the question: names left out before its last are forgotten.
-                Some(last) => wanted.retain(|key| key > *last),
-                None => wanted.retain(|key| !some.contains(key)),
+                Some(last) => keys.retain(|key| key > *last),
+                None => keys.retain(|key| !batch.contains(key)),
             }
-            let now_ms = self.parts.clock.wall_ms();
+            let now_ms = self.deps.clock.wall_ms();
             // A record that is known here is replaced whatever this node's wall clock says: even if the
             // clock is wrong for a while, the end of a session must not be missed.
-            let is_wanted = |(key, record): &Named| {
-                !is_long_over(record, now_ms) || self.parts.catalog.get(key).is_some()
+            let should_learn = |(key, record): &NamedRecord| {
+                !is_long_expired(record, now_ms) || self.deps.catalog.get(key).is_some()
             };
-            let records: Vec<Named> = records.into_iter().filter(is_wanted).collect();
+            let records: Vec<NamedRecord> = records.into_iter().filter(should_learn).collect();
             metrics::counter!("tertulia_records_pulled_total").increment(records.len() as u64);
-            self.learn_told(records).await.ok()?;
+            self.learn_reported(records).await.ok()?;
         }
         Some(())
     }

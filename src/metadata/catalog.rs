@@ -1,18 +1,18 @@
 //! This node's full copy of the decided records. Reads are local and never wait [G10].
 
-mod walks;
+mod iter;
 
 use super::index::{ByUser, Index};
-use super::recovering::each_row;
+use super::recovery::for_each_row;
 use super::registers::RegistersOpenError;
 use super::rows;
-use super::wire::Version;
+use super::wire::KeyVersion;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use tertulia_base::ids::{Generation, UserId};
-use tertulia_base::limits::{SWEEP_BATCH_MAX, TOMBSTONE_MS};
+use tertulia_base::limits::{CREDENTIAL_GC_BATCH_MAX, TOMBSTONE_TTL_MS};
 use tertulia_base::names::{QueueName, SubscriptionName, TopicName, UserName};
 use tertulia_protocol::crdt::versioned::Versioned;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
@@ -34,17 +34,24 @@ pub struct Catalog {
     index: RwLock<Index>,
     changed: watch::Sender<u64>,
     /// Notified when the data of a queue or a topic is to be dropped.
-    ended: Notify,
+    stream_deleted: Notify,
     /// Names whose rows could not be read when the node started.
-    damaged: Vec<RecordKey>,
+    corrupt_keys: Vec<RecordKey>,
     /// Whether records may be missing for good: then a name that is not found may exist all the same.
     pub(super) is_partial: AtomicBool,
 }
 
 impl Catalog {
     fn new() -> Self {
-        let (index, changed, ended) = (RwLock::default(), watch::Sender::new(0), Notify::new());
-        Self { index, changed, ended, damaged: Vec::new(), is_partial: AtomicBool::new(false) }
+        let (index, changed, stream_deleted) =
+            (RwLock::default(), watch::Sender::new(0), Notify::new());
+        Self {
+            index,
+            changed,
+            stream_deleted,
+            corrupt_keys: Vec::new(),
+            is_partial: AtomicBool::new(false),
+        }
     }
 
     /// Builds the catalog from a store's rows, which `scan` reads like [`Store::scan`]. A record whose row
@@ -57,9 +64,9 @@ impl Catalog {
     /// [`Store::scan`]: tertulia_store::Store::scan
     pub fn open(scan: impl Scan) -> Result<Arc<Self>, RegistersOpenError> {
         let mut catalog = Self::new();
-        let (mut damaged, mut taken) = (Vec::new(), Ok(()));
-        each_row(&scan, Table::Records, |row_key, row| {
-            let take = || -> Result<(), RegistersOpenError> {
+        let (mut corrupt_keys, mut result) = (Vec::new(), Ok(()));
+        for_each_row(&scan, Table::Records, |row_key, row| {
+            let load_row = || -> Result<(), RegistersOpenError> {
                 *catalog.is_partial.get_mut() |= row.is_none();
                 // The key may be damaged, too.
                 let key = match (rows::record_key(&row_key), &row) {
@@ -68,19 +75,19 @@ impl Catalog {
                 };
                 match row {
                     Some(row) => catalog.publish(&key, Arc::new(rows::decode(key.kind, &row)?)),
-                    None => damaged.push(key),
+                    None => corrupt_keys.push(key),
                 }
                 Ok(())
             };
-            if taken.is_ok() {
-                taken = take();
+            if result.is_ok() {
+                result = load_row();
             }
         })?;
-        taken?;
-        if let Some(layout) = rows::layout(&scan)? {
+        result?;
+        if let Some(layout) = rows::read_layout(&scan)? {
             catalog.publish(&RecordKey::layout(), Arc::new(layout));
         }
-        catalog.damaged = damaged;
+        catalog.corrupt_keys = corrupt_keys;
         Ok(Arc::new(catalog))
     }
 
@@ -92,8 +99,8 @@ impl Catalog {
 
     /// Names whose rows could not be read when the node started.
     #[must_use]
-    pub fn damaged(&self) -> &[RecordKey] {
-        &self.damaged
+    pub fn corrupt_keys(&self) -> &[RecordKey] {
+        &self.corrupt_keys
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Index> {
@@ -104,17 +111,17 @@ impl Catalog {
     pub(super) fn publish(&self, key: &RecordKey, record: Arc<Record>) {
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         let applied = index.apply(key, record);
-        let has_ended = !index.ended_streams.is_empty();
+        let has_deleted_streams = !index.deleted_streams.is_empty();
         drop(index);
-        if has_ended {
-            self.ended.notify_one();
+        if has_deleted_streams {
+            self.stream_deleted.notify_one();
         }
         match applied {
             Ok(true) => self.changed.send_modify(|count| *count += 1),
             Ok(false) => {}
-            Err(clash) => {
+            Err(conflict) => {
                 metrics::counter!("tertulia_record_clashes_total").increment(1);
-                tracing::error!(kind = ?key.kind, %clash, "a record was decided twice [F8]");
+                tracing::error!(kind = ?key.kind, %conflict, "a record was decided twice [F8]");
             }
         }
     }
@@ -122,7 +129,7 @@ impl Catalog {
     /// The record of a name, in whatever state.
     #[must_use]
     pub fn get(&self, key: &RecordKey) -> Option<Arc<Record>> {
-        self.read().records.get(key).map(|held| Arc::clone(held.value()))
+        self.read().records.get(key).map(|entry| Arc::clone(entry.value()))
     }
 
     /// The record of a name that is in use.
@@ -188,16 +195,16 @@ impl Catalog {
 
     /// Every record, in whatever state.
     #[must_use]
-    pub fn all(&self) -> Vec<(RecordKey, Arc<Record>)> {
+    pub fn all_records(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        let held = index.records.iter();
-        held.map(|(key, held)| (key.clone(), Arc::clone(held.value()))).collect()
+        let item = index.records.iter();
+        item.map(|(key, item)| (key.clone(), Arc::clone(item.value()))).collect()
     }
 
     /// One digest of all records: equal digests, equal records.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        self.digests().into_iter().fold(0, |all, bucket| all ^ bucket)
+        self.digests().into_iter().fold(0, |digest, bucket| digest ^ bucket)
     }
 
     /// A digest per bucket of names.
@@ -213,16 +220,17 @@ impl Catalog {
     }
 
     /// Up to 500 tombstones of sessions and API keys that are old enough to be forgotten.
-    pub(super) fn long_over(&self, now_ms: u64) -> Vec<RecordKey> {
+    pub(super) fn old_credential_tombstones(&self, now_ms: u64) -> Vec<RecordKey> {
         let index = self.read();
-        let over =
-            index.ended.iter().take_while(|(end, _)| end.saturating_add(TOMBSTONE_MS) < now_ms);
-        over.take(SWEEP_BATCH_MAX).map(|(_, key)| key.clone()).collect()
+        let expired = index.credential_tombstones.iter().take_while(|(expires_at_ms, _)| {
+            expires_at_ms.saturating_add(TOMBSTONE_TTL_MS) < now_ms
+        });
+        expired.take(CREDENTIAL_GC_BATCH_MAX).map(|(_, key)| key.clone()).collect()
     }
 
     /// Up to `max` names that are free and not yet forgotten, with their versions, in the order of keys,
     /// from the one after `after`.
-    pub(super) fn free_names(&self, after: Option<&RecordKey>, max: usize) -> Vec<Version> {
+    pub(super) fn free_names(&self, after: Option<&RecordKey>, max: usize) -> Vec<KeyVersion> {
         let index = self.read();
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let free = index.free.range((from, Bound::Unbounded)).take(max);
@@ -235,32 +243,32 @@ impl Catalog {
     }
 
     /// Forgets a name that is free, unless it has changed.
-    pub(super) fn forget_free(&self, key: &RecordKey, version: u64) {
+    pub(super) fn remove_tombstone(&self, key: &RecordKey, version: u64) {
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
-        let is_it = |held: &Versioned<Arc<Record>>| {
-            held.version() == version && held.value().state == RecordState::Free
+        let is_match = |entry: &Versioned<Arc<Record>>| {
+            entry.version() == version && entry.value().state == RecordState::Free
         };
-        if index.records.get(key).is_some_and(is_it) {
-            index.forget(key);
+        if index.records.get(key).is_some_and(is_match) {
+            index.remove_record(key);
         }
     }
 
     /// Returns once a queue or a topic has ended since the last call.
-    pub async fn has_ended(&self) {
-        self.ended.notified().await;
+    pub async fn wait_for_deleted_stream(&self) {
+        self.stream_deleted.notified().await;
     }
 
     /// Queues and topics that have ended since the last call: their data is to be dropped here.
     #[must_use]
-    pub fn take_ended(&self) -> Vec<Generation> {
+    pub fn take_deleted_streams(&self) -> Vec<Generation> {
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
-        std::mem::take(&mut index.ended_streams)
+        std::mem::take(&mut index.deleted_streams)
     }
 
     /// Forgets a session or an API key, whatever its state.
-    pub(super) fn forget(&self, key: &RecordKey) {
+    pub(super) fn remove(&self, key: &RecordKey) {
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
-        index.forget(key);
+        index.remove_record(key);
         drop(index);
         self.changed.send_modify(|count| *count += 1);
     }
@@ -273,9 +281,9 @@ impl Catalog {
 
     /// All queues and topics that have data, each with the number of replicas that it is to have.
     #[must_use]
-    pub fn copies_wanted(&self) -> Vec<(Generation, usize)> {
+    pub fn replication_factors(&self) -> Vec<(Generation, usize)> {
         let index = self.read();
-        let wanted = |(generation, key): (&Generation, &RecordKey)| {
+        let replication_factor = |(generation, key): (&Generation, &RecordKey)| {
             let replicas = match &index.records.get(key)?.value().value {
                 Value::Queue(queue) => queue.config.replicas,
                 Value::Topic(topic) => topic.config.replicas,
@@ -283,7 +291,7 @@ impl Catalog {
             };
             Some((*generation, usize::try_from(replicas).unwrap_or(1)))
         };
-        index.streams.iter().filter_map(wanted).collect()
+        index.streams.iter().filter_map(replication_factor).collect()
     }
 
     /// A subscription by its own generation, live or sealed.
@@ -293,7 +301,7 @@ impl Catalog {
         generation: Generation,
     ) -> Option<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        let key = index.readers.get(&generation)?;
+        let key = index.subscriptions_by_generation.get(&generation)?;
         Some((key.clone(), Arc::clone(index.records.get(key)?.value())))
     }
 
@@ -302,82 +310,86 @@ impl Catalog {
     #[must_use]
     pub fn subscriptions_of(&self, topic: Generation) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        records_of(&index, index.subscriptions.get(&topic))
+        records_of(&index, index.subscriptions_by_topic.get(&topic))
     }
 
     /// How many subscriptions one creation of a topic has, sealed ones counted.
     #[must_use]
     pub fn count_subscriptions_of(&self, topic: Generation) -> usize {
-        self.read().subscriptions.get(&topic).map_or(0, BTreeSet::len)
+        self.read().subscriptions_by_topic.get(&topic).map_or(0, BTreeSet::len)
     }
 
     /// The subscriptions that deliver into any queue, live and sealed.
     #[must_use]
-    pub fn linked(&self) -> Vec<(RecordKey, Arc<Record>)> {
+    pub fn linked_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        index.links.values().flat_map(|keys| records_of(&index, Some(keys))).collect()
+        index
+            .subscriptions_by_target
+            .values()
+            .flat_map(|keys| records_of(&index, Some(keys)))
+            .collect()
     }
 
     /// The subscriptions that deliver into one creation of a queue, live and sealed.
     #[must_use]
     pub fn links_into(&self, queue: Generation) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        records_of(&index, index.links.get(&queue))
+        records_of(&index, index.subscriptions_by_target.get(&queue))
     }
 
     /// The subscriptions that a user made, live and sealed.
     #[must_use]
     pub fn subscriptions_by(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        records_of(&index, index.subscribed.get(&user))
+        records_of(&index, index.subscriptions_by_owner.get(&user))
     }
 
     /// The live subscriptions that are not yet in the set of their topic.
     #[must_use]
-    pub fn starting(&self) -> Vec<(RecordKey, Arc<Record>)> {
+    pub fn starting_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, Some(&index.starting))
     }
 
     /// Up to 500 live subscriptions whose topic, queue or maker is gone.
     #[must_use]
-    pub fn strays(&self) -> Vec<(RecordKey, Arc<Record>)> {
+    pub fn orphaned_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        let record_of =
+        let get_record =
             |key: &RecordKey| Some((key.clone(), Arc::clone(index.records.get(key)?.value())));
-        index.strays.iter().take(SWEEP_BATCH_MAX).filter_map(record_of).collect()
+        index.orphans.iter().take(CREDENTIAL_GC_BATCH_MAX).filter_map(get_record).collect()
     }
 
     /// A user's sessions, the oldest first; at most a little over 100.
     #[must_use]
     pub fn sessions_of(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        of_user(&index, &index.sessions, user)
+        records_of_user(&index, &index.sessions, user)
     }
 
     /// A user's API keys, the oldest first.
     #[must_use]
     pub fn api_keys_of(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        of_user(&index, &index.api_keys, user)
+        records_of_user(&index, &index.api_keys, user)
     }
 
     /// The live queues that a user owns, in the order of names.
     #[must_use]
     pub fn queues_of(&self, user: UserId) -> Vec<(QueueName, Arc<Record>)> {
         let index = self.read();
-        let names = index.owned.get(&user).into_iter().flatten();
-        let record_of = |name: &QueueName| {
-            let held = index.records.get(&RecordKey::new(Kind::Queue, name.as_str()))?;
-            Some((name.clone(), Arc::clone(held.value())))
+        let names = index.owned_queues.get(&user).into_iter().flatten();
+        let get_record = |name: &QueueName| {
+            let entry = index.records.get(&RecordKey::new(Kind::Queue, name.as_str()))?;
+            Some((name.clone(), Arc::clone(entry.value())))
         };
-        names.filter_map(record_of).collect()
+        names.filter_map(get_record).collect()
     }
 
     /// How many live queues a user owns.
     #[must_use]
     pub fn count_queues_of(&self, user: UserId) -> usize {
-        self.read().owned.get(&user).map_or(0, BTreeSet::len)
+        self.read().owned_queues.get(&user).map_or(0, BTreeSet::len)
     }
 
     /// The live topics that a user owns, in the order of names.
@@ -385,11 +397,11 @@ impl Catalog {
     pub fn topics_of(&self, user: UserId) -> Vec<(TopicName, Arc<Record>)> {
         let index = self.read();
         let names = index.owned_topics.get(&user).into_iter().flatten();
-        let record_of = |name: &TopicName| {
-            let held = index.records.get(&RecordKey::new(Kind::Topic, name.as_str()))?;
-            Some((name.clone(), Arc::clone(held.value())))
+        let get_record = |name: &TopicName| {
+            let entry = index.records.get(&RecordKey::new(Kind::Topic, name.as_str()))?;
+            Some((name.clone(), Arc::clone(entry.value())))
         };
-        names.filter_map(record_of).collect()
+        names.filter_map(get_record).collect()
     }
 
     /// How many live topics a user owns.
@@ -419,36 +431,37 @@ impl Catalog {
 
     /// The records that are being deleted.
     #[must_use]
-    pub fn sealed(&self) -> Vec<(RecordKey, Arc<Record>)> {
+    pub fn sealed_records(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, Some(&index.sealed))
     }
 
     /// Up to 500 sessions and API keys that ended by wall time `now_ms`, or whose user is gone.
     #[must_use]
-    pub fn sweep(&self, now_ms: u64) -> Vec<RecordKey> {
+    pub fn expired_credentials(&self, now_ms: u64) -> Vec<RecordKey> {
         let index = self.read();
-        let ended = index.ends.iter().take_while(|(end, _)| *end <= now_ms);
-        ended.take(SWEEP_BATCH_MAX).map(|(_, key)| key.clone()).collect()
+        let expired =
+            index.expirations.iter().take_while(|(expires_at_ms, _)| *expires_at_ms <= now_ms);
+        expired.take(CREDENTIAL_GC_BATCH_MAX).map(|(_, key)| key.clone()).collect()
     }
 
     /// Counts published changes: wakes the workers that depend on records.
     #[must_use]
-    pub fn changed(&self) -> watch::Receiver<u64> {
+    pub fn watch_changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 }
 
-fn of_user(index: &Index, keys: &ByUser, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
+fn records_of_user(index: &Index, keys: &ByUser, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
     let keys = keys.get(&user).into_iter().flatten();
-    let record_of = |(_, key): &(u64, RecordKey)| {
+    let get_record = |(_, key): &(u64, RecordKey)| {
         Some((key.clone(), Arc::clone(index.records.get(key)?.value())))
     };
-    keys.filter_map(record_of).collect()
+    keys.filter_map(get_record).collect()
 }
 
 fn records_of(index: &Index, keys: Option<&BTreeSet<RecordKey>>) -> Vec<(RecordKey, Arc<Record>)> {
-    let record_of =
+    let get_record =
         |key: &RecordKey| Some((key.clone(), Arc::clone(index.records.get(key)?.value())));
-    keys.into_iter().flatten().filter_map(record_of).collect()
+    keys.into_iter().flatten().filter_map(get_record).collect()
 }

@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use tertulia_base::limits::FEED_CHANGES_MAX;
+use tertulia_base::limits::CHANGELOG_ENTRIES_MAX;
 use tertulia_protocol::record::RecordKey;
 
 /// The log of recent changes. Differences older than the log are found by comparing digests.
-pub(super) struct Feed {
+pub(super) struct Changelog {
     /// Drawn at random at each start: positions in the feed of an earlier run are not valid.
     pub(super) id: u64,
     changes: Mutex<RecentChanges>,
@@ -15,20 +15,20 @@ pub(super) struct Feed {
 #[derive(Default)]
 struct RecentChanges {
     /// How many changes were dropped, which is also the position of the first one in `list`.
-    first: u64,
-    list: VecDeque<(RecordKey, u64)>,
+    first_position: u64,
+    entries: VecDeque<(RecordKey, u64)>,
 }
 
 /// The changes after a position in the feed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct News {
+pub(super) struct ChangeBatch {
     /// The position after the last of these changes.
-    pub(super) upto: u64,
+    pub(super) next_position: u64,
     /// The changed records and their versions; `None`: the feed does not go back to that position.
     pub(super) changed: Option<Vec<(RecordKey, u64)>>,
 }
 
-impl Feed {
+impl Changelog {
     pub(super) fn new(id: u64) -> Self {
         Self { id, changes: Mutex::default() }
     }
@@ -38,25 +38,25 @@ impl Feed {
     }
 
     /// Appends a record that is durable and in the catalog at that version.
-    pub(super) fn note(&self, key: RecordKey, version: u64) {
+    pub(super) fn append(&self, key: RecordKey, version: u64) {
         let mut changes = self.changes();
-        if changes.list.len() >= FEED_CHANGES_MAX {
-            changes.list.pop_front();
-            changes.first += 1;
+        if changes.entries.len() >= CHANGELOG_ENTRIES_MAX {
+            changes.entries.pop_front();
+            changes.first_position += 1;
         }
-        changes.list.push_back((key, version));
+        changes.entries.push_back((key, version));
     }
 
     /// At most `max` changes after the position `after` of the feed `id`.
-    pub(super) fn after(&self, id: u64, after: u64, max: usize) -> News {
+    pub(super) fn read_after(&self, id: u64, position: u64, max: usize) -> ChangeBatch {
         let changes = self.changes();
-        let end = changes.first + changes.list.len() as u64;
-        if id != self.id || after < changes.first || after > end {
-            return News { upto: end, changed: None };
+        let end = changes.first_position + changes.entries.len() as u64;
+        if id != self.id || position < changes.first_position || position > end {
+            return ChangeBatch { next_position: end, changed: None };
         }
-        let skip = usize::try_from(after - changes.first).unwrap_or(usize::MAX);
-        let changed: Vec<_> = changes.list.iter().skip(skip).take(max).cloned().collect();
-        News { upto: after + changed.len() as u64, changed: Some(changed) }
+        let skip = usize::try_from(position - changes.first_position).unwrap_or(usize::MAX);
+        let changed: Vec<_> = changes.entries.iter().skip(skip).take(max).cloned().collect();
+        ChangeBatch { next_position: position + changed.len() as u64, changed: Some(changed) }
     }
 }
 
@@ -71,38 +71,41 @@ mod tests {
     }
 
     #[test]
-    fn paging_through_the_feed_yields_each_change_once() {
-        let feed = Feed::new(7);
+    fn paging_yields_each_change_once() {
+        let log = Changelog::new(7);
         for n in 0..25 {
-            feed.note(key(n), 1);
+            log.append(key(n), 1);
         }
-        let (mut after, mut heard) = (0, Vec::new());
+        let (mut after, mut received) = (0, Vec::new());
         loop {
-            let news = feed.after(7, after, 10);
-            let changed = news.changed.unwrap();
-            assert_eq!(news.upto, after + changed.len() as u64);
+            let batch = log.read_after(7, after, 10);
+            let changed = batch.changed.unwrap();
+            assert_eq!(batch.next_position, after + changed.len() as u64);
             if changed.is_empty() {
                 break;
             }
-            heard.extend(changed);
-            after = news.upto;
+            received.extend(changed);
+            after = batch.next_position;
         }
-        assert_eq!(heard, (0..25).map(|n| (key(n), 1)).collect::<Vec<_>>());
+        assert_eq!(received, (0..25).map(|n| (key(n), 1)).collect::<Vec<_>>());
     }
 
     #[test]
-    fn another_life_a_place_to_come_and_what_is_forgotten_are_said() {
-        let feed = Feed::new(7);
-        feed.note(key(0), 1);
-        let forgotten = |upto| News { upto, changed: None };
-        assert_eq!(feed.after(8, 0, 10), forgotten(1));
-        assert_eq!(feed.after(7, 2, 10), forgotten(1));
-        for n in 0..FEED_CHANGES_MAX {
-            feed.note(key(n), 1);
+    fn unknown_log_and_out_of_range_position_are_reported() {
+        let log = Changelog::new(7);
+        log.append(key(0), 1);
+        let unavailable = |next_position| ChangeBatch { next_position, changed: None };
+        assert_eq!(log.read_after(8, 0, 10), unavailable(1));
+        assert_eq!(log.read_after(7, 2, 10), unavailable(1));
+        for n in 0..CHANGELOG_ENTRIES_MAX {
+            log.append(key(n), 1);
         }
-        let end = FEED_CHANGES_MAX as u64 + 1;
-        assert_eq!(feed.after(7, 0, 10), forgotten(end));
-        assert_eq!(feed.after(7, 1, 1).changed, Some(vec![(key(0), 1)]));
-        assert_eq!(feed.after(7, end, 10), News { upto: end, changed: Some(Vec::new()) });
+        let end = CHANGELOG_ENTRIES_MAX as u64 + 1;
+        assert_eq!(log.read_after(7, 0, 10), unavailable(end));
+        assert_eq!(log.read_after(7, 1, 1).changed, Some(vec![(key(0), 1)]));
+        assert_eq!(
+            log.read_after(7, end, 10),
+            ChangeBatch { next_position: end, changed: Some(Vec::new()) }
+        );
     }
 }

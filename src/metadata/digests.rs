@@ -27,7 +27,7 @@ impl Default for Buckets {
 
 impl Buckets {
     /// Replaces the version of a record; `None`: there was none, or is none any more.
-    pub(super) fn turn(&mut self, key: &RecordKey, old: Option<u64>, new: Option<u64>) {
+    pub(super) fn update(&mut self, key: &RecordKey, old: Option<u64>, new: Option<u64>) {
         let name = Sha256::digest(row_key(key));
         let bucket = &mut self.0[usize::from(name[0])];
         for version in [old, new].into_iter().flatten() {
@@ -58,19 +58,20 @@ mod tests {
     use tertulia_protocol::record::Kind;
 
     #[test]
-    fn digests_tell_names_and_versions_whatever_came_before() {
+    fn digests_depend_only_on_current_names_and_versions() {
         let key = |n: usize| RecordKey::new(Kind::Queue, format!("q{n}").as_str());
-        let (mut one, mut other) = (Buckets::default(), Buckets::default());
+        let (mut left, mut right) = (Buckets::default(), Buckets::default());
         for n in 0..1_000 {
-            one.turn(&key(n), None, Some(3));
-            other.turn(&key(n), None, Some(1));
-            other.turn(&key(n), Some(1), Some(3));
+            left.update(&key(n), None, Some(3));
+            right.update(&key(n), None, Some(1));
+            right.update(&key(n), Some(1), Some(3));
         }
-        other.turn(&key(1_000), None, Some(1));
-        assert_ne!(one.digests(), other.digests());
-        other.turn(&key(1_000), Some(1), None);
-        assert_eq!(one.digests(), other.digests());
-        let all: BTreeSet<&RecordKey> = (0..=255).flat_map(|bucket| other.names(bucket)).collect();
-        assert_eq!(all.len(), 1_000);
+        right.update(&key(1_000), None, Some(1));
+        assert_ne!(left.digests(), right.digests());
+        right.update(&key(1_000), Some(1), None);
+        assert_eq!(left.digests(), right.digests());
+        let names: BTreeSet<&RecordKey> =
+            (0..=255).flat_map(|bucket| right.names(bucket)).collect();
+        assert_eq!(names.len(), 1_000);
     }
 }

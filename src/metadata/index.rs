@@ -5,16 +5,16 @@ use super::digests::Buckets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, UserId};
-use tertulia_base::limits::TOMBSTONE_MS;
+use tertulia_base::limits::TOMBSTONE_TTL_MS;
 use tertulia_base::names::{QueueName, TopicName, UserName};
-use tertulia_protocol::crdt::versioned::{Clash, Versioned};
+use tertulia_protocol::crdt::versioned::{VersionConflict, Versioned};
 use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Subscription, Value};
 
 /// Keys by user, then by creation time: the oldest first.
 pub(super) type ByUser = BTreeMap<UserId, BTreeSet<(u64, RecordKey)>>;
 
 /// Records by something that they refer to.
-type By<T> = BTreeMap<T, BTreeSet<RecordKey>>;
+type KeysBy<T> = BTreeMap<T, BTreeSet<RecordKey>>;
 
 #[derive(Default)]
 pub(super) struct Index {
@@ -27,32 +27,32 @@ pub(super) struct Index {
     pub(super) admins: BTreeSet<UserId>,
     /// Live queues and topics, and sealed ones until their name is free: they still have data.
     pub(super) streams: BTreeMap<Generation, RecordKey>,
-    pub(super) owned: BTreeMap<UserId, BTreeSet<QueueName>>,
+    pub(super) owned_queues: BTreeMap<UserId, BTreeSet<QueueName>>,
     pub(super) owned_topics: BTreeMap<UserId, BTreeSet<TopicName>>,
     /// Subscriptions, live and sealed, by their own generation.
-    pub(super) readers: BTreeMap<Generation, RecordKey>,
+    pub(super) subscriptions_by_generation: BTreeMap<Generation, RecordKey>,
     /// Subscriptions, live and sealed, by the generation of the topic that they read.
-    pub(super) subscriptions: By<Generation>,
+    pub(super) subscriptions_by_topic: KeysBy<Generation>,
     /// Subscriptions, live and sealed, by the generation of the queue that they deliver into.
-    pub(super) links: By<Generation>,
+    pub(super) subscriptions_by_target: KeysBy<Generation>,
     /// Subscriptions, live and sealed, by the user that made them.
-    pub(super) subscribed: By<UserId>,
+    pub(super) subscriptions_by_owner: KeysBy<UserId>,
     /// Live subscriptions that are not yet in the set of their topic.
     pub(super) starting: BTreeSet<RecordKey>,
     /// Live subscriptions whose topic, queue or owner is not there (any more).
-    pub(super) strays: BTreeSet<RecordKey>,
+    pub(super) orphans: BTreeSet<RecordKey>,
     pub(super) sessions: ByUser,
     pub(super) api_keys: ByUser,
     pub(super) sealed: BTreeSet<RecordKey>,
     /// Sessions and API keys by the wall time of their end, in ms: 0 once their user is gone.
-    pub(super) ends: BTreeSet<(u64, RecordKey)>,
+    pub(super) expirations: BTreeSet<(u64, RecordKey)>,
     /// Tombstones of sessions and API keys, by the wall time at which these would have expired. Without a
     /// tombstone a node that missed the deletion could bring the credential back.
-    pub(super) ended: BTreeSet<(u64, RecordKey)>,
+    pub(super) credential_tombstones: BTreeSet<(u64, RecordKey)>,
     /// Tombstones of free names, kept until all members agree to forget them.
     pub(super) free: BTreeSet<RecordKey>,
     /// Queues and topics whose record has ended, until a worker takes them to drop their data.
-    pub(super) ended_streams: Vec<Generation>,
+    pub(super) deleted_streams: Vec<Generation>,
 }
 
 /// Whether names of that kind are random and so never used again: once such a name is free, forgetting it
@@ -72,18 +72,22 @@ fn expires_ms(record: &Record) -> Option<u64> {
 
 /// Whether a record is of a session or an API key that expired so long ago that no node needs to remember
 /// it [F28].
-pub(super) fn is_long_over(record: &Record, now_ms: u64) -> bool {
-    expires_ms(record).is_some_and(|end| end.saturating_add(TOMBSTONE_MS) < now_ms)
+pub(super) fn is_long_expired(record: &Record, now_ms: u64) -> bool {
+    expires_ms(record).is_some_and(|expiry_ms| expiry_ms.saturating_add(TOMBSTONE_TTL_MS) < now_ms)
 }
 
 impl Index {
     /// Takes in a record; returns whether it was newer than the one held.
-    pub(super) fn apply(&mut self, key: &RecordKey, record: Arc<Record>) -> Result<bool, Clash> {
+    pub(super) fn apply(
+        &mut self,
+        key: &RecordKey,
+        record: Arc<Record>,
+    ) -> Result<bool, VersionConflict> {
         let next = Versioned::new(record.version, Arc::clone(&record));
         let old = match self.records.get_mut(key) {
-            Some(held) => {
-                let old = Arc::clone(held.value());
-                if !held.join(next)? {
+            Some(entry) => {
+                let old = Arc::clone(entry.value());
+                if !entry.join(next)? {
                     return Ok(false);
                 }
                 Some(old)
@@ -93,43 +97,44 @@ impl Index {
                 None
             }
         };
-        self.buckets.turn(key, old.as_ref().map(|old| old.version), Some(record.version));
+        self.buckets.update(key, old.as_ref().map(|old| old.version), Some(record.version));
         if let Some(old) = &old {
-            self.remove(key, old);
-            let goes_on = record.state != RecordState::Free && record.generation == old.generation;
-            if is_stream(key.kind) && old.state != RecordState::Free && !goes_on {
-                self.ended_streams.push(old.generation);
+            self.remove_from_indexes(key, old);
+            let still_exists =
+                record.state != RecordState::Free && record.generation == old.generation;
+            if is_stream(key.kind) && old.state != RecordState::Free && !still_exists {
+                self.deleted_streams.push(old.generation);
             }
         } else if is_stream(key.kind) && record.state == RecordState::Free {
             // The earlier record may have been damaged here, so its data may still be there.
-            self.ended_streams.push(record.generation);
+            self.deleted_streams.push(record.generation);
         }
-        self.add(key, &record);
+        self.add_to_indexes(key, &record);
         if let Some(user) = old.as_deref().and_then(Record::user) {
-            self.end_credentials_if_gone(user.id);
+            self.expire_orphaned_credentials(user.id);
         }
-        self.judge_dependents(key, old.as_deref(), &record);
+        self.recheck_dependents(key, old.as_deref(), &record);
         if record.state == RecordState::Free
-            && let Some(end) = expires_ms(&record)
+            && let Some(expiry_ms) = expires_ms(&record)
         {
-            self.ended.insert((end, key.clone()));
+            self.credential_tombstones.insert((expiry_ms, key.clone()));
         }
         Ok(true)
     }
 
     /// Removes a record, whatever its state.
-    pub(super) fn forget(&mut self, key: &RecordKey) {
-        let Some(held) = self.records.remove(key) else { return };
-        let record = Arc::clone(held.value());
-        self.buckets.turn(key, Some(record.version), None);
-        self.remove(key, &record);
+    pub(super) fn remove_record(&mut self, key: &RecordKey) {
+        let Some(entry) = self.records.remove(key) else { return };
+        let record = Arc::clone(entry.value());
+        self.buckets.update(key, Some(record.version), None);
+        self.remove_from_indexes(key, &record);
         self.free.remove(key);
-        if let Some(end) = expires_ms(&record) {
-            self.ended.remove(&(end, key.clone()));
+        if let Some(expiry_ms) = expires_ms(&record) {
+            self.credential_tombstones.remove(&(expiry_ms, key.clone()));
         }
     }
 
-    fn add(&mut self, key: &RecordKey, record: &Record) {
+    fn add_to_indexes(&mut self, key: &RecordKey, record: &Record) {
         match record.state {
             RecordState::Live => self.add_live(key, record),
             RecordState::Sealed => {
@@ -138,7 +143,7 @@ impl Index {
                     self.streams.insert(record.generation, key.clone());
                 }
                 if let Value::Subscription(subscription) = &record.value {
-                    self.readers.insert(record.generation, key.clone());
+                    self.subscriptions_by_generation.insert(record.generation, key.clone());
                     self.add_subscription(key, subscription);
                 }
             }
@@ -152,25 +157,25 @@ impl Index {
                 if let Some(name) = user_name(key) {
                     self.users.insert(user.id, name);
                 }
-                self.keep_credentials(user.id);
+                self.restore_credential_expiry(user.id);
                 if user.admin && !user.disabled {
                     self.admins.insert(user.id);
                 }
             }
             Value::Session(session) => {
-                insert(&mut self.sessions, session.user, session.created_ms, key);
-                let end = self.end_of(session.user, Some(session.expires_ms));
-                self.ends.extend(end.map(|end| (end, key.clone())));
+                insert_by_user(&mut self.sessions, session.user, session.created_ms, key);
+                let expiry_ms = self.effective_expiry(session.user, Some(session.expires_ms));
+                self.expirations.extend(expiry_ms.map(|expiry_ms| (expiry_ms, key.clone())));
             }
             Value::ApiKey(api_key) => {
-                insert(&mut self.api_keys, api_key.user, api_key.created_ms, key);
-                let end = self.end_of(api_key.user, api_key.expires_ms);
-                self.ends.extend(end.map(|end| (end, key.clone())));
+                insert_by_user(&mut self.api_keys, api_key.user, api_key.created_ms, key);
+                let expiry_ms = self.effective_expiry(api_key.user, api_key.expires_ms);
+                self.expirations.extend(expiry_ms.map(|expiry_ms| (expiry_ms, key.clone())));
             }
             Value::Queue(queue) => {
                 self.streams.insert(record.generation, key.clone());
                 if let Some(name) = queue_name(key) {
-                    self.owned.entry(queue.owner).or_default().insert(name);
+                    self.owned_queues.entry(queue.owner).or_default().insert(name);
                 }
             }
             Value::Topic(topic) => {
@@ -180,24 +185,24 @@ impl Index {
                 }
             }
             Value::Subscription(subscription) => {
-                self.readers.insert(record.generation, key.clone());
+                self.subscriptions_by_generation.insert(record.generation, key.clone());
                 self.add_subscription(key, subscription);
                 if subscription.phase == Phase::Starting {
                     self.starting.insert(key.clone());
                 }
             }
-            Value::Nothing | Value::FirstAdmin(_) | Value::Readers(_) | Value::Layout(_) => {}
+            Value::Empty | Value::FirstAdmin(_) | Value::Readers(_) | Value::Layout(_) => {}
         }
     }
 
-    fn remove(&mut self, key: &RecordKey, record: &Record) {
+    fn remove_from_indexes(&mut self, key: &RecordKey, record: &Record) {
         self.sealed.remove(key);
         self.free.remove(key);
         if is_stream(key.kind) {
             self.streams.remove(&record.generation);
         }
         if let Value::Subscription(subscription) = &record.value {
-            self.readers.remove(&record.generation);
+            self.subscriptions_by_generation.remove(&record.generation);
             self.remove_subscription(key, subscription);
         }
         if record.state != RecordState::Live {
@@ -209,26 +214,26 @@ impl Index {
                 self.admins.remove(&user.id);
             }
             Value::Session(session) => {
-                remove(&mut self.sessions, session.user, session.created_ms, key);
-                self.ends.remove(&(session.expires_ms, key.clone()));
-                self.ends.remove(&(0, key.clone()));
+                remove_by_user(&mut self.sessions, session.user, session.created_ms, key);
+                self.expirations.remove(&(session.expires_ms, key.clone()));
+                self.expirations.remove(&(0, key.clone()));
             }
             Value::ApiKey(api_key) => {
-                remove(&mut self.api_keys, api_key.user, api_key.created_ms, key);
-                self.ends.remove(&(api_key.expires_ms.unwrap_or(0), key.clone()));
-                self.ends.remove(&(0, key.clone()));
+                remove_by_user(&mut self.api_keys, api_key.user, api_key.created_ms, key);
+                self.expirations.remove(&(api_key.expires_ms.unwrap_or(0), key.clone()));
+                self.expirations.remove(&(0, key.clone()));
             }
             Value::Queue(queue) => {
                 if let Some(name) = queue_name(key) {
-                    take(&mut self.owned, &queue.owner, &name);
+                    remove_from_set(&mut self.owned_queues, &queue.owner, &name);
                 }
             }
             Value::Topic(topic) => {
                 if let Some(name) = topic_name(key) {
-                    take(&mut self.owned_topics, &topic.owner, &name);
+                    remove_from_set(&mut self.owned_topics, &topic.owner, &name);
                 }
             }
-            Value::Nothing
+            Value::Empty
             | Value::FirstAdmin(_)
             | Value::Subscription(_)
             | Value::Readers(_)
@@ -237,32 +242,32 @@ impl Index {
     }
 
     fn add_subscription(&mut self, key: &RecordKey, subscription: &Subscription) {
-        self.subscriptions.entry(subscription.topic).or_default().insert(key.clone());
-        self.subscribed.entry(subscription.owner).or_default().insert(key.clone());
+        self.subscriptions_by_topic.entry(subscription.topic).or_default().insert(key.clone());
+        self.subscriptions_by_owner.entry(subscription.owner).or_default().insert(key.clone());
         if let Some(target) = &subscription.deliver_to {
-            self.links.entry(target.generation).or_default().insert(key.clone());
+            self.subscriptions_by_target.entry(target.generation).or_default().insert(key.clone());
         }
     }
 
     fn remove_subscription(&mut self, key: &RecordKey, subscription: &Subscription) {
-        take(&mut self.subscriptions, &subscription.topic, key);
-        take(&mut self.subscribed, &subscription.owner, key);
+        remove_from_set(&mut self.subscriptions_by_topic, &subscription.topic, key);
+        remove_from_set(&mut self.subscriptions_by_owner, &subscription.owner, key);
         if let Some(target) = &subscription.deliver_to {
-            take(&mut self.links, &target.generation, key);
+            remove_from_set(&mut self.subscriptions_by_target, &target.generation, key);
         }
         self.starting.remove(key);
-        self.strays.remove(key);
+        self.orphans.remove(key);
     }
 
     /// Checks the subscriptions that refer to a changed user, queue or topic: they may have become strays,
     /// or have ceased to be. Records arrive in any order.
-    fn judge_dependents(&mut self, key: &RecordKey, old: Option<&Record>, new: &Record) {
+    fn recheck_dependents(&mut self, key: &RecordKey, old: Option<&Record>, new: &Record) {
         let mut keys: BTreeSet<RecordKey> = BTreeSet::new();
         for record in old.into_iter().chain([new]) {
             let dependents = match &record.value {
-                Value::Queue(_) => self.links.get(&record.generation),
-                Value::Topic(_) => self.subscriptions.get(&record.generation),
-                Value::User(user) => self.subscribed.get(&user.id),
+                Value::Queue(_) => self.subscriptions_by_target.get(&record.generation),
+                Value::Topic(_) => self.subscriptions_by_topic.get(&record.generation),
+                Value::User(user) => self.subscriptions_by_owner.get(&user.id),
                 _ => None,
             };
             keys.extend(dependents.into_iter().flatten().cloned());
@@ -271,59 +276,59 @@ impl Index {
             keys.insert(key.clone());
         }
         for key in keys {
-            self.judge(key);
+            self.update_orphan_status(key);
         }
     }
 
-    fn judge(&mut self, key: RecordKey) {
-        let Some(held) = self.records.get(&key) else { return };
-        let stray = held.value().subscription().is_some_and(|it| {
-            let target = it.deliver_to.as_ref();
-            !self.streams.contains_key(&it.topic)
-                || !self.users.contains_key(&it.owner)
+    fn update_orphan_status(&mut self, key: RecordKey) {
+        let Some(entry) = self.records.get(&key) else { return };
+        let is_orphan = entry.value().subscription().is_some_and(|subscription| {
+            let target = subscription.deliver_to.as_ref();
+            !self.streams.contains_key(&subscription.topic)
+                || !self.users.contains_key(&subscription.owner)
                 || target.is_some_and(|target| !self.streams.contains_key(&target.generation))
         });
-        if stray {
-            self.strays.insert(key);
+        if is_orphan {
+            self.orphans.insert(key);
         } else {
-            self.strays.remove(&key);
+            self.orphans.remove(&key);
         }
     }
 
     /// When a credential ends: at once if its user is deleted, or not known yet.
-    fn end_of(&self, user: UserId, expires_ms: Option<u64>) -> Option<u64> {
+    fn effective_expiry(&self, user: UserId, expires_ms: Option<u64>) -> Option<u64> {
         if self.users.contains_key(&user) { expires_ms } else { Some(0) }
     }
 
     /// Gives credentials that arrived before their user their own expiry time: records arrive in any order.
-    fn keep_credentials(&mut self, user: UserId) {
+    fn restore_credential_expiry(&mut self, user: UserId) {
         let sessions = self.sessions.get(&user).into_iter().flatten();
         let api_keys = self.api_keys.get(&user).into_iter().flatten();
         for (_, key) in sessions.chain(api_keys) {
-            if self.ends.remove(&(0, key.clone())) {
+            if self.expirations.remove(&(0, key.clone())) {
                 let record = self.records.get(key).map(Versioned::value);
-                let end = record.and_then(|record| expires_ms(record));
-                self.ends.extend(end.map(|end| (end, key.clone())));
+                let expiry_ms = record.and_then(|record| expires_ms(record));
+                self.expirations.extend(expiry_ms.map(|expiry_ms| (expiry_ms, key.clone())));
             }
         }
     }
 
     /// Ends the credentials of a deleted user, as a crash may have left some: the sweep removes them.
-    fn end_credentials_if_gone(&mut self, user: UserId) {
+    fn expire_orphaned_credentials(&mut self, user: UserId) {
         if self.users.contains_key(&user) {
             return;
         }
         let sessions = self.sessions.get(&user).into_iter().flatten();
         let api_keys = self.api_keys.get(&user).into_iter().flatten();
-        self.ends.extend(sessions.chain(api_keys).map(|(_, key)| (0, key.clone())));
+        self.expirations.extend(sessions.chain(api_keys).map(|(_, key)| (0, key.clone())));
     }
 }
 
-fn insert(index: &mut ByUser, user: UserId, created_ms: u64, key: &RecordKey) {
+fn insert_by_user(index: &mut ByUser, user: UserId, created_ms: u64, key: &RecordKey) {
     index.entry(user).or_default().insert((created_ms, key.clone()));
 }
 
-fn remove(index: &mut ByUser, user: UserId, created_ms: u64, key: &RecordKey) {
+fn remove_by_user(index: &mut ByUser, user: UserId, created_ms: u64, key: &RecordKey) {
     if let Some(keys) = index.get_mut(&user) {
         keys.remove(&(created_ms, key.clone()));
         if keys.is_empty() {
@@ -332,11 +337,11 @@ fn remove(index: &mut ByUser, user: UserId, created_ms: u64, key: &RecordKey) {
     }
 }
 
-fn take<K: Ord, T: Ord>(index: &mut BTreeMap<K, BTreeSet<T>>, by: &K, item: &T) {
-    if let Some(items) = index.get_mut(by) {
+fn remove_from_set<K: Ord, T: Ord>(index: &mut BTreeMap<K, BTreeSet<T>>, key: &K, item: &T) {
+    if let Some(items) = index.get_mut(key) {
         items.remove(item);
         if items.is_empty() {
-            index.remove(by);
+            index.remove(key);
         }
     }
 }

@@ -10,50 +10,50 @@ use super::registers::{ChangeError, Registers, RegistersOpenError};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tertulia_base::ids::NodeId;
-use tertulia_protocol::layout::members::Layout;
+use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::placement::Placement;
-use tertulia_protocol::layout::seats::Seats;
+use tertulia_protocol::layout::versions::Layout;
 use tertulia_protocol::layout::view::{View, ViewId};
 use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
 use tertulia_store::{RowOp, Store, Table, WriteClass};
 use tokio::sync::watch;
 
 /// The row of [`Table::Node`] with the last version in which this node has copied all it had to.
-const COPIED: &[u8] = b"copied";
+const COPIED_KEY: &[u8] = b"copied";
 /// The row with the version that began the last change for which this new replica has removed old data.
-const ROOM: &[u8] = b"room";
+const CHANGE_CLEANUP_KEY: &[u8] = b"room";
 /// The row with the version since which this node is back from rest, once it has removed old data.
-const BACK: &[u8] = b"back";
+const REJOIN_CLEANUP_KEY: &[u8] = b"back";
 /// The only format so far.
 const FORMAT: u8 = 1;
 
 /// One version of the layout, in force at this node.
 #[derive(Clone, Debug)]
-pub struct InForce {
+pub struct ActiveLayout {
     /// The members and their seats.
-    pub seats: Seats,
+    pub layout: Layout,
     /// Its name.
     pub id: ViewId,
     /// In which view this node votes; [`ViewId::NONE`]: in none.
-    pub votes_in: ViewId,
+    pub voting_view: ViewId,
     /// Whether this node has removed its old data where it is about to be a replica: it votes only then.
-    pub has_room: bool,
+    pub is_change_cleanup_done: bool,
     /// Whether this node has removed its old data where it is back from rest: it votes only then.
-    pub is_back: bool,
+    pub is_rejoin_cleanup_done: bool,
     /// Which nodes replicate what.
     pub placement: Arc<Placement>,
     /// All other nodes that have to know what is decided: members, and nodes that are about to join.
-    pub others: BTreeSet<NodeId>,
+    pub peers: BTreeSet<NodeId>,
 }
 
-impl InForce {
+impl ActiveLayout {
     /// Whether this node, whose id is `node`, may vote in a view.
     #[must_use]
-    pub fn is_in(&self, view: &View, node: NodeId) -> bool {
-        view.has(node)
-            && self.votes_in != ViewId::NONE
-            && (self.has_room || !view.is_new(node))
-            && (self.is_back || !view.is_back(node))
+    pub fn can_vote_in(&self, view: &View, node: NodeId) -> bool {
+        view.contains(node)
+            && self.voting_view != ViewId::NONE
+            && (self.is_change_cleanup_done || !view.is_new(node))
+            && (self.is_rejoin_cleanup_done || !view.is_rejoining(node))
     }
 }
 
@@ -63,37 +63,37 @@ struct CopyProgress {
     /// The last version in which it has copied all it had to.
     copied: u64,
     /// The version that began the last change for which it has removed its old data as a new replica.
-    room: u64,
+    change_cleanup: u64,
     /// The version since which it is back from rest, once it has removed its old data.
-    back: u64,
+    rejoin_cleanup: u64,
 }
 
 /// Held by a request while it runs: it counts for the layout version that was in force when it came.
 #[derive(Clone, Debug)]
-pub struct Pass(#[allow(dead_code, reason = "it is there to be dropped")] Arc<()>);
+pub struct RequestGuard(#[allow(dead_code, reason = "it is there to be dropped")] Arc<()>);
 
 #[derive(Clone)]
 struct LayoutVersion {
-    in_force: Arc<InForce>,
-    pass: Arc<()>,
+    active: Arc<ActiveLayout>,
+    guard: Arc<()>,
 }
 
 /// The versions of the layout at this node.
 pub struct Layouts {
     node: NodeId,
     /// Whether this node was a member when the cluster formed, and remembers all its votes since.
-    is_born_member: bool,
+    is_initial_member: bool,
     progress: Mutex<CopyProgress>,
-    now: watch::Sender<LayoutVersion>,
+    current: watch::Sender<LayoutVersion>,
     /// The passes of requests that were let in under earlier versions.
-    before: Mutex<Vec<Weak<()>>>,
+    old_guards: Mutex<Vec<Weak<()>>>,
 }
 
 impl Layouts {
     /// The layout of a node that knows only the first version.
     #[must_use]
-    pub fn first(node: NodeId, layout: &Layout, is_member: bool) -> Arc<Self> {
-        Self::new(node, Seats::first(layout), is_member, CopyProgress::default())
+    pub fn initial(node: NodeId, layout: &InitialLayout, is_member: bool) -> Arc<Self> {
+        Self::new(node, Layout::initial(layout), is_member, CopyProgress::default())
     }
 
     /// The layout as the node's folder has it. `is_member`: of the first one, with all its votes since.
@@ -102,7 +102,7 @@ impl Layouts {
     /// [`RegistersOpenError`] when the folder cannot be read.
     pub fn open(
         node: NodeId,
-        first: &Layout,
+        initial: &InitialLayout,
         is_member: bool,
         (store, catalog): (&Store, &Catalog),
     ) -> Result<Arc<Self>, RegistersOpenError> {
@@ -111,18 +111,27 @@ impl Layouts {
                 .map_err(|_| RegistersOpenError::Corrupt { kind: Kind::Layout }),
             None => Ok(0),
         };
-        let progress =
-            CopyProgress { copied: version(COPIED)?, room: version(ROOM)?, back: version(BACK)? };
-        let later = catalog.get(&RecordKey::layout()).and_then(|record| seats_of(&record).cloned());
-        let seats = later.unwrap_or_else(|| Seats::first(first));
-        Ok(Self::new(node, seats, is_member, progress))
+        let progress = CopyProgress {
+            copied: version(COPIED_KEY)?,
+            change_cleanup: version(CHANGE_CLEANUP_KEY)?,
+            rejoin_cleanup: version(REJOIN_CLEANUP_KEY)?,
+        };
+        let decided =
+            catalog.get(&RecordKey::layout()).and_then(|record| layout_of(&record).cloned());
+        let layout = decided.unwrap_or_else(|| Layout::initial(initial));
+        Ok(Self::new(node, layout, is_member, progress))
     }
 
-    fn new(node: NodeId, seats: Seats, is_born_member: bool, progress: CopyProgress) -> Arc<Self> {
-        let in_force = Arc::new(in_force(node, seats, is_born_member, progress));
-        let now = watch::Sender::new(LayoutVersion { in_force, pass: Arc::default() });
-        let (progress, before) = (Mutex::new(progress), Mutex::default());
-        Arc::new(Self { node, is_born_member, progress, now, before })
+    fn new(
+        node: NodeId,
+        layout: Layout,
+        is_initial_member: bool,
+        progress: CopyProgress,
+    ) -> Arc<Self> {
+        let active = Arc::new(build_active(node, layout, is_initial_member, progress));
+        let current = watch::Sender::new(LayoutVersion { active, guard: Arc::default() });
+        let (progress, old_guards) = (Mutex::new(progress), Mutex::default());
+        Arc::new(Self { node, is_initial_member, progress, current, old_guards })
     }
 
     fn progress(&self) -> MutexGuard<'_, CopyProgress> {
@@ -131,56 +140,56 @@ impl Layouts {
 
     /// The version in force.
     #[must_use]
-    pub fn now(&self) -> Arc<InForce> {
-        self.now.borrow().in_force.clone()
+    pub fn current(&self) -> Arc<ActiveLayout> {
+        self.current.borrow().active.clone()
     }
 
     /// Lets a request in. Its view has to be checked after this call, not before.
     #[must_use]
-    pub fn pass(&self) -> Pass {
-        Pass(self.now.borrow().pass.clone())
+    pub fn start_request(&self) -> RequestGuard {
+        RequestGuard(self.current.borrow().guard.clone())
     }
 
     /// Whether all requests have ended here that were let in under an earlier version.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
-        let mut before = self.before.lock().unwrap_or_else(PoisonError::into_inner);
-        before.retain(|pass| pass.strong_count() > 0);
-        before.is_empty()
+    pub fn has_finished_old_requests(&self) -> bool {
+        let mut old_guards = self.old_guards.lock().unwrap_or_else(PoisonError::into_inner);
+        old_guards.retain(|guard| guard.strong_count() > 0);
+        old_guards.is_empty()
     }
 
     /// Whether this node votes on anything.
     #[must_use]
-    pub fn votes(&self) -> bool {
-        self.now.borrow().in_force.votes_in != ViewId::NONE
+    pub fn is_voter(&self) -> bool {
+        self.current.borrow().active.voting_view != ViewId::NONE
     }
 
     /// Whether this node has a seat, and votes by it.
     #[must_use]
-    pub fn has_seat(&self) -> bool {
-        let now = self.now();
-        now.votes_in != ViewId::NONE && now.seats.has(self.node)
+    pub fn is_voting_member(&self) -> bool {
+        let active = self.current();
+        active.voting_view != ViewId::NONE && active.layout.is_member(self.node)
     }
 
     /// Whether this node's folder is from before the node got its seat: it is an older copy then [R4].
     #[must_use]
-    pub fn predates_its_seat(&self) -> bool {
-        let now = self.now();
-        let has_joined = now.seats.seat_of(self.node).is_some_and(|seat| seat.since > 1);
-        has_joined && now.votes_in == ViewId::NONE
+    pub fn is_data_dir_stale(&self) -> bool {
+        let active = self.current();
+        let has_joined = active.layout.member(self.node).is_some_and(|member| member.since > 1);
+        has_joined && active.voting_view == ViewId::NONE
     }
 
     /// Whether this node is a majority by itself: the only member, and no other node is about to join.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
-        let now = self.now();
-        now.votes_in != ViewId::NONE && now.others.is_empty()
+    pub fn is_single_node(&self) -> bool {
+        let active = self.current();
+        active.voting_view != ViewId::NONE && active.peers.is_empty()
     }
 
     /// Whether this node is about to become a member.
     #[must_use]
-    pub fn is_called(&self) -> bool {
-        self.now().seats.comes(self.node)
+    pub fn is_joining(&self) -> bool {
+        self.current().layout.is_joining(self.node)
     }
 
     /// Whether this node has copied all it had to in that version.
@@ -191,98 +200,136 @@ impl Layouts {
 
     /// All other nodes that have to know what is decided.
     #[must_use]
-    pub fn others(&self) -> BTreeSet<NodeId> {
-        self.now().others.clone()
+    pub fn peers(&self) -> BTreeSet<NodeId> {
+        self.current().peers.clone()
     }
 
     /// Returns the version in force once it is later than this one.
-    pub async fn after(&self, version: u64) -> Arc<InForce> {
-        let mut now = self.now.subscribe();
-        let later = now.wait_for(|now| now.in_force.seats.version > version).await;
-        later.map_or_else(|_| self.now(), |now| now.in_force.clone())
+    pub async fn wait_for_newer(&self, version: u64) -> Arc<ActiveLayout> {
+        let mut current = self.current.subscribe();
+        let newer = current.wait_for(|current| current.active.layout.version > version).await;
+        newer.map_or_else(|_| self.current(), |current| current.active.clone())
     }
 
     /// Puts a layout into force that is decided and durable here. An earlier one changes nothing.
-    pub(super) fn adopt(&self, record: &Record) {
-        let Some(seats) = seats_of(record) else { return };
-        let copied = |seats: &Seats| seats.change.as_ref().map_or(0, |it| it.copied.len());
-        self.now.send_if_modified(|now| {
-            let held = &now.in_force.seats;
-            if held.version == seats.version && copied(held) < copied(seats) {
+    pub(super) fn activate(&self, record: &Record) {
+        let Some(layout) = layout_of(record) else { return };
+        let copied_count = |layout: &Layout| layout.change.as_ref().map_or(0, |it| it.copied.len());
+        self.current.send_if_modified(|current| {
+            let installed = &current.active.layout;
+            if installed.version == layout.version && copied_count(installed) < copied_count(layout)
+            {
                 // The layout is the same, but another node has finished copying.
-                now.in_force =
-                    Arc::new(InForce { seats: seats.clone(), ..(*now.in_force).clone() });
+                current.active =
+                    Arc::new(ActiveLayout { layout: layout.clone(), ..(*current.active).clone() });
                 return true;
             }
-            if held.version >= seats.version {
+            if installed.version >= layout.version {
                 return false;
             }
             let progress = *self.progress();
-            let next = in_force(self.node, seats.clone(), self.is_born_member, progress);
-            tracing::info!(version = seats.version, votes = next.votes_in == next.id, "new layout");
-            let mut before = self.before.lock().unwrap_or_else(PoisonError::into_inner);
-            before.push(Arc::downgrade(&now.pass));
-            *now = LayoutVersion { in_force: Arc::new(next), pass: Arc::default() };
+            let next = build_active(self.node, layout.clone(), self.is_initial_member, progress);
+            tracing::info!(
+                version = layout.version,
+                votes = next.voting_view == next.id,
+                "new layout"
+            );
+            let mut old_guards = self.old_guards.lock().unwrap_or_else(PoisonError::into_inner);
+            old_guards.push(Arc::downgrade(&current.guard));
+            *current = LayoutVersion { active: Arc::new(next), guard: Arc::default() };
             true
         });
     }
 
-    fn has_come_back(&self, since: u64) {
-        self.progress().back = since;
-        self.now.send_if_modified(|now| {
-            let is_it = now.in_force.seats.seat_of(self.node).is_some_and(|it| it.returns == since);
-            if is_it {
-                now.in_force = Arc::new(InForce { is_back: true, ..(*now.in_force).clone() });
+    fn mark_rejoin_cleanup_done(&self, since: u64) {
+        self.progress().rejoin_cleanup = since;
+        self.current.send_if_modified(|current| {
+            let is_match = current
+                .active
+                .layout
+                .member(self.node)
+                .is_some_and(|it| it.rejoining_since == since);
+            if is_match {
+                current.active = Arc::new(ActiveLayout {
+                    is_rejoin_cleanup_done: true,
+                    ..(*current.active).clone()
+                });
             }
-            is_it
+            is_match
         });
     }
 
-    fn has_made_room(&self, began: u64) {
-        self.progress().room = began;
-        self.now.send_if_modified(|now| {
-            let is_it = now.in_force.seats.change.as_ref().is_some_and(|it| it.began == began);
-            if is_it {
-                now.in_force = Arc::new(InForce { has_room: true, ..(*now.in_force).clone() });
+    fn mark_change_cleanup_done(&self, start_version: u64) {
+        self.progress().change_cleanup = start_version;
+        self.current.send_if_modified(|current| {
+            let is_match = current
+                .active
+                .layout
+                .change
+                .as_ref()
+                .is_some_and(|it| it.start_version == start_version);
+            if is_match {
+                current.active = Arc::new(ActiveLayout {
+                    is_change_cleanup_done: true,
+                    ..(*current.active).clone()
+                });
             }
-            is_it
+            is_match
         });
     }
 }
 
-fn seats_of(record: &Record) -> Option<&Seats> {
+fn layout_of(record: &Record) -> Option<&Layout> {
     match &record.value {
-        Value::Layout(seats) => Some(seats),
+        Value::Layout(layout) => Some(layout),
         _ => None,
     }
 }
 
-fn in_force(node: NodeId, seats: Seats, is_born_member: bool, progress: CopyProgress) -> InForce {
-    let votes = match seats.seat_of(node) {
-        Some(seat) if seat.since == 1 => is_born_member,
+fn build_active(
+    node: NodeId,
+    layout: Layout,
+    is_initial_member: bool,
+    progress: CopyProgress,
+) -> ActiveLayout {
+    let is_voter = match layout.member(node) {
+        Some(member) if member.since == 1 => is_initial_member,
         // A node that has not copied since it joined runs on an older copy of its folder [R4].
-        Some(seat) => seat.since <= progress.copied,
-        None => seats.comes(node),
+        Some(member) => member.since <= progress.copied,
+        None => layout.is_joining(node),
     };
-    let (id, placement) = (seats.id(), Arc::new(Placement::new(&seats)));
-    let has_room = seats.change.as_ref().is_none_or(|change| progress.room == change.began);
-    let returns = seats.seat_of(node).map_or(0, |seat| seat.returns);
-    let is_back = returns == 0 || progress.back == returns;
-    let mut others = seats.involved();
-    others.remove(&node);
-    let votes_in = if votes { id } else { ViewId::NONE };
-    InForce { seats, id, votes_in, has_room, is_back, placement, others }
+    let (id, placement) = (layout.id(), Arc::new(Placement::new(&layout)));
+    let is_change_cleanup_done =
+        layout.change.as_ref().is_none_or(|change| progress.change_cleanup == change.start_version);
+    let rejoin_version = layout.member(node).map_or(0, |member| member.rejoining_since);
+    let is_rejoin_cleanup_done = rejoin_version == 0 || progress.rejoin_cleanup == rejoin_version;
+    let mut peers = layout.participants();
+    peers.remove(&node);
+    let voting_view = if is_voter { id } else { ViewId::NONE };
+    ActiveLayout {
+        layout,
+        id,
+        voting_view,
+        is_change_cleanup_done,
+        is_rejoin_cleanup_done,
+        placement,
+        peers,
+    }
 }
 
 impl Registers {
     /// Notes, durably, that this node has removed its old data where it is about to be a replica or a home.
-    /// `began`: the version of the layout that began this change. From now on the node votes there.
+    /// `start_version`: the version of the layout that began this change. From now on the node votes there.
     ///
     /// # Errors
     /// As the store says.
-    pub async fn has_made_room(&self, layouts: &Layouts, began: u64) -> Result<(), ChangeError> {
-        self.note_progress(ROOM, began).await?;
-        layouts.has_made_room(began);
+    pub async fn mark_change_cleanup_done(
+        &self,
+        layouts: &Layouts,
+        start_version: u64,
+    ) -> Result<(), ChangeError> {
+        self.persist_progress(CHANGE_CLEANUP_KEY, start_version).await?;
+        layouts.mark_change_cleanup_done(start_version);
         Ok(())
     }
 
@@ -291,9 +338,13 @@ impl Registers {
     ///
     /// # Errors
     /// As the store says.
-    pub async fn has_come_back(&self, layouts: &Layouts, since: u64) -> Result<(), ChangeError> {
-        self.note_progress(BACK, since).await?;
-        layouts.has_come_back(since);
+    pub async fn mark_rejoin_cleanup_done(
+        &self,
+        layouts: &Layouts,
+        since: u64,
+    ) -> Result<(), ChangeError> {
+        self.persist_progress(REJOIN_CLEANUP_KEY, since).await?;
+        layouts.mark_rejoin_cleanup_done(since);
         Ok(())
     }
 
@@ -301,18 +352,18 @@ impl Registers {
     ///
     /// # Errors
     /// As the store says.
-    pub async fn has_copied(&self, layouts: &Layouts, version: u64) -> Result<(), ChangeError> {
-        self.note_progress(COPIED, version).await?;
+    pub async fn mark_copied(&self, layouts: &Layouts, version: u64) -> Result<(), ChangeError> {
+        self.persist_progress(COPIED_KEY, version).await?;
         layouts.progress().copied = version;
         Ok(())
     }
 
-    async fn note_progress(&self, key: &[u8], version: u64) -> Result<(), ChangeError> {
+    async fn persist_progress(&self, key: &[u8], version: u64) -> Result<(), ChangeError> {
         let bytes = postcard::to_stdvec(&version).expect("a number always encodes");
         let row = RowOp::Put { table: Table::Node, key: key.to_vec(), tag: FORMAT, bytes };
-        let full = |_| ChangeError::NotStored("too many writes are waiting for the disk");
-        let store = &self.homes.parts.store;
-        let admission = store.admit(WriteClass::Reserve, row.bytes()).map_err(full)?;
+        let overloaded = |_| ChangeError::NotStored("too many writes are waiting for the disk");
+        let store = &self.client.deps.store;
+        let admission = store.admit(WriteClass::Reserve, row.bytes()).map_err(overloaded)?;
         store.submit(admission, vec![row]).await.map_err(|_| ChangeError::Unknown)?;
         Ok(())
     }

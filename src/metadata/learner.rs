@@ -1,39 +1,39 @@
 //! The learner: writes decided records to disk, then puts them into the catalog and into the feed.
 
 use super::catalog::Catalog;
-use super::changelog::Feed;
+use super::changelog::Changelog;
 use super::layouts::Layouts;
 use super::registers::ChangeError;
 use super::rows::put;
-use super::wire::{Named, Version};
+use super::wire::{KeyVersion, NamedRecord};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tertulia_protocol::record::{Kind, RecordKey};
 use tertulia_store::{RowOp, Store, Ticket, WriteClass};
 
 /// The learner of this node.
-pub(super) struct Learning {
+pub(super) struct Learner {
     store: Store,
     catalog: Arc<Catalog>,
-    feed: Arc<Feed>,
+    changelog: Arc<Changelog>,
     layouts: Arc<Layouts>,
     /// Versions that are on their way to the disk: a lower one must not be written after a greater one.
     /// Writes are handed to the store under this lock.
-    writing: Mutex<BTreeMap<RecordKey, u64>>,
+    in_flight: Mutex<BTreeMap<RecordKey, u64>>,
 }
 
-impl Learning {
+impl Learner {
     pub(super) fn new(
         store: Store,
         catalog: Arc<Catalog>,
-        feed: Arc<Feed>,
+        changelog: Arc<Changelog>,
         layouts: Arc<Layouts>,
     ) -> Self {
-        Self { store, catalog, feed, layouts, writing: Mutex::default() }
+        Self { store, catalog, changelog, layouts, in_flight: Mutex::default() }
     }
 
-    fn writing(&self) -> MutexGuard<'_, BTreeMap<RecordKey, u64>> {
-        self.writing.lock().unwrap_or_else(PoisonError::into_inner)
+    fn in_flight(&self) -> MutexGuard<'_, BTreeMap<RecordKey, u64>> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes over records in one commit; the greater version stays, whatever the order [F8]. On return
@@ -43,11 +43,11 @@ impl Learning {
     /// # Errors
     /// [`ChangeError::NotStored`] when the store takes no more writes, [`ChangeError::Unknown`] when it
     /// closed before it confirmed this one.
-    pub(super) async fn learn(&self, records: Vec<Named>) -> Result<(), ChangeError> {
-        let (news, ticket) = self.write(&records)?;
+    pub(super) async fn learn(&self, records: Vec<NamedRecord>) -> Result<(), ChangeError> {
+        let (changes, ticket) = self.write(&records)?;
         ticket.await.map_err(|_| ChangeError::Unknown)?;
         // Also records that another call has written and is about to publish: they are durable by now.
-        self.publish(records, news);
+        self.publish(records, changes);
         Ok(())
     }
 
@@ -58,68 +58,72 @@ impl Learning {
         key: &RecordKey,
         commit: impl FnOnce(u64) -> Result<(u64, T), E>,
     ) -> Result<T, E> {
-        let mut writing = self.writing();
-        let known = self.known(key, &writing);
-        let (version, done) = commit(known)?;
-        if version > known {
-            writing.insert(key.clone(), version);
+        let mut in_flight = self.in_flight();
+        let latest = self.latest_version(key, &in_flight);
+        let (version, output) = commit(latest)?;
+        if version > latest {
+            in_flight.insert(key.clone(), version);
         }
-        Ok(done)
+        Ok(output)
     }
 
-    /// Puts durable records into the catalog, and `news`, which the caller has written, into the feed.
-    pub(super) fn publish(&self, records: Vec<Named>, news: Vec<Version>) {
+    /// Puts durable records into the catalog, and `changes`, which the caller has written, into the feed.
+    pub(super) fn publish(&self, records: Vec<NamedRecord>, changes: Vec<KeyVersion>) {
         for (key, record) in records {
             if key.kind == Kind::Layout {
-                self.layouts.adopt(&record);
+                self.layouts.activate(&record);
             }
             self.catalog.publish(&key, record);
         }
-        let mut writing = self.writing();
-        for (key, version) in news {
-            if writing.get(&key) == Some(&version) {
-                writing.remove(&key);
+        let mut in_flight = self.in_flight();
+        for (key, version) in changes {
+            if in_flight.get(&key) == Some(&version) {
+                in_flight.remove(&key);
             }
-            self.feed.note(key, version);
+            self.changelog.append(key, version);
         }
     }
 
     /// The greatest version of a record that is here or on its way to the disk.
-    fn known(&self, key: &RecordKey, writing: &BTreeMap<RecordKey, u64>) -> u64 {
-        let held = self.catalog.get(key).map_or(0, |held| held.version);
-        held.max(writing.get(key).copied().unwrap_or(0))
+    fn latest_version(&self, key: &RecordKey, in_flight: &BTreeMap<RecordKey, u64>) -> u64 {
+        let local = self.catalog.get(key).map_or(0, |local| local.version);
+        local.max(in_flight.get(key).copied().unwrap_or(0))
     }
 
-    /// Calls `act` with those of some names that are still free at their versions. Meanwhile no record of
+    /// Calls `action` with those of some names that are still free at their versions. Meanwhile no record of
     /// them is handed to the store.
-    pub(super) fn still_free<T>(
+    pub(super) fn with_free_names<T>(
         &self,
-        mut names: Vec<Version>,
-        act: impl FnOnce(Vec<Version>) -> T,
+        mut names: Vec<KeyVersion>,
+        action: impl FnOnce(Vec<KeyVersion>) -> T,
     ) -> T {
-        let writing = self.writing();
+        let in_flight = self.in_flight();
         names.retain(|(key, version)| {
-            !writing.contains_key(key) && self.catalog.is_free_at(key, *version)
+            !in_flight.contains_key(key) && self.catalog.is_free_at(key, *version)
         });
-        act(names)
+        action(names)
     }
 
-    fn write(&self, records: &[Named]) -> Result<(Vec<(RecordKey, u64)>, Ticket), ChangeError> {
-        let mut writing = self.writing();
-        let is_news = |(key, record): &&Named| record.version > self.known(key, &writing);
-        let news: Vec<&Named> = records.iter().filter(is_news).collect();
-        if news.is_empty() {
+    fn write(
+        &self,
+        records: &[NamedRecord],
+    ) -> Result<(Vec<(RecordKey, u64)>, Ticket), ChangeError> {
+        let mut in_flight = self.in_flight();
+        let is_newer =
+            |(key, record): &&NamedRecord| record.version > self.latest_version(key, &in_flight);
+        let changes: Vec<&NamedRecord> = records.iter().filter(is_newer).collect();
+        if changes.is_empty() {
             // Another call may still be writing these versions: the barrier waits for it.
             return Ok((Vec::new(), self.store.barrier()));
         }
-        let ops: Vec<RowOp> = news.iter().map(|(key, record)| put(key, record)).collect();
+        let ops: Vec<RowOp> = changes.iter().map(|(key, record)| put(key, record)).collect();
         let bytes = ops.iter().map(RowOp::bytes).sum();
-        let full = |_| ChangeError::NotStored("too many writes are waiting for the disk");
-        let admission = self.store.admit(WriteClass::Reserve, bytes).map_err(full)?;
+        let overloaded = |_| ChangeError::NotStored("too many writes are waiting for the disk");
+        let admission = self.store.admit(WriteClass::Reserve, bytes).map_err(overloaded)?;
         let ticket = self.store.submit(admission, ops);
         let versions: Vec<_> =
-            news.into_iter().map(|(key, record)| (key.clone(), record.version)).collect();
-        writing.extend(versions.iter().cloned());
+            changes.into_iter().map(|(key, record)| (key.clone(), record.version)).collect();
+        in_flight.extend(versions.iter().cloned());
         Ok((versions, ticket))
     }
 }

@@ -15,15 +15,15 @@
 //!
 //! # Why a revoked permission stops working everywhere [R42, F3]
 //! A revocation completes once every member knows of it, or once a majority of the acceptors does and
-//! [`tertulia_base::limits::REVOKE_TIME`] has passed. A node trusts its copy of a record for
-//! [`tertulia_base::limits::FRESH_TIME`] after hearing from enough acceptors to intersect every majority. After
+//! [`tertulia_base::limits::REVOCATION_TIMEOUT`] has passed. A node trusts its copy of a record for
+//! [`tertulia_base::limits::RECORD_CACHE_TTL`] after hearing from enough acceptors to intersect every majority. After
 //! that it queries a majority, and responds with 503 if none is reachable.
 //!
 //! # Membership changes and recovery
 //! A node that becomes an acceptor of a record copies what the previous acceptors may have promised (`handoff`). If
 //! the majority is lost, one acceptor becomes the only one (`recovering`). An acceptor that cannot read its promises
 //! votes again only after a ballot of its own (`healing`). Deleted names are eventually removed from all nodes
-//! (`forget_names`, `version_floor`).
+//! (`tombstone_gc`, `version_floor`).
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -31,31 +31,31 @@ mod acceptor;
 mod broadcast;
 pub mod catalog;
 mod changelog;
+mod client;
 mod digests;
-mod forget_names;
 mod handoff;
-mod healing;
-mod homes;
 mod index;
 mod key_lock;
 pub mod layouts;
 mod learner;
 mod notices;
 mod proposer;
-pub mod recovering;
+pub mod recovery;
 pub mod registers;
 mod rows;
 mod server;
-mod sole_home;
+mod single_node;
 #[cfg(any(test, feature = "checks"))]
 pub mod testing;
+mod tombstone_gc;
 mod version_floor;
+mod vote_repair;
 mod wire;
 
 pub use catalog::Catalog;
-pub use forget_names::Forgetting;
-pub use homes::HomesParts;
+pub use client::RegistersDeps;
 pub use key_lock::KeyLocks;
 pub use layouts::Layouts;
 pub use registers::{ChangeError, Draft, Registers, RegistersOpenError};
+pub use tombstone_gc::TombstoneGcCursor;
 pub use wire::RECORDS_CALL;

@@ -2,12 +2,12 @@
 //!
 //! A record is decided by a majority of its homes (`proposer`), then made known to all members
 //! (`broadcast`). A node alone is a majority of one: it promises, accepts and learns in one commit
-//! (`sole_home`).
+//! (`single_node`).
 
 use super::catalog::Catalog;
-use super::homes::{Homes, HomesParts};
+use super::client::{AcceptorClient, RegistersDeps};
 use super::index::is_single_use;
-use super::proposer::Decided;
+use super::proposer::Outcome;
 use super::server;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::rpc::Handler;
 use tertulia_protocol::record::{
-    Ending, Grant, Grantee, Kind, Record, RecordKey, RecordState, Value,
+    DeletionState, Grant, Grantee, Kind, Record, RecordKey, RecordState, Value,
 };
 use tertulia_store::{ReadError, WriteClass};
 
@@ -32,7 +32,7 @@ pub struct Draft {
 }
 
 impl Draft {
-    fn at(self, version: u64) -> Record {
+    fn into_record(self, version: u64) -> Record {
         let Self { generation, state, value } = self;
         Record { generation, version, state, value }
     }
@@ -52,7 +52,7 @@ pub enum ChangeError {
     Unknown,
     /// Another change of the record was decided since: after this one, or instead of it.
     #[error("whether the change was made before others changed the same is not known")]
-    Overtaken,
+    Superseded,
     /// Not stored: no majority of the record's homes answers.
     #[error("no majority of the nodes that keep this name answers")]
     NoQuorum,
@@ -88,7 +88,7 @@ pub enum RegistersOpenError {
 
 /// All registers of this node.
 pub struct Registers {
-    pub(super) homes: Arc<Homes>,
+    pub(super) client: Arc<AcceptorClient>,
 }
 
 impl Registers {
@@ -96,16 +96,16 @@ impl Registers {
     ///
     /// # Errors
     /// [`RegistersOpenError`] when the store cannot be read.
-    pub fn open(parts: HomesParts) -> Result<Arc<Self>, RegistersOpenError> {
-        let homes = Homes::open(parts)?;
-        homes.follow_all();
-        Ok(Arc::new(Self { homes }))
+    pub fn open(deps: RegistersDeps) -> Result<Arc<Self>, RegistersOpenError> {
+        let client = AcceptorClient::open(deps)?;
+        client.start_sync();
+        Ok(Arc::new(Self { client }))
     }
 
     /// The handler that answers other nodes' questions about records.
     #[must_use]
     pub fn handler(&self) -> Handler {
-        server::handler(Arc::clone(&self.homes))
+        server::handler(Arc::clone(&self.client))
     }
 
     /// Makes sure that this node's copy of a record can be believed: that it has missed no revocation [F3].
@@ -113,13 +113,13 @@ impl Registers {
     ///
     /// # Errors
     /// [`ChangeError::NoQuorum`] when no majority of the record's homes answers.
-    pub async fn ensure(&self, key: &RecordKey) -> Result<(), ChangeError> {
-        if self.homes.is_fresh_on(key) {
+    pub async fn ensure_fresh(&self, key: &RecordKey) -> Result<(), ChangeError> {
+        if self.client.is_record_fresh(key) {
             return Ok(());
         }
         // Through `Self::confirm`, so that the mutant of R41 fails however slow its test runs.
         // The layout says which nodes are the record's homes.
-        if !self.homes.is_layout_fresh() {
+        if !self.client.is_layout_fresh() {
             Box::pin(self.confirm(&RecordKey::layout())).await?;
         }
         // Boxed: few requests get here, and all would carry the size of this future.
@@ -132,7 +132,7 @@ impl Registers {
     /// # Errors
     /// [`ChangeError::NoQuorum`] when no majority of the record's homes answers.
     pub async fn confirm(&self, key: &RecordKey) -> Result<(), ChangeError> {
-        if rule_on(Rule::DenialsAreConfirmed) { self.homes.confirm(key).await } else { Ok(()) }
+        if rule_on(Rule::NotFoundRequiresQuorum) { self.client.confirm(key).await } else { Ok(()) }
     }
 
     /// Waits until this node's copy of a record is known to as many nodes as a revocation has to be [R42].
@@ -140,9 +140,9 @@ impl Registers {
     ///
     /// # Errors
     /// [`ChangeError::Unknown`] when too few nodes have confirmed that they know it.
-    pub async fn await_known(&self, key: &RecordKey) -> Result<(), ChangeError> {
+    pub async fn wait_until_propagated(&self, key: &RecordKey) -> Result<(), ChangeError> {
         match self.catalog().get(key) {
-            Some(record) => self.homes.spread(key, &record, true).await,
+            Some(record) => self.client.broadcast(key, &record, true).await,
             None => Ok(()),
         }
     }
@@ -151,42 +151,42 @@ impl Registers {
     /// serve. If the homes of a record do not answer, only requests for that record fail.
     #[must_use]
     pub fn knows_layout(&self) -> bool {
-        self.homes.is_layout_fresh()
+        self.client.is_layout_fresh()
     }
 
     /// Whether what this node knows of all records can be believed without asking.
     #[must_use]
     pub fn is_fresh(&self) -> bool {
-        self.homes.is_fresh_everywhere()
+        self.client.are_all_records_fresh()
     }
 
-    /// Waits until all records can be believed without asking; returns whether they can within `time`.
-    pub async fn fresh_within(&self, time: Duration) -> bool {
-        tokio::time::timeout(time, self.homes.until_fresh()).await.is_ok()
+    /// Waits until all records can be believed without asking; returns whether they can within `timeout`.
+    pub async fn wait_until_fresh(&self, timeout: Duration) -> bool {
+        tokio::time::timeout(timeout, self.client.wait_until_fresh()).await.is_ok()
     }
 
     /// Waits until this node knows what the other members knew before the call; returns whether it does
-    /// within `time`. It takes up to `NEWS_PERIOD`.
-    pub async fn hears_within(&self, time: Duration) -> bool {
-        tokio::time::timeout(time, self.homes.until_heard_anew()).await.is_ok()
+    /// within `timeout`. It takes up to `CHANGES_POLL_INTERVAL`.
+    pub async fn wait_for_sync(&self, timeout: Duration) -> bool {
+        tokio::time::timeout(timeout, self.client.wait_for_next_sync()).await.is_ok()
     }
 
     /// Whether this node only has to take in changes that it missed: enough other members seem alive.
     #[must_use]
     pub fn is_catching_up(&self) -> bool {
-        !self.homes.is_layout_fresh() && self.homes.reaches_enough()
+        !self.client.is_layout_fresh() && self.client.can_reach_quorum()
     }
 
     /// Whether this node has to clean a record up: the first of the record's homes that seems alive does.
     #[must_use]
-    pub fn minds(&self, key: &RecordKey) -> bool {
-        self.homes.minds(key)
+    pub fn is_cleanup_owner(&self, key: &RecordKey) -> bool {
+        self.client.is_cleanup_owner(key)
     }
 
     /// This node's copy of the decided records.
     #[must_use]
     pub fn catalog(&self) -> &Arc<Catalog> {
-        &self.homes.parts.catalog
+        &self.client.deps.catalog
     }
 
     /// Replaces version `expected_version` (0: nothing is known of the name) by the next one, and returns
@@ -201,12 +201,12 @@ impl Registers {
         expected_version: u64,
         mut next: Draft,
     ) -> Result<Arc<Record>, ChangeError> {
-        let homes = &self.homes;
-        let turn = homes.turns.take(&key).await;
+        let client = &self.client;
+        let lock = client.locks.lock(&key).await;
         let current = self.catalog().get(&key);
         if current.as_ref().map_or(0, |record| record.version) != expected_version {
             // This node's copy may be out of date: the caller has to go by what is decided [R41].
-            drop(turn);
+            drop(lock);
             self.confirm(&key).await?;
             return Err(ChangeError::Conflict(self.catalog().get(&key)));
         }
@@ -217,37 +217,42 @@ impl Registers {
             // The value says when the tombstone may be forgotten.
             next.value = current.value.clone();
         }
-        let takes = current.as_ref().is_none_or(|current| current.state == RecordState::Free);
-        let mut next = Arc::new(next.at(self.version_after(current.as_deref())));
-        let revokes = current.as_ref().is_some_and(|current| revokes(current, &next));
-        let mut decided = homes.decide(&key, &next, takes).await?;
-        if let Decided::Above { floor, or_ours: false } = decided {
+        let is_create = current.as_ref().is_none_or(|current| current.state == RecordState::Free);
+        let mut next = Arc::new(next.into_record(self.version_after(current.as_deref())));
+        let needs_full_broadcast =
+            current.as_ref().is_some_and(|current| is_revocation(current, &next));
+        let mut outcome = client.decide(&key, &next, is_create).await?;
+        if let Outcome::BelowFloor { floor, may_have_won: false } = outcome {
             // The homes have forgotten more names than this node.
             next = Arc::new(Record { version: floor + 1, ..(*next).clone() });
-            decided = homes.decide(&key, &next, takes).await?;
+            outcome = client.decide(&key, &next, is_create).await?;
         }
-        match decided {
-            Decided::Ours(record) => {
-                homes.spread(&key, &record, revokes).await?;
+        match outcome {
+            Outcome::Won(record) => {
+                client.broadcast(&key, &record, needs_full_broadcast).await?;
                 Ok(record)
             }
-            Decided::Theirs { record, or_ours } => {
-                homes.learn(vec![(key.clone(), Arc::clone(&record))]).await?;
-                if or_ours {
-                    return Err(ChangeError::Overtaken);
+            Outcome::Lost { record, may_have_won } => {
+                client.learn(vec![(key.clone(), Arc::clone(&record))]).await?;
+                if may_have_won {
+                    return Err(ChangeError::Superseded);
                 }
                 Err(ChangeError::Conflict(Some(record)))
             }
-            Decided::Above { or_ours, .. } => {
+            Outcome::BelowFloor { may_have_won, .. } => {
                 // Our change may have been made, ended and forgotten; or the floor has risen once more.
-                Err(if or_ours { ChangeError::Unknown } else { ChangeError::Conflict(current) })
+                Err(if may_have_won {
+                    ChangeError::Unknown
+                } else {
+                    ChangeError::Conflict(current)
+                })
             }
-            Decided::Forgotten(None) if is_single_use(key.kind) => {
+            Outcome::Regressed(None) if is_single_use(key.kind) => {
                 // It ended so long ago that the homes have forgotten it.
-                self.forget(&key).await?;
+                self.remove_record(&key).await?;
                 Err(ChangeError::Conflict(None))
             }
-            Decided::Forgotten(_) | Decided::Nothing => {
+            Outcome::Regressed(_) | Outcome::Absent => {
                 metrics::counter!("tertulia_record_clashes_total").increment(1);
                 tracing::error!(kind = ?key.kind, "the homes of a record know less than this node");
                 Err(ChangeError::NoQuorum)
@@ -257,7 +262,7 @@ impl Registers {
 
     /// The version after a record's; a forgotten name continues above the floor [F28].
     fn version_after(&self, current: Option<&Record>) -> u64 {
-        let floor = self.homes.floors.get().version;
+        let floor = self.client.floor.get().version;
         match current {
             None => floor + 1,
             Some(current)
@@ -273,10 +278,10 @@ impl Registers {
 
 /// Whether a change revokes a right: it is answered only once no node accepts that right any more [R42].
 /// The end of a queue, a topic or a subscription is no revocation: its data is sealed first.
-fn revokes(current: &Record, next: &Record) -> bool {
-    let shrinks = |old: &BTreeMap<Grantee, Grant>, new: &BTreeMap<Grantee, Grant>| {
-        old.iter().any(|(who, grant)| {
-            !new.get(who).is_some_and(|after| grant.rights.is_subset(&after.rights))
+fn is_revocation(current: &Record, next: &Record) -> bool {
+    let loses_permission = |old: &BTreeMap<Grantee, Grant>, new: &BTreeMap<Grantee, Grant>| {
+        old.iter().any(|(grantee, grant)| {
+            !new.get(grantee).is_some_and(|after| grant.permissions.is_subset(&after.permissions))
         })
     };
     match (&current.value, &next.value) {
@@ -291,10 +296,10 @@ fn revokes(current: &Record, next: &Record) -> bool {
             next.state != RecordState::Live
         }
         (Value::Queue(old), Value::Queue(new)) => {
-            old.owner != new.owner || shrinks(&old.grants, &new.grants)
+            old.owner != new.owner || loses_permission(&old.grants, &new.grants)
         }
         (Value::Topic(old), Value::Topic(new)) => {
-            old.owner != new.owner || shrinks(&old.grants, &new.grants)
+            old.owner != new.owner || loses_permission(&old.grants, &new.grants)
         }
         _ => false,
     }
@@ -302,11 +307,11 @@ fn revokes(current: &Record, next: &Record) -> bool {
 
 /// The class of a write. One that ends something, or adds nothing, may use the reserve: it must work on a full
 /// disk [R9].
-pub(super) fn class_of(current: Option<&Record>, next: &Record) -> WriteClass {
-    let of_queue = |record: &Record| record.queue().map_or(0, |queue| queue.grants.len());
-    let of_topic = |record: &Record| record.topic().map_or(0, |topic| topic.grants.len());
-    let grants = |record| of_queue(record) + of_topic(record);
-    let ends = match &next.value {
+pub(super) fn write_class(current: Option<&Record>, next: &Record) -> WriteClass {
+    let queue_grants = |record: &Record| record.queue().map_or(0, |queue| queue.grants.len());
+    let topic_grants = |record: &Record| record.topic().map_or(0, |topic| topic.grants.len());
+    let grants = |record| queue_grants(record) + topic_grants(record);
+    let may_use_reserve = match &next.value {
         _ if next.state != RecordState::Live => true,
         // A purge, a shorter retention and the removal of a reader all change a record that is there.
         _ if current
@@ -323,10 +328,10 @@ pub(super) fn class_of(current: Option<&Record>, next: &Record) -> WriteClass {
         // A start writes it.
         Value::FirstAdmin(_) => true,
         Value::User(user) => user.disabled || current.is_some(),
-        Value::Queue(queue) => queue.ending != Ending::No,
+        Value::Queue(queue) => queue.deletion != DeletionState::NotRequested,
         _ => false,
     };
-    if ends { WriteClass::Reserve } else { WriteClass::Growth }
+    if may_use_reserve { WriteClass::Reserve } else { WriteClass::Growth }
 }
 
 #[cfg(test)]

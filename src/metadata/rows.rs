@@ -11,7 +11,7 @@ use tertulia_store::{Row, RowOp, Table};
 pub(super) const FORMAT: u8 = 1;
 
 /// The row of [`Table::Node`] with the decided layout.
-const LAYOUT: &[u8] = b"layout";
+const LAYOUT_KEY: &[u8] = b"layout";
 
 /// These numbers are stored on disks: new ones are only appended.
 fn kind_byte(kind: Kind) -> u8 {
@@ -64,7 +64,7 @@ pub(super) fn encode(record: &Record) -> Vec<u8> {
 /// The write that stores a decided record.
 pub(super) fn put(key: &RecordKey, record: &Record) -> RowOp {
     let (table, key) = match key.kind {
-        Kind::Layout => (Table::Node, LAYOUT.to_vec()),
+        Kind::Layout => (Table::Node, LAYOUT_KEY.to_vec()),
         _ => (Table::Records, row_key(key)),
     };
     RowOp::Put { table, key, tag: FORMAT, bytes: encode(record) }
@@ -72,9 +72,10 @@ pub(super) fn put(key: &RecordKey, record: &Record) -> RowOp {
 
 /// The decided layout; `None`: the first one is still in force. A damaged row is an error: the node must not
 /// go by an earlier layout.
-pub(super) fn layout(scan: &impl Scan) -> Result<Option<Record>, RegistersOpenError> {
+pub(super) fn read_layout(scan: &impl Scan) -> Result<Option<Record>, RegistersOpenError> {
     let mut layout = None;
-    for (_, row) in scan(Table::Node, Bound::Included(LAYOUT), Bound::Included(LAYOUT), 1)? {
+    for (_, row) in scan(Table::Node, Bound::Included(LAYOUT_KEY), Bound::Included(LAYOUT_KEY), 1)?
+    {
         let row = row.map_err(|_| RegistersOpenError::Corrupt { kind: Kind::Layout })?;
         layout = Some(decode(Kind::Layout, &row)?);
     }
@@ -99,14 +100,14 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use tertulia_base::ids::{ApiKeyId, Generation, NodeId, SessionId, SubscriptionId, UserId};
     use tertulia_base::names::Zone;
-    use tertulia_protocol::layout::changes::{ChangePhase, LayoutOrder, LayoutTransition};
-    use tertulia_protocol::layout::seats::{Seat, Seats};
+    use tertulia_protocol::layout::changes::{ChangePhase, LayoutCommand, LayoutTransition};
+    use tertulia_protocol::layout::versions::{Layout, LayoutMember};
     use tertulia_protocol::record::*;
     use tertulia_protocol::settings::{QueueConfig, SubscriptionConfig, TopicConfig};
     use tertulia_protocol::stream::SubscriptionSet;
 
     fn unhex(text: &str) -> Vec<u8> {
-        let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).unwrap();
+        let byte = |offset| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
         (0..text.len()).step_by(2).map(byte).collect()
     }
 
@@ -120,7 +121,7 @@ mod tests {
             created_ms: 1_000,
             updated_ms: 2_000,
             sessions_epoch: 4,
-            spared: Some(SessionId([4; 16])),
+            exempt_session: Some(SessionId([4; 16])),
             keys_epoch: 0,
             is_trusted: true,
             quotas: Default::default(),
@@ -136,7 +137,7 @@ mod tests {
             expires_ms: 2_000,
             address: "::1".into(),
             epoch: 4,
-            bound: true,
+            is_address_bound: true,
             kernel_boot_id: 7,
             expires_boottime_ms: 9,
         })
@@ -150,14 +151,14 @@ mod tests {
             name: "ci".into(),
             created_ms: 1_000,
             expires_ms: Some(2_000),
-            scopes: Some(BTreeSet::from([Right::Send, Right::Browse])),
+            scopes: Some(BTreeSet::from([Permission::Send, Permission::Browse])),
             epoch: 0,
         })
     }
 
     fn queue() -> Value {
-        let grant = |rights: &[Right], name: &str| Grant {
-            rights: rights.iter().copied().collect::<BTreeSet<_>>(),
+        let grant = |permissions: &[Permission], name: &str| Grant {
+            permissions: permissions.iter().copied().collect::<BTreeSet<_>>(),
             granted_by: "ana".into(),
             granted_ms: 1_500,
             grantee_name: name.into(),
@@ -165,11 +166,14 @@ mod tests {
         Value::Queue(Queue {
             owner: UserId([2; 16]),
             config: QueueConfig { max_message_bytes: 1_024, ..QueueConfig::default() },
-            ending: Ending::Drain,
+            deletion: DeletionState::Drain,
             data_key: vec![9, 8, 7],
             grants: BTreeMap::from([
-                (Grantee::Everyone, grant(&[Right::Send], "*")),
-                (Grantee::User(UserId([6; 16])), grant(&[Right::Receive, Right::Manage], "eva")),
+                (Grantee::Everyone, grant(&[Permission::Send], "*")),
+                (
+                    Grantee::User(UserId([6; 16])),
+                    grant(&[Permission::Receive, Permission::Manage], "eva"),
+                ),
             ]),
             created_ms: 1_000,
             updated_ms: 2_000,
@@ -179,7 +183,7 @@ mod tests {
 
     fn topic() -> Value {
         let grant = Grant {
-            rights: BTreeSet::from([Right::Publish, Right::Subscribe]),
+            permissions: BTreeSet::from([Permission::Publish, Permission::Subscribe]),
             granted_by: "ana".into(),
             granted_ms: 1_500,
             grantee_name: "*".into(),
@@ -187,7 +191,7 @@ mod tests {
         Value::Topic(Topic {
             owner: UserId([2; 16]),
             config: TopicConfig { retention_seconds: 60, max_bytes: 5, ..TopicConfig::default() },
-            ending: Ending::Discard,
+            deletion: DeletionState::Discard,
             data_key: vec![9, 8, 7],
             grants: BTreeMap::from([(Grantee::Everyone, grant)]),
             created_ms: 1_000,
@@ -200,7 +204,7 @@ mod tests {
             topic: Generation([3; 16]),
             owner: UserId([2; 16]),
             config: SubscriptionConfig {
-                dead_letter: Some("dead".into()),
+                dead_letter_queue: Some("dead".into()),
                 paused: true,
                 max_renewal_seconds: 5,
                 ..SubscriptionConfig::default()
@@ -220,32 +224,32 @@ mod tests {
     fn readers() -> Value {
         let filter = Filter { routing_key: Some("a.#".into()), attributes: BTreeMap::new() };
         let filters = BTreeMap::from([(SubscriptionId([9; 16]), filter)]);
-        let beginning = BTreeSet::from([SubscriptionId([8; 16])]);
-        Value::Readers(SubscriptionSet { version: 5, filters, beginning })
+        let starting = BTreeSet::from([SubscriptionId([8; 16])]);
+        Value::Readers(SubscriptionSet { version: 5, filters, backfilling: starting })
     }
 
     fn layout() -> Value {
         let zone = Zone::parse("hall-1").ok();
-        let seat = |node, since| Seat::new(NodeId(node), since, 1, zone);
-        let seats = BTreeMap::from([(NodeId(2), seat(2, 1)), (NodeId(3), seat(9, 2))]);
-        let next = BTreeMap::from([(NodeId(2), seat(8, 4)), (NodeId(3), seat(9, 2))]);
+        let member = |node, since| LayoutMember::new(NodeId(node), since, 1, zone);
+        let members = BTreeMap::from([(NodeId(2), member(2, 1)), (NodeId(3), member(9, 2))]);
+        let next = BTreeMap::from([(NodeId(2), member(8, 4)), (NodeId(3), member(9, 2))]);
         let change = LayoutTransition {
-            order: LayoutOrder::Replace { old: NodeId(2), new: NodeId(8), zone },
-            seats: next,
+            command: LayoutCommand::Replace { old: NodeId(2), new: NodeId(8), zone },
+            members: next,
             lost: BTreeSet::from([NodeId(2)]),
-            began: 3,
+            start_version: 3,
             has_narrowed: false,
             phase: ChangePhase::Joint,
             copied: BTreeSet::from([NodeId(8)]),
         };
         let past = BTreeSet::from([NodeId(3)]);
-        Value::Layout(Seats {
+        Value::Layout(Layout {
             version: 4,
             slots: 256,
-            seats,
+            members,
             change: Some(change),
-            past,
-            gave_up: 3,
+            former_members: past,
+            last_loss_version: 3,
         })
     }
 
@@ -255,7 +259,7 @@ mod tests {
 
     /// What is on disks today must be read by every later release.
     #[test]
-    fn records_of_each_kind_are_as_they_were() {
+    fn records_match_golden_bytes() {
         let cases = [
             (Kind::User, RecordState::Live, user(), USER),
             (Kind::Session, RecordState::Live, session(), SESSION),
@@ -266,7 +270,7 @@ mod tests {
             (Kind::Subscription, RecordState::Live, subscription(), SUBSCRIPTION),
             (Kind::Readers, RecordState::Live, readers(), READERS),
             (Kind::Layout, RecordState::Live, layout(), LAYOUT),
-            (Kind::User, RecordState::Free, Value::Nothing, FREE),
+            (Kind::User, RecordState::Free, Value::Empty, FREE),
         ];
         for (kind, state, value, golden) in cases {
             let record = record(state, value);
@@ -277,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_each_kind_are_as_they_were() {
+    fn keys_match_golden_bytes() {
         let kinds = [
             Kind::User,
             Kind::Session,
@@ -299,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_names_its_kind() {
+    fn decode_errors_name_the_record_kind() {
         let good = encode(&record(RecordState::Live, queue()));
         let row = |tag, bytes: &[u8]| Row { tag, bytes: bytes.to_vec().into() };
         let short = decode(Kind::Queue, &row(FORMAT, &good[..good.len() - 1])).unwrap_err();

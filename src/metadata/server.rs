@@ -1,11 +1,11 @@
 //! Answers other nodes' questions about records.
 
-use super::homes::Homes;
-use super::wire::{Named, Question, RegisterReply};
+use super::client::AcceptorClient;
+use super::wire::{NamedRecord, Request, Response};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tertulia_base::limits::{NEWS_MAX, PULL_RECORDS_BYTES_MAX, PULL_RECORDS_MAX};
+use tertulia_base::limits::{CHANGES_BATCH_MAX, PULL_RECORDS_BYTES_MAX, PULL_RECORDS_MAX};
 use tertulia_net::rpc::Handler;
 use tertulia_protocol::layout::view::ViewId;
 use tertulia_protocol::record::{Record, RecordKey};
@@ -13,87 +13,88 @@ use tertulia_protocol::register::Ballot;
 use tertulia_store::WriteClass;
 
 /// The handler of the calls in which other nodes ask about records.
-pub(super) fn handler(homes: Arc<Homes>) -> Handler {
-    Arc::new(move |body: Bytes, _left| {
-        let homes = Arc::clone(&homes);
+pub(super) fn handler(client: Arc<AcceptorClient>) -> Handler {
+    Arc::new(move |body: Bytes, _time_left| {
+        let client = Arc::clone(&client);
         Box::pin(async move {
-            let reply = match postcard::from_bytes::<Question>(&body) {
-                Ok(question) => homes.answer(question).await,
+            let response = match postcard::from_bytes::<Request>(&body) {
+                Ok(request) => client.handle(request).await,
                 // A newer protocol: nothing was done.
-                Err(_) => RegisterReply::Refused,
+                Err(_) => Response::Rejected,
             };
-            postcard::to_stdvec(&reply).ok().map(Bytes::from)
+            postcard::to_stdvec(&response).ok().map(Bytes::from)
         })
     })
 }
 
-impl Homes {
-    pub(super) async fn answer(self: &Arc<Self>, question: Question) -> RegisterReply {
-        match question {
-            Question::Prepare(view, key, ballot) => self.prepare(view, &key, ballot).await,
-            Question::Accept(view, key, ballot, record) => {
+impl AcceptorClient {
+    pub(super) async fn handle(self: &Arc<Self>, request: Request) -> Response {
+        match request {
+            Request::Prepare(view, key, ballot) => self.prepare(view, &key, ballot).await,
+            Request::Accept(view, key, ballot, record) => {
                 self.accept(view, &key, ballot, record).await
             }
-            Question::Read(view, key) if self.is_home(view, &key) => {
+            Request::Read(view, key) if self.is_acceptor(view, &key) => {
                 match self.acceptors.read(&key).await {
-                    Ok(state) => RegisterReply::Held(state.accepted, self.floors.get().version),
-                    Err(_) => RegisterReply::Refused,
+                    Ok(state) => Response::State(state.accepted, self.floor.get().version),
+                    Err(_) => Response::Rejected,
                 }
             }
-            Question::Read(..) if self.parts.layouts.votes() => RegisterReply::OtherView,
-            Question::Read(..) => RegisterReply::Refused,
-            Question::Decided(records) => match self.learn_told(records).await {
-                Ok(()) => RegisterReply::Learned,
-                Err(_) => RegisterReply::Refused,
+            Request::Read(..) if self.deps.layouts.is_voter() => Response::ViewMismatch,
+            Request::Read(..) => Response::Rejected,
+            Request::Decided(records) => match self.learn_reported(records).await {
+                Ok(()) => Response::Learned,
+                Err(_) => Response::Rejected,
             },
-            Question::News { feed, after } => {
-                let news = self.feed.after(feed, after, NEWS_MAX);
-                let mut clocks = self.parts.clock.known(|member| !self.is_up(member));
-                clocks.push((self.parts.node, self.parts.clock.own_wall_ms()));
-                RegisterReply::News {
-                    feed: self.feed.id,
-                    upto: news.upto,
-                    changed: news.changed,
+            Request::Changes { log_id, after } => {
+                let batch = self.changelog.read_after(log_id, after, CHANGES_BATCH_MAX);
+                let mut clocks = self.deps.clock.peer_times(|member| !self.is_up(member));
+                clocks.push((self.deps.node, self.deps.clock.local_wall_ms()));
+                Response::Changes {
+                    log_id: self.changelog.id,
+                    next_position: batch.next_position,
+                    changed: batch.changed,
                     clocks,
                 }
             }
-            Question::Digests => RegisterReply::Digests(self.parts.catalog.digests()),
-            Question::Versions(bucket) => {
-                RegisterReply::Versions(self.parts.catalog.versions(bucket))
-            }
-            Question::Pull(keys) => RegisterReply::Records(self.pulled(&keys)),
-            Question::AreFree(names) => RegisterReply::Freed(self.are_free(&names).await),
-            Question::Forget(names) => match self.forget(names).await {
-                Some(count) => RegisterReply::Forgotten(count),
-                None => RegisterReply::Refused,
+            Request::Digests => Response::Digests(self.deps.catalog.digests()),
+            Request::Versions(bucket) => Response::Versions(self.deps.catalog.versions(bucket)),
+            Request::Pull(keys) => Response::Records(self.load_records(&keys)),
+            Request::CheckFree(names) => Response::FreeStatus(self.free_statuses(&names).await),
+            Request::Collect(names) => match self.collect_local(names).await {
+                Some(count) => Response::Collected(count),
+                None => Response::Rejected,
             },
-            Question::Acceptors { view, to, after } => self.hand_over(view, to, after).await,
-            Question::Notice(notice) => {
+            Request::Acceptors { view, to, after } => self.serve_handoff(view, to, after).await,
+            Request::Notice(notice) => {
                 self.listener.get().into_iter().for_each(|listener| listener(&notice));
-                RegisterReply::Noted
+                Response::NoticeReceived
             }
         }
     }
 
     /// Whether this node votes on that record in that view.
-    fn is_home(&self, view: ViewId, key: &RecordKey) -> bool {
-        let (own, now) = (self.view_of(key), self.parts.layouts.now());
-        view == own.id() && view == now.votes_in && now.is_in(&own, self.parts.node)
+    fn is_acceptor(&self, view: ViewId, key: &RecordKey) -> bool {
+        let (record_view, active) = (self.view_of(key), self.deps.layouts.current());
+        view == record_view.id()
+            && view == active.voting_view
+            && active.can_vote_in(&record_view, self.deps.node)
     }
 
-    async fn prepare(&self, view: ViewId, key: &RecordKey, ballot: Ballot) -> RegisterReply {
-        let _pass = self.parts.layouts.pass();
-        if !self.is_home(view, key) {
-            return RegisterReply::Refused;
+    async fn prepare(&self, view: ViewId, key: &RecordKey, ballot: Ballot) -> Response {
+        let _guard = self.deps.layouts.start_request();
+        if !self.is_acceptor(view, key) {
+            return Response::Rejected;
         }
-        self.counter.fetch_max(ballot.counter, Ordering::SeqCst);
+        self.ballot_counter.fetch_max(ballot.counter, Ordering::SeqCst);
         // A promise may use the reserve: it is small, and a deletion needs one on a full disk, too [R9].
-        let asked = self.acceptors.ask(key, WriteClass::Reserve, |it| it.prepare(ballot)).await;
-        match asked {
-            Ok(Ok(None)) => RegisterReply::Vacant(self.floors.get().version),
-            Ok(Ok(accepted)) => RegisterReply::Promised(accepted),
-            Ok(Err(outbid)) => RegisterReply::Outbid(outbid.0),
-            Err(_) => RegisterReply::Refused,
+        let result =
+            self.acceptors.execute(key, WriteClass::Reserve, |it| it.prepare(ballot)).await;
+        match result {
+            Ok(Ok(None)) => Response::Vacant(self.floor.get().version),
+            Ok(Ok(accepted)) => Response::Promised(accepted),
+            Ok(Err(preempted)) => Response::Preempted(preempted.0),
+            Err(_) => Response::Rejected,
         }
     }
 
@@ -103,28 +104,28 @@ impl Homes {
         key: &RecordKey,
         ballot: Ballot,
         record: Arc<Record>,
-    ) -> RegisterReply {
-        let _pass = self.parts.layouts.pass();
-        if !self.is_home(view, key) {
-            return RegisterReply::Refused;
+    ) -> Response {
+        let _guard = self.deps.layouts.start_request();
+        if !self.is_acceptor(view, key) {
+            return Response::Rejected;
         }
-        let current = self.parts.catalog.get(key);
+        let current = self.deps.catalog.get(key);
         // The nodes that copy from this home need its accepted records decided, also when disks are full.
-        let class = match self.parts.layouts.now().seats.change {
+        let class = match self.deps.layouts.current().layout.change {
             Some(_) => WriteClass::Reserve,
-            None => super::registers::class_of(current.as_deref(), &record),
+            None => super::registers::write_class(current.as_deref(), &record),
         };
-        match self.acceptors.ask(key, class, |it| it.accept(ballot, record)).await {
-            Ok(Ok(())) => RegisterReply::Accepted,
-            Ok(Err(outbid)) => RegisterReply::Outbid(outbid.0),
-            Err(_) => RegisterReply::Refused,
+        match self.acceptors.execute(key, class, |it| it.accept(ballot, record)).await {
+            Ok(Ok(())) => Response::Accepted,
+            Ok(Err(preempted)) => Response::Preempted(preempted.0),
+            Err(_) => Response::Rejected,
         }
     }
 
-    fn pulled(&self, keys: &[RecordKey]) -> Vec<Named> {
+    fn load_records(&self, keys: &[RecordKey]) -> Vec<NamedRecord> {
         let (mut records, mut bytes) = (Vec::new(), 0);
         for key in keys.iter().take(PULL_RECORDS_MAX) {
-            let Some(record) = self.parts.catalog.get(key) else { continue };
+            let Some(record) = self.deps.catalog.get(key) else { continue };
             bytes += super::rows::encode(&record).len();
             if !records.is_empty() && bytes > PULL_RECORDS_BYTES_MAX {
                 break;

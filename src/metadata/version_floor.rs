@@ -14,9 +14,9 @@ const FORMAT: u8 = 1;
 
 /// The floor of this node's names.
 #[derive(Default)]
-pub(super) struct Floors(Mutex<Floor>);
+pub(super) struct SharedFloor(Mutex<Floor>);
 
-impl Floors {
+impl SharedFloor {
     /// Reads the floor from the store.
     pub(super) fn open(store: &Store) -> Result<Self, RegistersOpenError> {
         Ok(Self(Mutex::new(read(store.get(Table::Node, KEY)?)?)))

@@ -1,7 +1,7 @@
 //! The certificate that clients see, and the worker that keeps it fresh: it shows what the
 //! operator's files hold when they change, and issues another before the one it issued is old.
 
-use super::parts::Parts;
+use super::deps::NodeDeps;
 use crate::config::{CertificateFiles, Settings};
 use sha2::{Digest as _, Sha256};
 use std::fs::File;
@@ -9,16 +9,16 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::roster::Worker;
-use tertulia_base::seams::{Clock, Rng, Spawn, blocking};
-use tertulia_security::{Certificate, ClientCa, Keys, ShownCertificate, TlsError, server_config};
+use tertulia_base::env::{Clock, Rng, Spawn, blocking};
+use tertulia_base::tasks::Task;
+use tertulia_security::{Certificate, ClientCa, Keys, ServingCert, TlsError, server_config};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
 /// How often the certificate is checked, give or take a tenth.
-const LOOK_PERIOD: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Bytes of a file with a chain or a key: enough for any, and little to read.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -39,7 +39,7 @@ pub enum CertificateError {
          key there, both PEM",
         .files.certificate_file.display(), .files.key_file.display()
     )]
-    Unfit {
+    Invalid {
         /// The files.
         files: CertificateFiles,
         /// What is wrong.
@@ -47,27 +47,27 @@ pub enum CertificateError {
     },
     /// None can be issued, or TLS cannot be served at all.
     #[error("none can be made: {0}")]
-    Make(#[from] TlsError),
+    Tls(#[from] TlsError),
 }
 
 /// Where certificates come from.
 enum CertificateSource {
-    /// The operator's files; `seen` names what they held when it was shown.
-    Files { files: CertificateFiles, seen: [u8; 32] },
-    /// The cluster's authority. It issues anew from `until_ms` on, and when the clock was set back
+    /// The operator's files; `loaded_digest` names what they held when it was shown.
+    Files { files: CertificateFiles, loaded_digest: [u8; 32] },
+    /// The cluster's authority. It issues anew from `renew_at_ms` on, and when the clock was set back
     /// so far that the certificate shown begins in its future.
-    Authority { ca: Box<ClientCa>, hosts: Vec<String>, issued_ms: u64, until_ms: u64 },
+    ClusterCa { ca: Box<ClientCa>, hosts: Vec<String>, issued_ms: u64, renew_at_ms: u64 },
 }
 
 /// How far a machine's clock may be set back before a certificate is issued anew, in ms: less than
 /// it is backdated.
-const SET_BACK_MS_MAX: u64 = 30 * 60_000;
+const CLOCK_SETBACK_MS_MAX: u64 = 30 * 60_000;
 
 /// Worker: keeps the certificate fresh.
-pub(super) struct Freshener {
-    shown: Arc<ShownCertificate>,
+pub(super) struct CertReloader {
+    serving_cert: Arc<ServingCert>,
     config: Arc<rustls::ServerConfig>,
-    origin: CertificateSource,
+    source: CertificateSource,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
     spawn: Arc<dyn Spawn>,
@@ -75,39 +75,42 @@ pub(super) struct Freshener {
     last_error: Option<String>,
 }
 
-impl Freshener {
+impl CertReloader {
     /// Takes the operator's certificate if the settings name one, else issues one for `hosts`.
     ///
     /// # Errors
     /// [`CertificateError`].
-    pub(super) async fn begin(
-        parts: &Parts,
+    pub(super) async fn new(
+        deps: &NodeDeps,
         settings: &Settings,
         keys: &Keys,
         hosts: Vec<String>,
     ) -> Result<Self, CertificateError> {
-        let (clock, rng, spawn) = (parts.clock.clone(), parts.rng.clone(), parts.spawn.clone());
-        let (origin, first) = if let Some(files) = &settings.http.certificate {
-            let read = read(&*spawn, files).await?;
+        let (clock, rng, spawn) = (deps.clock.clone(), deps.rng.clone(), deps.spawn.clone());
+        let (source, certificate) = if let Some(files) = &settings.http.certificate {
+            let pem = read_pem_files(&*spawn, files).await?;
             (
-                CertificateSource::Files { files: files.clone(), seen: read.digest() },
-                read.parse(files)?,
+                CertificateSource::Files { files: files.clone(), loaded_digest: pem.digest() },
+                pem.parse(files)?,
             )
         } else {
             let ca = Box::new(ClientCa::derive(
                 keys,
                 &settings.cluster.name,
-                &settings.http.certificate_names,
+                &settings.http.ca_permitted_names,
             ));
             let now_ms = clock.wall_ms();
-            let (first, until_ms) = issue(&ca, &hosts, now_ms, &*rng)?;
-            (CertificateSource::Authority { ca, hosts, issued_ms: now_ms, until_ms }, first)
+            let (certificate, renew_at_ms) = issue(&ca, &hosts, now_ms, &*rng)?;
+            (
+                CertificateSource::ClusterCa { ca, hosts, issued_ms: now_ms, renew_at_ms },
+                certificate,
+            )
         };
-        let shown = ShownCertificate::new(&first);
-        let config = Arc::new(server_config(shown.clone())?);
-        let fresh = Self { shown, config, origin, clock, rng, spawn, last_error: None };
-        fresh.tell(&first);
-        Ok(fresh)
+        let serving_cert = ServingCert::new(&certificate);
+        let config = Arc::new(server_config(serving_cert.clone())?);
+        let reloader = Self { serving_cert, config, source, clock, rng, spawn, last_error: None };
+        reloader.report_expiry(&certificate);
+        Ok(reloader)
     }
 
     /// For listeners: it shows whatever certificate is the current one.
@@ -119,18 +122,19 @@ impl Freshener {
     /// when that is done.
     pub(super) async fn run(
         mut self,
-        mut asked: mpsc::Receiver<oneshot::Sender<()>>,
-        worker: Worker,
+        mut requests: mpsc::Receiver<oneshot::Sender<()>>,
+        task: Task,
     ) {
         loop {
-            let tenth = LOOK_PERIOD / 10;
+            let tenth = CHECK_INTERVAL / 10;
             let jitter = Duration::from_millis((*self.rng).u64() % (2 * tenth).as_millis() as u64);
-            let asks = tokio::time::timeout(LOOK_PERIOD - tenth + jitter, asked.recv()).await;
-            worker.begins();
-            self.look().await;
-            worker.rests(0, self.last_error.clone());
-            match asks {
-                Ok(Some(done)) => drop(done.send(())),
+            let request =
+                tokio::time::timeout(CHECK_INTERVAL - tenth + jitter, requests.recv()).await;
+            task.start_run();
+            self.reload().await;
+            task.finish_run(0, self.last_error.clone());
+            match request {
+                Ok(Some(reply)) => drop(reply.send(())),
                 // All senders are gone, and so is the node.
                 Ok(None) => return,
                 Err(_) => {}
@@ -139,59 +143,59 @@ impl Freshener {
     }
 
     /// Checks the certificate once. Whatever is wrong, the one shown so far stays.
-    async fn look(&mut self) {
-        match self.next().await {
+    async fn reload(&mut self) {
+        match self.load_next().await {
             Ok(Some(next)) => {
-                self.shown.replace(&next);
-                self.tell(&next);
+                self.serving_cert.replace(&next);
+                self.report_expiry(&next);
                 self.last_error = None;
-                count("replaced");
+                count_reload("replaced");
             }
             Ok(None) => self.last_error = None,
             Err(error) => {
-                let why = error.to_string();
+                let message = error.to_string();
                 // Logged once, not at every check.
-                if self.last_error.as_ref() != Some(&why) {
-                    tracing::warn!(error = why, "the certificate shown so far stays");
-                    count("refused");
+                if self.last_error.as_ref() != Some(&message) {
+                    tracing::warn!(error = message, "the certificate shown so far stays");
+                    count_reload("refused");
                 }
-                self.last_error = Some(why);
+                self.last_error = Some(message);
             }
         }
     }
 
     /// Another certificate, if it is time for one.
-    async fn next(&mut self) -> Result<Option<Certificate>, CertificateError> {
-        match &mut self.origin {
-            CertificateSource::Files { files, seen } => {
-                let read = read(&*self.spawn, files).await?;
-                let digest = read.digest();
-                if digest == *seen {
+    async fn load_next(&mut self) -> Result<Option<Certificate>, CertificateError> {
+        match &mut self.source {
+            CertificateSource::Files { files, loaded_digest } => {
+                let pem = read_pem_files(&*self.spawn, files).await?;
+                let digest = pem.digest();
+                if digest == *loaded_digest {
                     return Ok(None);
                 }
-                let next = read.parse(files)?;
-                *seen = digest;
+                let next = pem.parse(files)?;
+                *loaded_digest = digest;
                 Ok(Some(next))
             }
-            CertificateSource::Authority { ca, hosts, issued_ms, until_ms } => {
+            CertificateSource::ClusterCa { ca, hosts, issued_ms, renew_at_ms } => {
                 let now_ms = self.clock.wall_ms();
-                let set_back = now_ms.saturating_add(SET_BACK_MS_MAX) < *issued_ms;
-                if now_ms < *until_ms && !set_back {
+                let is_clock_set_back = now_ms.saturating_add(CLOCK_SETBACK_MS_MAX) < *issued_ms;
+                if now_ms < *renew_at_ms && !is_clock_set_back {
                     return Ok(None);
                 }
-                let (next, until) = issue(ca, hosts, now_ms, &*self.rng)?;
-                (*issued_ms, *until_ms) = (now_ms, until);
+                let (next, next_renewal_ms) = issue(ca, hosts, now_ms, &*self.rng)?;
+                (*issued_ms, *renew_at_ms) = (now_ms, next_renewal_ms);
                 Ok(Some(next))
             }
         }
     }
 
     /// Reports to operators when the certificate expires.
-    fn tell(&self, certificate: &Certificate) {
+    fn report_expiry(&self, certificate: &Certificate) {
         let not_after_ms = certificate.not_after_ms();
         metrics::gauge!("tertulia_certificate_expiry_timestamp_seconds")
             .set((not_after_ms / 1_000) as f64);
-        let expires = written(not_after_ms);
+        let expires = format_timestamp(not_after_ms);
         if not_after_ms <= self.clock.wall_ms() {
             tracing::warn!(expires, "clients see a certificate that has expired: replace it");
         } else {
@@ -200,14 +204,14 @@ impl Freshener {
     }
 }
 
-fn count(outcome: &'static str) {
+fn count_reload(outcome: &'static str) {
     metrics::counter!("tertulia_certificate_reloads_total", "outcome" => outcome).increment(1);
 }
 
-fn written(at_ms: u64) -> String {
-    let at = i64::try_from(at_ms / 1_000).ok();
-    let at = at.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
-    at.and_then(|at| at.format(&Rfc3339).ok()).unwrap_or_else(|| format!("{at_ms} ms"))
+fn format_timestamp(at_ms: u64) -> String {
+    let time = i64::try_from(at_ms / 1_000).ok();
+    let time = time.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
+    time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_else(|| format!("{at_ms} ms"))
 }
 
 /// A certificate, and when to issue the next one: at half of its life.
@@ -224,12 +228,12 @@ fn issue(
 }
 
 /// What the operator's files hold.
-struct Pair {
+struct PemFiles {
     chain: Zeroizing<Vec<u8>>,
     key: Zeroizing<Vec<u8>>,
 }
 
-impl Pair {
+impl PemFiles {
     /// Names the content: files are judged by it, not by their dates.
     fn digest(&self) -> [u8; 32] {
         let chain_bytes = (self.chain.len() as u64).to_be_bytes();
@@ -238,22 +242,28 @@ impl Pair {
     }
 
     fn parse(&self, files: &CertificateFiles) -> Result<Certificate, CertificateError> {
-        let unfit = |error| CertificateError::Unfit { files: files.clone(), error };
-        Certificate::parse(&self.chain, &self.key).map_err(unfit)
+        let invalid = |error| CertificateError::Invalid { files: files.clone(), error };
+        Certificate::parse(&self.chain, &self.key).map_err(invalid)
     }
 }
 
-async fn read(spawn: &dyn Spawn, files: &CertificateFiles) -> Result<Pair, CertificateError> {
+async fn read_pem_files(
+    spawn: &dyn Spawn,
+    files: &CertificateFiles,
+) -> Result<PemFiles, CertificateError> {
     let files = files.clone();
     blocking(spawn, move || {
-        Ok(Pair { chain: bytes(&files.certificate_file)?, key: bytes(&files.key_file)? })
+        Ok(PemFiles {
+            chain: read_file(&files.certificate_file)?,
+            key: read_file(&files.key_file)?,
+        })
     })
     .await
 }
 
-fn bytes(path: &Path) -> Result<Zeroizing<Vec<u8>>, CertificateError> {
+fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, CertificateError> {
     let mut bytes = Zeroizing::new(Vec::new());
-    let read = File::open(path).and_then(|file| {
+    let result = File::open(path).and_then(|file| {
         // Reserved at once: growing would leave copies of a key behind.
         let len = file.metadata()?.len();
         if len > FILE_BYTES_MAX {
@@ -262,7 +272,7 @@ fn bytes(path: &Path) -> Result<Zeroizing<Vec<u8>>, CertificateError> {
         bytes.reserve_exact(usize::try_from(len).unwrap_or(0) + 1);
         file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)
     });
-    match read {
+    match result {
         Ok(_) => Ok(bytes),
         Err(error) => Err(CertificateError::Unreadable { path: path.to_owned(), error }),
     }

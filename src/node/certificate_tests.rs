@@ -17,9 +17,9 @@ const DAY_MS: u64 = 86_400_000;
 
 /// A wall clock that only the test moves.
 #[derive(Debug)]
-struct HandClock(AtomicU64);
+struct ManualClock(AtomicU64);
 
-impl Clock for HandClock {
+impl Clock for ManualClock {
     fn wall_ms(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
     }
@@ -32,76 +32,76 @@ impl Clock for HandClock {
 }
 
 /// Clients use the same clock.
-impl rustls::time_provider::TimeProvider for HandClock {
+impl rustls::time_provider::TimeProvider for ManualClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_millis(self.wall_ms())))
     }
 }
 
 /// A node in a folder of its own.
-struct Running {
+struct TestNode {
     node: Node,
-    folder: tempfile::TempDir,
-    clock: Arc<HandClock>,
-    trusted: Vec<CertificateDer<'static>>,
+    dir: tempfile::TempDir,
+    clock: Arc<ManualClock>,
+    trusted_certs: Vec<CertificateDer<'static>>,
 }
 
 fn secret() -> ClusterSecret {
     ClusterSecret::parse(&"A".repeat(44)).unwrap()
 }
 
-fn files(folder: &Path) -> CertificateFiles {
-    CertificateFiles { certificate_file: folder.join("tls.crt"), key_file: folder.join("tls.key") }
+fn files(dir: &Path) -> CertificateFiles {
+    CertificateFiles { certificate_file: dir.join("tls.crt"), key_file: dir.join("tls.key") }
 }
 
 /// Another certificate for `localhost` and its key, as PEM.
-fn pair() -> (String, String) {
-    let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    (made.cert.pem(), made.signing_key.serialize_pem())
+fn generate_cert() -> (String, String) {
+    let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+    (generated.cert.pem(), generated.signing_key.serialize_pem())
 }
 
 fn der(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
 }
 
-async fn start(own: Option<&(String, String)>) -> Running {
-    let folder = tempfile::tempdir().unwrap();
+async fn start(operator_cert: Option<&(String, String)>) -> TestNode {
+    let dir = tempfile::tempdir().unwrap();
     let mut settings = Settings::default();
     settings.http.listen = "127.0.0.1:0".parse().unwrap();
-    let mut trusted = vec![];
-    if let Some((chain, key)) = own {
-        let files = files(folder.path());
+    let mut trusted_certs = vec![];
+    if let Some((chain, key)) = operator_cert {
+        let files = files(dir.path());
         std::fs::write(&files.certificate_file, chain).unwrap();
         std::fs::write(&files.key_file, key).unwrap();
         settings.http.certificate = Some(files);
-        trusted.push(der(chain));
+        trusted_certs.push(der(chain));
     } else {
         let keys = Keys::derive(&secret(), &settings.cluster.name);
-        trusted.push(der(&ClientCa::derive(
+        trusted_certs.push(der(&ClientCa::derive(
             &keys,
             &settings.cluster.name,
-            &settings.http.certificate_names,
+            &settings.http.ca_permitted_names,
         )
         .pem()));
     }
-    let disk = FileDisk::open(folder.path().join("store")).unwrap();
-    let mut parts = Parts::system(Arc::new(disk), secret(), Arc::new(String::new));
-    let clock = Arc::new(HandClock(AtomicU64::new(NOW_MS)));
-    parts.clock = clock.clone();
-    let node = Node::start(parts, settings).await.unwrap();
-    Running { node, folder, clock, trusted }
+    let disk = FileDisk::open(dir.path().join("store")).unwrap();
+    let mut deps = NodeDeps::system(Arc::new(disk), secret(), Arc::new(String::new));
+    let clock = Arc::new(ManualClock(AtomicU64::new(NOW_MS)));
+    deps.clock = clock.clone();
+    let node = Node::start(deps, settings).await.unwrap();
+    TestNode { node, dir, clock, trusted_certs }
 }
 
-impl Running {
-    fn put(&self, chain: &str, key: &str) {
-        let files = files(self.folder.path());
+impl TestNode {
+    fn write_files(&self, chain: &str, key: &str) {
+        let files = files(self.dir.path());
         std::fs::write(&files.certificate_file, chain).unwrap();
         std::fs::write(&files.key_file, key).unwrap();
     }
 
     async fn connect(&self) -> TlsStream<TcpStream> {
         let mut roots = rustls::RootCertStore::empty();
-        for root in &self.trusted {
+        for root in &self.trusted_certs {
             roots.add(root.clone()).unwrap();
         }
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -116,37 +116,37 @@ impl Running {
     }
 
     /// The certificate that a new connection gets.
-    async fn shown(&self) -> CertificateDer<'static> {
+    async fn served_cert(&self) -> CertificateDer<'static> {
         let tls = self.connect().await;
         tls.get_ref().1.peer_certificates().unwrap()[0].clone()
     }
 }
 
 #[tokio::test]
-async fn replaced_files_are_shown_to_new_connections_and_old_ones_go_on() {
-    let (first, second) = (pair(), pair());
-    let mut running = start(Some(&first)).await;
-    running.trusted.push(der(&second.0));
-    let mut old = running.connect().await;
-    assert_eq!(running.shown().await, der(&first.0));
-    running.node.look_at_certificate().await;
-    assert_eq!(running.shown().await, der(&first.0), "nothing changed");
+async fn reload_affects_only_new_connections() {
+    let (first, second) = (generate_cert(), generate_cert());
+    let mut test_node = start(Some(&first)).await;
+    test_node.trusted_certs.push(der(&second.0));
+    let mut old = test_node.connect().await;
+    assert_eq!(test_node.served_cert().await, der(&first.0));
+    test_node.node.reload_certificate().await;
+    assert_eq!(test_node.served_cert().await, der(&first.0), "nothing changed");
 
-    running.put(&second.0, &second.1);
-    running.node.look_at_certificate().await;
-    assert_eq!(running.shown().await, der(&second.0));
+    test_node.write_files(&second.0, &second.1);
+    test_node.node.reload_certificate().await;
+    assert_eq!(test_node.served_cert().await, der(&second.0));
     old.write_all(b"GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    old.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
-    running.node.stop().await;
+    let mut response = String::new();
+    old.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
+    test_node.node.stop().await;
 }
 
 #[tokio::test]
-async fn what_cannot_serve_is_not_shown() {
-    let (first, second) = (pair(), pair());
-    let mut running = start(Some(&first)).await;
-    running.trusted.push(der(&second.0));
+async fn invalid_files_are_not_served() {
+    let (first, second) = (generate_cert(), generate_cert());
+    let mut test_node = start(Some(&first)).await;
+    test_node.trusted_certs.push(der(&second.0));
     // Files that do not match or are half written; then a missing one; then one that is too large.
     for (chain, key) in [
         (second.0.as_str(), first.1.as_str()),
@@ -154,72 +154,72 @@ async fn what_cannot_serve_is_not_shown() {
         (&second.0[..100], &second.1),
         (&second.0, ""),
     ] {
-        running.put(chain, key);
-        running.node.look_at_certificate().await;
-        assert_eq!(running.shown().await, der(&first.0));
+        test_node.write_files(chain, key);
+        test_node.node.reload_certificate().await;
+        assert_eq!(test_node.served_cert().await, der(&first.0));
     }
-    let files = files(running.folder.path());
+    let files = files(test_node.dir.path());
     std::fs::remove_file(&files.key_file).unwrap();
-    running.node.look_at_certificate().await;
-    assert_eq!(running.shown().await, der(&first.0));
-    running.put(&"#\n".repeat(1 << 20), &second.1);
-    running.node.look_at_certificate().await;
-    assert_eq!(running.shown().await, der(&first.0));
+    test_node.node.reload_certificate().await;
+    assert_eq!(test_node.served_cert().await, der(&first.0));
+    test_node.write_files(&"#\n".repeat(1 << 20), &second.1);
+    test_node.node.reload_certificate().await;
+    assert_eq!(test_node.served_cert().await, der(&first.0));
     // Now both files match.
-    running.put(&second.0, &second.1);
-    running.node.look_at_certificate().await;
-    assert_eq!(running.shown().await, der(&second.0));
-    running.node.stop().await;
+    test_node.write_files(&second.0, &second.1);
+    test_node.node.reload_certificate().await;
+    assert_eq!(test_node.served_cert().await, der(&second.0));
+    test_node.node.stop().await;
 }
 
 #[tokio::test]
-async fn an_issued_certificate_is_renewed_at_half_of_its_life() {
-    let running = start(None).await;
-    let first = running.shown().await;
-    let at = async |ms: u64| {
-        running.clock.0.store(ms, Ordering::SeqCst);
-        running.node.look_at_certificate().await;
+async fn issued_certificate_is_renewed_at_half_its_lifetime() {
+    let test_node = start(None).await;
+    let first = test_node.served_cert().await;
+    let reload_at = async |ms: u64| {
+        test_node.clock.0.store(ms, Ordering::SeqCst);
+        test_node.node.reload_certificate().await;
     };
-    at(NOW_MS + 45 * DAY_MS - 2_000).await;
-    assert_eq!(running.shown().await, first);
-    at(NOW_MS + 45 * DAY_MS).await;
-    let second = running.shown().await;
+    reload_at(NOW_MS + 45 * DAY_MS - 2_000).await;
+    assert_eq!(test_node.served_cert().await, first);
+    reload_at(NOW_MS + 45 * DAY_MS).await;
+    let second = test_node.served_cert().await;
     assert_ne!(second, first);
-    at(NOW_MS + 89 * DAY_MS).await;
-    assert_eq!(running.shown().await, second, "it lives from its own beginning");
+    reload_at(NOW_MS + 89 * DAY_MS).await;
+    assert_eq!(test_node.served_cert().await, second, "it lives from its own beginning");
     // A wrong clock is set back: the certificate begins in the future now.
-    at(NOW_MS).await;
-    assert_ne!(running.shown().await, second);
-    running.node.stop().await;
+    reload_at(NOW_MS).await;
+    assert_ne!(test_node.served_cert().await, second);
+    test_node.node.stop().await;
 }
 
 #[tokio::test]
-async fn a_refusal_is_remembered_until_it_is_over_and_names_files_and_fix() {
-    let (first, second) = (pair(), pair());
-    let folder = tempfile::tempdir().unwrap();
+async fn reload_error_names_files_and_clears_when_fixed() {
+    let (first, second) = (generate_cert(), generate_cert());
+    let dir = tempfile::tempdir().unwrap();
     let mut settings = Settings::default();
-    let files = files(folder.path());
+    let files = files(dir.path());
     settings.http.certificate = Some(files.clone());
-    let disk = FileDisk::open(folder.path().join("store")).unwrap();
-    let parts = Parts::system(Arc::new(disk), secret(), Arc::new(String::new));
+    let disk = FileDisk::open(dir.path().join("store")).unwrap();
+    let deps = NodeDeps::system(Arc::new(disk), secret(), Arc::new(String::new));
     let keys = Keys::derive(&secret(), "x");
-    let begin = async || Freshener::begin(&parts, &settings, &keys, vec![]).await;
-    let missing = begin().await.err().unwrap().to_string();
+    let new_reloader = async || CertReloader::new(&deps, &settings, &keys, vec![]).await;
+    let missing = new_reloader().await.err().unwrap().to_string();
     assert!(missing.contains("tls.crt") && missing.contains("http.certificate_file"), "{missing}");
-    let put = |chain: &str, key: &str| {
+    let write_files = |chain: &str, key: &str| {
         std::fs::write(&files.certificate_file, chain).unwrap();
         std::fs::write(&files.key_file, key).unwrap();
     };
-    put(&first.0, &first.1);
-    let mut fresh = begin().await.unwrap();
-    put(&second.0, &first.1);
-    fresh.look().await;
-    let error = fresh.last_error.clone().unwrap();
-    for part in ["tls.crt", "tls.key", "its own private key"] {
-        assert!(error.contains(part), "{error}");
+    write_files(&first.0, &first.1);
+    let mut reloader = new_reloader().await.unwrap();
+    write_files(&second.0, &first.1);
+    reloader.reload().await;
+    let error = reloader.last_error.clone().unwrap();
+    for fragment in ["tls.crt", "tls.key", "its own private key"] {
+        assert!(error.contains(fragment), "{error}");
     }
     // The earlier certificate is back, so nothing is wrong any more.
-    put(&first.0, &first.1);
-    fresh.look().await;
-    assert_eq!(fresh.last_error, None);
+    write_files(&first.0, &first.1);
+    reloader.reload().await;
+    assert_eq!(reloader.last_error, None);
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use tertulia_base::clock::ServiceStamp;
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::{Boot, NodeId};
-use tertulia_protocol::layout::birth::BirthState;
-use tertulia_protocol::layout::starts::{NodeStart, Starts};
+use tertulia_base::ids::{Incarnation, NodeId};
+use tertulia_protocol::layout::bootstrap::BootstrapState;
+use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
 use tertulia_store::{Row, RowOp, Table};
 
 const TAG: u8 = 1;
@@ -29,7 +29,7 @@ pub struct NodeIdentity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
     /// How often the node was started.
-    pub boot: Boot,
+    pub incarnation: Incarnation,
     /// Commits so far [R4].
     pub commit: u64,
     /// The service clock [F11].
@@ -41,7 +41,7 @@ pub struct Stamp {
 /// A row of this file is damaged: the node does not know its own id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the data folder's record of its own node is damaged; set the folder aside and start anew")]
-pub struct DamagedIdentity;
+pub struct CorruptIdentity;
 
 impl NodeIdentity {
     /// Where it is stored.
@@ -56,9 +56,9 @@ impl NodeIdentity {
     /// Reads it back.
     ///
     /// # Errors
-    /// [`DamagedIdentity`].
-    pub fn read(row: &Row) -> Result<Self, DamagedIdentity> {
-        postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
+    /// [`CorruptIdentity`].
+    pub fn read(row: &Row) -> Result<Self, CorruptIdentity> {
+        postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
     }
 }
 
@@ -75,27 +75,27 @@ impl Stamp {
     /// Reads it back.
     ///
     /// # Errors
-    /// [`DamagedIdentity`].
-    pub fn read(row: &Row) -> Result<Self, DamagedIdentity> {
-        postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
+    /// [`CorruptIdentity`].
+    pub fn read(row: &Row) -> Result<Self, CorruptIdentity> {
+        postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
     }
 }
 
 /// Where it is stored how far the node has come with founding or joining its cluster.
-pub const STANDING_KEY: &[u8] = b"standing";
+pub const BOOTSTRAP_STATE_KEY: &[u8] = b"standing";
 
 /// The write that stores how far the node has come with its cluster.
 #[must_use]
-pub fn put_standing(standing: &BirthState) -> RowOp {
-    put(STANDING_KEY, standing)
+pub fn put_bootstrap_state(state: &BootstrapState) -> RowOp {
+    put(BOOTSTRAP_STATE_KEY, state)
 }
 
 /// Reads how far the node has come with its cluster.
 ///
 /// # Errors
-/// [`DamagedIdentity`].
-pub fn read_standing(row: &Row) -> Result<BirthState, DamagedIdentity> {
-    postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
+/// [`CorruptIdentity`].
+pub fn read_bootstrap_state(row: &Row) -> Result<BootstrapState, CorruptIdentity> {
+    postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
 }
 
 /// Where the node's own starts are stored.
@@ -103,17 +103,17 @@ pub const STARTS_KEY: &[u8] = b"starts";
 
 /// The write that stores the node's own starts.
 #[must_use]
-pub fn put_starts(starts: &Starts) -> RowOp {
+pub fn put_starts(starts: &StartHistory) -> RowOp {
     put(STARTS_KEY, starts)
 }
 
 /// Reads the node's own starts.
 ///
 /// # Errors
-/// [`DamagedIdentity`].
-pub fn read_starts(row: Option<Row>) -> Result<Starts, DamagedIdentity> {
-    let Some(row) = &row else { return Ok(Starts::default()) };
-    postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
+/// [`CorruptIdentity`].
+pub fn read_starts(row: Option<Row>) -> Result<StartHistory, CorruptIdentity> {
+    let Some(row) = &row else { return Ok(StartHistory::default()) };
+    postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
 }
 
 /// Where the last start of another node is stored.
@@ -131,9 +131,9 @@ pub fn put_start(node: NodeId, start: &NodeStart) -> RowOp {
 /// Reads the last start of another node.
 ///
 /// # Errors
-/// [`DamagedIdentity`].
-pub fn read_start(row: &Row) -> Result<NodeStart, DamagedIdentity> {
-    postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
+/// [`CorruptIdentity`].
+pub fn read_start(row: &Row) -> Result<NodeStart, CorruptIdentity> {
+    postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
 }
 
 /// Where the addresses of the other members are stored.
@@ -148,10 +148,10 @@ pub fn put_addresses(addresses: &BTreeMap<NodeId, SocketAddr>) -> RowOp {
 /// Reads the addresses of the other members.
 ///
 /// # Errors
-/// [`DamagedIdentity`].
-pub fn read_addresses(row: Option<Row>) -> Result<BTreeMap<NodeId, SocketAddr>, DamagedIdentity> {
+/// [`CorruptIdentity`].
+pub fn read_addresses(row: Option<Row>) -> Result<BTreeMap<NodeId, SocketAddr>, CorruptIdentity> {
     let Some(row) = &row else { return Ok(BTreeMap::new()) };
-    postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
+    postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
 }
 
 fn put(key: &[u8], row: &impl Serialize) -> RowOp {
@@ -170,7 +170,7 @@ mod tests {
         assert_eq!(bytes, [1, 2, 1, b't']);
         let service = ServiceStamp { service_ms: 3, boottime_ms: 4, kernel_boot_id: 5 };
         let hlc = Hlc { wall_ms: 6, logical: 7, node: NodeId(1) };
-        let stamp = Stamp { boot: Boot(1), commit: 2, service, hlc };
+        let stamp = Stamp { incarnation: Incarnation(1), commit: 2, service, hlc };
         let RowOp::Put { bytes, .. } = stamp.put() else { panic!("a put") };
         assert_eq!(bytes, [1, 2, 3, 4, 5, 6, 7, 1]);
     }

@@ -8,29 +8,29 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod birth;
+mod bootstrap;
 mod certificate;
 pub mod config;
-mod entrance;
-pub mod folder;
+pub mod data_dir;
+pub mod deps;
+mod http_listener;
 pub mod identity;
-mod links;
+mod lifecycle;
 pub mod member_file;
-pub mod merging;
-mod opening;
-pub mod parts;
+pub mod merge;
+mod peers;
 mod ports;
 pub mod recovery;
-mod running;
 mod seeds;
 mod start_error;
 mod starts;
+mod store_init;
 pub mod telemetry;
 mod wiring;
 
 pub use certificate::CertificateError;
-pub use parts::Parts;
-pub use running::{MemberState, Node};
+pub use deps::NodeDeps;
+pub use lifecycle::{MemberState, Node};
 pub use start_error::StartError;
-pub use tertulia_protocol::layout::birth::replacement_hint;
-pub use wiring::uncertified;
+pub use tertulia_protocol::layout::bootstrap::replacement_hint;
+pub use wiring::certificate_warning;

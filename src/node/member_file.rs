@@ -1,7 +1,7 @@
 //! The file `member` in the data directory: which member this directory belongs to, and where the others are. It is
 //! outside the store, so that a node whose store is unusable can still rejoin its cluster [R59].
 
-use super::folder::{self, FolderError};
+use super::data_dir::{self, DataDirError};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
@@ -35,14 +35,14 @@ impl MemberFile {
     /// Replaces the file durably, unless it is up to date. Blocks on the disk.
     ///
     /// # Errors
-    /// [`FolderError`].
-    pub fn write(&self, data_dir: &Path) -> Result<(), FolderError> {
+    /// [`DataDirError`].
+    pub fn write(&self, data_dir: &Path) -> Result<(), DataDirError> {
         if Self::read(data_dir).as_ref() == Some(self) {
             return Ok(());
         }
         let mut text = format!("{}\n", self.node);
         self.peers.iter().for_each(|peer| _ = writeln!(text, "{peer}"));
-        folder::replace(&data_dir.join(NAME), text.as_bytes(), 0o644)
+        data_dir::replace(&data_dir.join(NAME), text.as_bytes(), 0o644)
     }
 
     /// Removes the file of a node that is alone, or no longer a member.
@@ -53,14 +53,14 @@ impl MemberFile {
 
     /// Where this member's store is kept once it is unusable.
     #[must_use]
-    pub fn damaged_store(&self, data_dir: &Path) -> PathBuf {
-        data_dir.join(format!("{}.damaged-{}", folder::STORE, self.node))
+    pub fn corrupt_store_path(&self, data_dir: &Path) -> PathBuf {
+        data_dir.join(format!("{}.damaged-{}", data_dir::STORE, self.node))
     }
 
     /// The member whose store was set aside here, if no new node has taken its place yet.
     #[must_use]
     pub fn awaiting_replacement(data_dir: &Path) -> Option<Self> {
-        Self::read(data_dir).filter(|member| member.damaged_store(data_dir).exists())
+        Self::read(data_dir).filter(|member| member.corrupt_store_path(data_dir).exists())
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_member_whose_store_was_set_aside_awaits_replacement() {
+    fn member_awaits_replacement_only_after_store_is_set_aside() {
         let dir = tempfile::tempdir().unwrap();
         let peers = ["10.0.0.2:7421".parse().unwrap(), "[::1]:7431".parse().unwrap()].into();
         let member = MemberFile { node: NodeId(0xab), peers };
@@ -78,7 +78,7 @@ mod tests {
         let text = fs::read_to_string(dir.path().join(NAME)).unwrap();
         assert_eq!(text, "00000000000000ab\n10.0.0.2:7421\n[::1]:7431\n");
         assert_eq!(MemberFile::awaiting_replacement(dir.path()), None);
-        fs::create_dir(member.damaged_store(dir.path())).unwrap();
+        fs::create_dir(member.corrupt_store_path(dir.path())).unwrap();
         assert_eq!(MemberFile::awaiting_replacement(dir.path()), Some(member));
         fs::write(dir.path().join(NAME), &text[..20]).unwrap();
         assert_eq!(MemberFile::read(dir.path()), None, "without peers it would start alone");

@@ -1,18 +1,18 @@
 //! Why a node does not start, in words that say what to do.
 
 use super::certificate::CertificateError;
-use super::identity::DamagedIdentity;
+use super::identity::CorruptIdentity;
 use crate::config::SettingsError;
 use std::net::SocketAddr;
 use tertulia_base::ids::NodeId;
-use tertulia_broker::Refusal;
+use tertulia_broker::BrokerError;
 use tertulia_metadata::RegistersOpenError;
-use tertulia_net::membership::NoGossip;
+use tertulia_net::membership::GossipError;
 use tertulia_security::TlsError;
 use tertulia_store::{OpenError, ReadError};
 
 /// What to do if most members are lost.
-pub(super) const LOST: &str = "If most members are lost for good, stop the node and run `tertulia cluster recover`: \
+pub(super) const RECOVERY_HINT: &str = "If most members are lost for good, stop the node and run `tertulia cluster recover`: \
                                it makes what this one has a cluster of its own";
 
 /// Why a node does not start.
@@ -31,15 +31,15 @@ pub enum StartError {
     Unreadable(ReadError),
     /// The data is sealed under another secret or cluster name.
     #[error(
-        "the data was made with another {what}; start it with that one, or choose another data_dir"
+        "the data was made with another {setting}; start it with that one, or choose another data_dir"
     )]
     WrongSecret {
         /// What differs.
-        what: &'static str,
+        setting: &'static str,
     },
     /// The node does not know its own id.
     #[error(transparent)]
-    Identity(#[from] DamagedIdentity),
+    Identity(#[from] CorruptIdentity),
     /// Records cannot be read.
     #[error("the records cannot be read: {0}")]
     Records(String),
@@ -50,18 +50,18 @@ pub enum StartError {
     #[error("the certificate: {0}")]
     Certificate(#[from] CertificateError),
     /// The address cannot be listened at.
-    #[error("http.listen {at}: {error}; choose another address or stop what listens there")]
+    #[error("http.listen {addr}: {error}; choose another address or stop what listens there")]
     Listen {
         /// The address.
-        at: SocketAddr,
+        addr: SocketAddr,
         /// What the operating system says.
         error: std::io::Error,
     },
     /// The address for other nodes cannot be listened at.
-    #[error("cluster.listen {at}: {error}; choose another address or stop what listens there")]
+    #[error("cluster.listen {addr}: {error}; choose another address or stop what listens there")]
     ListenPeers {
         /// The address.
-        at: SocketAddr,
+        addr: SocketAddr,
         /// What the operating system says.
         error: std::io::Error,
     },
@@ -75,21 +75,21 @@ pub enum StartError {
     },
     /// Without gossip, other nodes would not know that this one is alive.
     #[error(transparent)]
-    Gossip(#[from] NoGossip),
+    Gossip(#[from] GossipError),
     /// The settings do not fit a node that has no cluster yet.
     #[error(transparent)]
-    Birth(#[from] SettingsError),
+    BootstrapSettings(#[from] SettingsError),
     /// The node has voted for a cluster with others, and the settings name none.
     #[error(
         "the node is about to be born with others; set cluster.seeds and cluster.bootstrap_expect \
          as they were, or choose another data_dir"
     )]
-    OfACluster,
+    SeedsMissing,
     /// The node was started before, but has no user and no queue.
-    #[error("{why}, and this node holds no user and no queue of its own")]
+    #[error("{reason}, and this node holds no user and no queue of its own")]
     Unused {
         /// Why it is of no use as it is.
-        why: &'static str,
+        reason: &'static str,
     },
     /// Others remember more of the node than its folder does, or a part of that is damaged.
     #[error(
@@ -98,7 +98,7 @@ pub enum StartError {
          move the folder `store` away, start the node again, and put it in its own old place with `tertulia cluster \
          replace OLD NEW` (`tertulia cluster status` shows both ids); if not, `tertulia cluster recover` makes the best copy a cluster of its own"
     )]
-    OlderCopy {
+    StaleData {
         /// The node.
         node: NodeId,
     },
@@ -116,10 +116,10 @@ pub enum StartError {
         "auth.admin_username: {0}; if the user exists, auth.admin_password_file must hold its \
          password"
     )]
-    Admin(Refusal),
-    /// The start was given up; see [`super::Node::start_unless`].
+    Admin(BrokerError),
+    /// The start was given up; see [`super::Node::start_with_cancel`].
     #[error("the node was told to end before it served")]
-    GivenUp,
+    Cancelled,
 }
 
 impl From<ReadError> for StartError {
@@ -145,13 +145,13 @@ impl From<RegistersOpenError> for StartError {
 impl StartError {
     /// Whether the store has lost something that only other members can supply.
     #[must_use]
-    pub fn is_damage(&self) -> bool {
+    pub fn is_data_loss(&self) -> bool {
         matches!(
             self,
-            Self::Store(OpenError::Damaged(_) | OpenError::Incomplete(_) | OpenError::NotAStore(_))
+            Self::Store(OpenError::Corrupt(_) | OpenError::Incomplete(_) | OpenError::NotAStore(_))
                 | Self::Unreadable(_)
                 | Self::Records(_)
-                | Self::OlderCopy { .. }
+                | Self::StaleData { .. }
         )
     }
 

@@ -1,13 +1,13 @@
 //! Asks the other members, before the node votes on anything, whether its folder is an older copy of
 //! itself, and remembers their starts for them in turn. The rules are in `layout::starts` [R4, F14].
 
-use super::birth::{beside, jittered};
-use super::entrance::Entrance;
+use super::bootstrap::{jittered, serve_during};
+use super::deps::NodeDeps;
+use super::http_listener::HttpListener;
 use super::identity;
-use super::links::PeerLinks;
-use super::parts::Parts;
-use super::running::Born;
-use super::start_error::{LOST, StartError};
+use super::lifecycle::StartupState;
+use super::peers::PeerNetwork;
+use super::start_error::{RECOVERY_HINT, StartError};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -15,12 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_api::Readiness;
+use tertulia_base::env::Rng;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
-use tertulia_base::seams::Rng;
 use tertulia_metadata::Layouts;
-use tertulia_net::rpc::{Callers, Class, Handler, Myself, NO_CLUSTER};
-use tertulia_protocol::layout::starts::{NodeStart, Starts};
+use tertulia_net::rpc::{Class, ClientPool, Handler, LocalIdentity, NO_CLUSTER};
+use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
 use tertulia_store::{Store, Table, WriteClass};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -31,7 +31,7 @@ pub(super) const STARTS_CALL: u16 = 101;
 
 /// What a node says of itself. Only appended to.
 #[derive(Debug, Serialize, Deserialize)]
-struct StartNotice {
+struct StartRequest {
     node: NodeId,
     /// `None`: it only asks.
     start: Option<NodeStart>,
@@ -39,232 +39,232 @@ struct StartNotice {
 
 /// What another node answers.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-struct StartMemory {
+struct StartResponse {
     start: Option<NodeStart>,
     /// The node has lost its seat: that is decided.
-    is_past: bool,
+    is_removed: bool,
 }
 
 /// What this node remembers of the starts of the other members.
-pub(super) struct MemberMemory {
+pub(super) struct PeerStarts {
     store: Store,
     layouts: Arc<Layouts>,
-    known: Mutex<BTreeMap<NodeId, Known>>,
+    entries: Mutex<BTreeMap<NodeId, PeerStart>>,
 }
 
 #[derive(Clone, Copy)]
-struct Known {
+struct PeerStart {
     start: NodeStart,
     /// The start as it is on disk, where it outlasts a restart of this node.
     durable: Option<NodeStart>,
 }
 
-impl MemberMemory {
+impl PeerStarts {
     /// Reads from the store what is remembered.
     ///
     /// # Errors
     /// When a row cannot be read.
     pub(super) fn open(store: Store, layouts: Arc<Layouts>) -> Result<Arc<Self>, StartError> {
-        let mut known = BTreeMap::new();
-        for node in layouts.now().seats.involved() {
+        let mut entries = BTreeMap::new();
+        for node in layouts.current().layout.participants() {
             let row = store.get(Table::Node, &identity::start_key(node));
             if let Some(row) = row? {
                 let start = identity::read_start(&row)?;
-                known.insert(node, Known { start, durable: Some(start) });
+                entries.insert(node, PeerStart { start, durable: Some(start) });
             }
         }
-        Ok(Arc::new(Self { store, layouts, known: Mutex::new(known) }))
+        Ok(Arc::new(Self { store, layouts, entries: Mutex::new(entries) }))
     }
 
     /// Answers what is remembered of a node, after it has told of its start. `None`: that could not be made
     /// durable, or the node is no member.
-    async fn hear(&self, told: StartNotice) -> Option<StartMemory> {
-        let seats = &self.layouts.now().seats;
-        if !seats.involves(told.node) {
-            let is_past = seats.past.contains(&told.node);
-            return is_past.then_some(StartMemory { start: None, is_past });
+    async fn record(&self, request: StartRequest) -> Option<StartResponse> {
+        let layout = &self.layouts.current().layout;
+        if !layout.is_participant(request.node) {
+            let is_removed = layout.former_members.contains(&request.node);
+            return is_removed.then_some(StartResponse { start: None, is_removed });
         }
-        let remembered = |start| StartMemory { start, is_past: false };
-        let now = {
-            let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-            let before = known.get(&told.node).copied();
-            let Some(start) = told.start else {
-                return Some(remembered(before.map(|known| known.start)));
+        let response_for = |start| StartResponse { start, is_removed: false };
+        let entry = {
+            let mut known = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+            let previous = known.get(&request.node).copied();
+            let Some(start) = request.start else {
+                return Some(response_for(previous.map(|known| known.start)));
             };
-            let start = NodeStart::remember(before.map(|known| known.start), start);
-            let now = Known { start, durable: before.and_then(|known| known.durable) };
-            known.insert(told.node, now);
-            now
+            let start = NodeStart::merge(previous.map(|known| known.start), start);
+            let entry = PeerStart { start, durable: previous.and_then(|known| known.durable) };
+            known.insert(request.node, entry);
+            entry
         };
         // The start is durable before it is answered: else the other node's folder could be replaced by an
         // older copy, unnoticed once this node has restarted.
-        if now.durable != Some(now.start) {
-            let row = identity::put_start(told.node, &now.start);
+        if entry.durable != Some(entry.start) {
+            let row = identity::put_start(request.node, &entry.start);
             let admission = self.store.admit(WriteClass::Reserve, row.bytes()).ok()?;
             // A greater number of commits alone is noted without counting as a commit that others have to
             // know: else two idle nodes would tell each other of new commits for ever.
-            let is_same = now.durable.is_some_and(|durable| durable.is_same(&now.start));
-            let written = match is_same {
-                true => self.store.note(admission, vec![row]),
+            let is_same = entry.durable.is_some_and(|durable| durable.is_same(&entry.start));
+            let write = match is_same {
+                true => self.store.submit_internal(admission, vec![row]),
                 false => self.store.submit(admission, vec![row]),
             };
-            written.await.ok()?;
-            let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(known) = known.get_mut(&told.node) {
-                known.durable = Some(now.start);
+            write.await.ok()?;
+            let mut known = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(known) = known.get_mut(&request.node) {
+                known.durable = Some(entry.start);
             }
         }
-        Some(remembered(Some(now.start)))
+        Some(response_for(Some(entry.start)))
     }
 
     /// Answers the others.
     pub(super) fn handler(self: &Arc<Self>) -> Handler {
-        let memory = self.clone();
-        Arc::new(move |body, _left| {
-            let memory = memory.clone();
+        let peer_starts = self.clone();
+        Arc::new(move |body, _timeout| {
+            let peer_starts = peer_starts.clone();
             Box::pin(async move {
-                let told = postcard::take_from_bytes::<StartNotice>(&body).ok()?.0;
-                let answer = memory.hear(told).await?;
-                postcard::to_stdvec(&answer).ok().map(Bytes::from)
+                let request = postcard::take_from_bytes::<StartRequest>(&body).ok()?.0;
+                let response = peer_starts.record(request).await?;
+                postcard::to_stdvec(&response).ok().map(Bytes::from)
             })
         })
     }
 }
 
 /// The answers of the nodes that answer in time.
-struct StartReplies {
+struct StartResponses {
     /// The nodes that answered.
-    by: BTreeSet<NodeId>,
+    responders: BTreeSet<NodeId>,
     /// What each of them remembers of the node.
     starts: Vec<NodeStart>,
     /// How many of them are members: a newcomer remembers nothing yet.
     members: usize,
     /// One of them says that the node has lost its seat.
-    is_past: bool,
+    is_removed: bool,
 }
 
 /// Asks some of the others what they remember of `node`, and tells them of `start`.
-async fn ask(
-    (callers, layouts): (&Callers, &Layouts),
+async fn query_peers(
+    (clients, layouts): (&ClientPool, &Layouts),
     node: NodeId,
     start: Option<NodeStart>,
-    (time, is_asked): (Duration, impl Fn(&NodeId) -> bool),
-) -> StartReplies {
-    let told = postcard::to_stdvec(&StartNotice { node, start }).expect("a start always encodes");
-    let told = Bytes::from(told);
-    let now = layouts.now();
-    let asking = now.others.iter().copied().filter(is_asked).map(|other| {
-        let (caller, told) = (callers.get(other), told.clone());
+    (timeout, should_query): (Duration, impl Fn(&NodeId) -> bool),
+) -> StartResponses {
+    let body = postcard::to_stdvec(&StartRequest { node, start }).expect("a start always encodes");
+    let body = Bytes::from(body);
+    let current = layouts.current();
+    let calls = current.peers.iter().copied().filter(should_query).map(|peer| {
+        let (client, body) = (clients.get(peer), body.clone());
         async move {
-            let call = caller.call(Class::Control, STARTS_CALL, told, time);
-            Some((other, postcard::from_bytes::<StartMemory>(&call.await.ok()?).ok()?))
+            let call = client.call(Class::Control, STARTS_CALL, body, timeout);
+            Some((peer, postcard::from_bytes::<StartResponse>(&call.await.ok()?).ok()?))
         }
     });
-    let heard: Vec<_> = join_all(asking).await.into_iter().flatten().collect();
-    let members = heard.iter().filter(|(other, _)| now.seats.has(*other)).count();
-    let is_past = heard.iter().any(|(_, it)| it.is_past);
-    let by = heard.iter().map(|(other, _)| *other).collect();
-    let starts = heard.into_iter().filter_map(|(_, it)| it.start).collect();
-    StartReplies { by, starts, members, is_past }
+    let responses: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
+    let members = responses.iter().filter(|(peer, _)| current.layout.is_member(*peer)).count();
+    let is_removed = responses.iter().any(|(_, it)| it.is_removed);
+    let responders = responses.iter().map(|(peer, _)| *peer).collect();
+    let starts = responses.into_iter().filter_map(|(_, it)| it.start).collect();
+    StartResponses { responders, starts, members, is_removed }
 }
 
 /// Finds out whether the node may vote: asks a majority of the members what they remember of it, and tells
 /// as many of this start. Waits for them as long as it takes, and answers their calls meanwhile. Members
-/// that do not answer now are asked later, by [`Telling`].
+/// that do not answer now are asked later, by [`StartReporter`].
 ///
 /// # Errors
-/// [`StartError::OlderCopy`], [`StartError::Replaced`]: it may not, ever again.
-pub(super) async fn compare(
-    parts: &Parts,
-    born: &mut Born,
-    entrance: &Entrance,
-    links: &PeerLinks,
+/// [`StartError::StaleData`], [`StartError::Replaced`]: it may not, ever again.
+pub(super) async fn verify_start(
+    deps: &NodeDeps,
+    startup: &mut StartupState,
+    listener: &HttpListener,
+    peers: &PeerNetwork,
 ) -> Result<(), StartError> {
-    if links.layouts.predates_its_seat() {
-        return Err(StartError::OlderCopy { node: born.identity.node });
+    if peers.layouts.is_data_dir_stale() {
+        return Err(StartError::StaleData { node: startup.identity.node });
     }
     // A new node has nothing to forget, and without other members there is none to ask.
-    if !links.layouts.votes() || links.layouts.is_alone() || born.is_fresh {
+    if !peers.layouts.is_voter() || peers.layouts.is_single_node() || startup.is_fresh {
         return Ok(());
     }
-    let me = Myself { cluster: NO_CLUSTER, ..links.me };
-    let doors = links.doors_for_strangers(me, &entrance.spawn);
-    let callers = links.callers(me, parts, &entrance.spawn);
-    let enough = links.layouts.now().seats.len() / 2;
-    let layouts = &links.layouts;
-    let asking =
-        Asking { born, callers, layouts, enough, ready: &entrance.ready, rng: &*parts.rng };
-    beside(doors, &links.reach, asking.run()).await
+    let local = LocalIdentity { cluster: NO_CLUSTER, ..peers.local };
+    let server = peers.non_member_server(local, &listener.spawn);
+    let clients = peers.client_pool(local, deps, &listener.spawn);
+    let required = peers.layouts.current().layout.len() / 2;
+    let layouts = &peers.layouts;
+    let check =
+        StartCheck { startup, clients, layouts, required, ready: &listener.ready, rng: &*deps.rng };
+    serve_during(server, &peers.endpoint, check.run()).await
 }
 
-struct Asking<'a> {
-    born: &'a mut Born,
-    callers: Callers,
+struct StartCheck<'a> {
+    startup: &'a mut StartupState,
+    clients: ClientPool,
     layouts: &'a Layouts,
     /// How many of the others make a majority with this node.
-    enough: usize,
+    required: usize,
     ready: &'a tokio::sync::watch::Sender<Readiness>,
     rng: &'a dyn Rng,
 }
 
-impl Asking<'_> {
+impl StartCheck<'_> {
     async fn run(self) -> Result<(), StartError> {
-        let node = self.born.identity.node;
-        let (mut asked, mut pause) = (BTreeSet::new(), limits::BIRTH_PAUSE_MIN);
+        let node = self.startup.identity.node;
+        let (mut verified, mut backoff) = (BTreeSet::new(), limits::BOOTSTRAP_BACKOFF_MIN);
         loop {
             // A node that is told of this start forgets the one before, so it is asked about that one
             // first.
-            let heard = self.ask(None, |other| !asked.contains(other)).await?;
-            if heard.starts.iter().any(|heard| self.born.starts.lacks(heard)) {
-                return Err(StartError::OlderCopy { node });
+            let remote = self.query(None, |peer| !verified.contains(peer)).await?;
+            if remote.starts.iter().any(|remote| self.startup.starts.is_behind(remote)) {
+                return Err(StartError::StaleData { node });
             }
-            asked.extend(heard.by);
-            let seats = &self.layouts.now().seats;
-            let members = asked.iter().filter(|other| seats.has(**other)).count();
-            if members >= self.enough {
-                if self.born.has_lost {
-                    return Err(StartError::OlderCopy { node });
+            verified.extend(remote.responders);
+            let layout = &self.layouts.current().layout;
+            let members = verified.iter().filter(|peer| layout.is_member(**peer)).count();
+            if members >= self.required {
+                if self.startup.has_data_loss {
+                    return Err(StartError::StaleData { node });
                 }
-                let start = self.born.start;
-                if !self.born.starts.knows(&start) {
-                    self.born.starts.begin(start);
-                    self.born.put(vec![identity::put_starts(&self.born.starts)]).await?;
+                let start = self.startup.start;
+                if !self.startup.starts.contains(&start) {
+                    self.startup.starts.push(start);
+                    self.startup.put(vec![identity::put_starts(&self.startup.starts)]).await?;
                 }
-                let heard = self.ask(Some(start), |other| asked.contains(other)).await?;
+                let remote = self.query(Some(start), |peer| verified.contains(peer)).await?;
                 // Another process was faster, with another copy of this folder.
-                if heard.starts.iter().any(|heard| !heard.is_same(&start)) {
-                    return Err(StartError::OlderCopy { node });
+                if remote.starts.iter().any(|remote| !remote.is_same(&start)) {
+                    return Err(StartError::StaleData { node });
                 }
-                if heard.members >= self.enough {
+                if remote.members >= self.required {
                     return Ok(());
                 }
             }
-            self.say(members);
-            tokio::time::sleep(jittered(pause, self.rng)).await;
-            pause = (pause * 2).min(limits::BIRTH_PAUSE_MAX);
+            self.report_waiting(members);
+            tokio::time::sleep(jittered(backoff, self.rng)).await;
+            backoff = (backoff * 2).min(limits::BOOTSTRAP_BACKOFF_MAX);
         }
     }
 
-    async fn ask(
+    async fn query(
         &self,
         start: Option<NodeStart>,
-        is_asked: impl Fn(&NodeId) -> bool,
-    ) -> Result<StartReplies, StartError> {
-        let node = self.born.identity.node;
-        let asked = (limits::BIRTH_ASK_TIME, is_asked);
-        let heard = ask((&self.callers, self.layouts), node, start, asked).await;
-        if heard.is_past { Err(StartError::Replaced { node }) } else { Ok(heard) }
+        should_query: impl Fn(&NodeId) -> bool,
+    ) -> Result<StartResponses, StartError> {
+        let node = self.startup.identity.node;
+        let options = (limits::BOOTSTRAP_CALL_TIMEOUT, should_query);
+        let responses = query_peers((&self.clients, self.layouts), node, start, options).await;
+        if responses.is_removed { Err(StartError::Replaced { node }) } else { Ok(responses) }
     }
 
-    fn say(&self, heard: usize) {
-        let Self { enough, .. } = self;
-        let why = format!(
-            "it asks the other nodes what they remember of its last start; {heard} of them answer, \
-             {enough} have to. {LOST}"
+    fn report_waiting(&self, responded: usize) {
+        let Self { required, .. } = self;
+        let reason = format!(
+            "it asks the other nodes what they remember of its last start; {responded} of them answer, \
+             {required} have to. {RECOVERY_HINT}"
         );
-        let next = Readiness::Starting(why);
+        let next = Readiness::Starting(reason);
         if *self.ready.borrow() != next {
-            tracing::warn!(heard, enough, "too few of the other nodes answer to start");
+            tracing::warn!(responded, required, "too few of the other nodes answer to start");
             self.ready.send_replace(next);
         }
     }
@@ -272,85 +272,91 @@ impl Asking<'_> {
 
 /// Tells the others how far this start has come, so that they notice when its folder is replaced by an
 /// older copy.
-pub(super) struct Telling {
+pub(super) struct StartReporter {
     node: NodeId,
     start: NodeStart,
     /// The starts that the others may know of.
-    starts: Starts,
+    starts: StartHistory,
     store: Store,
     /// Cancelled when a later start of this node is under way elsewhere.
-    displaced: CancellationToken,
+    superseded: CancellationToken,
 }
 
-impl Telling {
+impl StartReporter {
     /// Of a node whose folder knows of these starts; the last one is under way.
     pub(super) fn new(
         node: NodeId,
-        (start, starts): (NodeStart, Starts),
-        (store, displaced): (Store, CancellationToken),
+        (start, starts): (NodeStart, StartHistory),
+        (store, superseded): (Store, CancellationToken),
     ) -> Self {
-        Self { node, start, starts, store, displaced }
+        Self { node, start, starts, store, superseded }
     }
 
     /// Worker: runs for ever, or until it hears that a later start of this node is under way elsewhere.
     /// Pauses while the node has no vote, or there are no other members.
-    pub(super) async fn run(mut self, callers: Callers, layouts: Arc<Layouts>) {
-        let mut asked = BTreeSet::new();
+    pub(super) async fn run(mut self, clients: ClientPool, layouts: Arc<Layouts>) {
+        let mut verified = BTreeSet::new();
         loop {
-            let version = layouts.now().seats.version;
-            if layouts.predates_its_seat() {
-                return self.end();
+            let version = layouts.current().layout.version;
+            if layouts.is_data_dir_stale() {
+                return self.shut_down();
             }
-            if !layouts.votes() || layouts.is_alone() {
-                layouts.after(version).await;
+            if !layouts.is_voter() || layouts.is_single_node() {
+                layouts.wait_for_newer(version).await;
                 continue;
             }
-            if !self.remembers().await {
-                tokio::time::sleep(limits::START_TELL_PERIOD).await;
+            if !self.persist_start().await {
+                tokio::time::sleep(limits::COMMIT_REPORT_INTERVAL).await;
                 continue;
             }
-            let now = NodeStart { commit: self.store.last_word(), ..self.start };
+            let current = NodeStart { commit: self.store.last_external_commit(), ..self.start };
             // A slow member must not delay the next report to the others: an older copy that is newer than
             // the last report goes unnoticed.
-            let (period, began) = (limits::START_TELL_PERIOD, Instant::now());
-            let others = (&callers, &*layouts);
-            let is_asked = |other: &NodeId| asked.contains(other);
-            let (heard, new) = tokio::join!(
-                ask(others, self.node, Some(now), (period, is_asked)),
+            let (interval, started_at) = (limits::COMMIT_REPORT_INTERVAL, Instant::now());
+            let cluster = (&clients, &*layouts);
+            let should_query = |peer: &NodeId| verified.contains(peer);
+            let (remote, unverified) = tokio::join!(
+                query_peers(cluster, self.node, Some(current), (interval, should_query)),
                 // A member that was away when this node started may know that its folder is an older copy.
-                ask(others, self.node, None, (period, |other: &NodeId| !is_asked(other))),
+                query_peers(
+                    cluster,
+                    self.node,
+                    None,
+                    (interval, |peer: &NodeId| !should_query(peer))
+                ),
             );
-            let is_older = |heard: &NodeStart| !heard.is_same(&now) && self.starts.lacks(heard);
-            if heard.starts.iter().any(|heard| !heard.is_same(&now))
-                || new.starts.iter().any(is_older)
+            let is_older =
+                |remote: &NodeStart| !remote.is_same(&current) && self.starts.is_behind(remote);
+            if remote.starts.iter().any(|remote| !remote.is_same(&current))
+                || unverified.starts.iter().any(is_older)
             {
-                return self.end();
+                return self.shut_down();
             }
-            if !new.by.is_empty() {
+            if !unverified.responders.is_empty() {
                 // They are told of this start at once, not only after the next period.
-                asked.extend(new.by);
+                verified.extend(unverified.responders);
                 continue;
             }
-            tokio::time::sleep_until(began + period).await;
+            tokio::time::sleep_until(started_at + interval).await;
         }
     }
 
     /// Ends the node: its folder is not the latest one.
-    fn end(&self) {
+    fn shut_down(&self) {
         tracing::error!(
             "another process has started with a copy of this node's data folder, or this is an older one"
         );
-        self.displaced.cancel();
+        self.superseded.cancel();
     }
 
     /// Makes this start durable before any member is told of it. A node that became a member just now has
     /// not done that yet.
-    async fn remembers(&mut self) -> bool {
-        if self.starts.knows(&self.start) {
+    async fn persist_start(&mut self) -> bool {
+        if self.starts.contains(&self.start) {
             return true;
         }
         let mut starts = self.starts.clone();
-        starts.begin(self.start);
+        starts.push(self.start);
         let row = identity::put_starts(&starts);
         let Ok(admission) = self.store.admit(WriteClass::Reserve, row.bytes()) else {
             return false;

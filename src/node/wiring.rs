@@ -1,55 +1,55 @@
 //! Builds the parts of a node and connects them.
 
-use super::birth::NO_MEMBER;
-use super::entrance::Entrance;
-use super::links::PeerLinks;
-use super::parts::Parts;
+use super::bootstrap::NOT_A_MEMBER;
+use super::deps::NodeDeps;
+use super::http_listener::HttpListener;
+use super::lifecycle::{Node, StartupState};
+use super::peers::PeerNetwork;
 use super::replacement_hint;
-use super::running::{Born, Node};
-use super::start_error::{LOST, StartError};
-use super::starts::Telling;
+use super::start_error::{RECOVERY_HINT, StartError};
+use super::starts::StartReporter;
 use crate::config::Settings;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::httpd::App;
-use tertulia_api::{self as api, Api, Readiness};
+use tertulia_api::{self as api, ApiDeps, Readiness};
 use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::env::Listener;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
-use tertulia_base::roster::{Roster, Worker};
-use tertulia_base::seams::Listener;
-use tertulia_broker::cluster::ClusterParts;
-use tertulia_broker::{Broker, BrokerParts, BrokerSettings, Refusal};
-use tertulia_metadata::{Forgetting, HomesParts, Layouts, Registers};
-use tertulia_net::membership::Ailments;
+use tertulia_base::tasks::{Task, TaskRegistry};
+use tertulia_broker::cluster::ClusterDeps;
+use tertulia_broker::{Broker, BrokerDeps, BrokerError, BrokerSettings};
+use tertulia_metadata::{Layouts, Registers, RegistersDeps, TombstoneGcCursor};
+use tertulia_net::membership::Health;
 use tertulia_replication::Replication;
-use tertulia_replication::quorum::coordinator::CoordinatorParts;
+use tertulia_replication::quorum::coordinator::CoordinatorDeps;
 use tertulia_replication::quorum::peers::Peers;
 use tertulia_replication::replica::timers::Timers;
-use tertulia_replication::replica::{Replica, ReplicaParts};
-use tertulia_security::{Keys, Passwords, ReceiptSealer};
+use tertulia_replication::replica::{Replica, ReplicaDeps};
+use tertulia_security::{Keys, Passwords, ReceiptCipher};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// How often ended sessions and keys are freed.
-const SWEEP_PERIOD: Duration = Duration::from_secs(30);
+const CREDENTIAL_GC_INTERVAL: Duration = Duration::from_secs(30);
 /// How often a node checks whether it hears from the others.
-const STANDING_PERIOD: Duration = Duration::from_millis(250);
+const READINESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The names under which a client may reach this node, as far as the cluster's authority may speak for them:
 /// one other name would make the whole certificate invalid.
-pub(super) fn hosts(settings: &Settings) -> Vec<String> {
+pub(super) fn certificate_hosts(settings: &Settings) -> Vec<String> {
     let mut hosts = vec!["localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()];
-    let own = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let listen = settings.http.listen.ip();
     let advertised = settings.http.advertise.as_ref().map(|a| a.host.clone());
-    let listened = (!listen.is_unspecified()).then(|| listen.to_string());
-    for host in [Some(own), listened, advertised].into_iter().flatten() {
+    let listen_host = (!listen.is_unspecified()).then(|| listen.to_string());
+    for host in [Some(hostname), listen_host, advertised].into_iter().flatten() {
         // A machine may have a name that fits no certificate; clients cannot use it either.
-        let fits = rustls_pki_types::ServerName::try_from(host.as_str()).is_ok();
-        if fits && settings.http.certificate_names.has(&host) && !hosts.contains(&host) {
+        let is_valid = rustls_pki_types::ServerName::try_from(host.as_str()).is_ok();
+        if is_valid && settings.http.ca_permitted_names.contains(&host) && !hosts.contains(&host) {
             hosts.push(host);
         }
     }
@@ -58,11 +58,12 @@ pub(super) fn hosts(settings: &Settings) -> Vec<String> {
 
 /// What an operator has to be told if clients cannot verify this node under the host that they are to use.
 #[must_use]
-pub fn uncertified(settings: &Settings) -> Option<String> {
+pub fn certificate_warning(settings: &Settings) -> Option<String> {
     let http = &settings.http;
     let host =
         http.advertise.as_ref().map_or_else(|| http.listen.ip().to_string(), |it| it.host.clone());
-    let is_missing = http.tls && http.certificate.is_none() && !http.certificate_names.has(&host);
+    let is_missing =
+        http.tls && http.certificate.is_none() && !http.ca_permitted_names.contains(&host);
     is_missing.then(|| {
         format!(
             "the certificate of this node is not valid for {host}; add that host, its domain or its network \
@@ -74,193 +75,226 @@ pub fn uncertified(settings: &Settings) -> Option<String> {
 
 /// Builds the layers from the bottom up.
 pub(super) fn assemble(
-    parts: &Parts,
+    deps: &NodeDeps,
     settings: &Settings,
     keys: Arc<Keys>,
-    born: Born,
-    entrance: Entrance,
-    links: PeerLinks,
+    startup: StartupState,
+    listener: HttpListener,
+    peers: PeerNetwork,
 ) -> Result<Node, StartError> {
-    let Born { identity, boot, start, starts, store, catalog, service, .. } = born;
-    let (tasks, workers) = (entrance.tasks.clone(), entrance.workers.clone());
-    let lapses = Timers::new(service.clone());
-    let replica = Replica::new(ReplicaParts {
+    let StartupState {
+        identity, incarnation, start, starts, store, catalog, service_clock, ..
+    } = startup;
+    let (tasks, stop_tasks) = (listener.tasks.clone(), listener.stop_tasks.clone());
+    let timers = Timers::new(service_clock.clone());
+    let replica = Replica::new(ReplicaDeps {
         node: identity.node,
-        boot,
+        incarnation,
         store: store.clone(),
         catalog,
-        service,
-        hlc: born.hlc,
-        spawn: parts.spawn.clone(),
-        lapses: lapses.clone(),
-        layouts: links.layouts.clone(),
+        service_clock,
+        hlc: startup.hlc,
+        spawn: deps.spawn.clone(),
+        timers: timers.clone(),
+        layouts: peers.layouts.clone(),
         streams_max: limits::STREAMS_LOADED_MAX,
-        damaged: born.damaged,
+        corruption: startup.corruption,
     });
-    let peers_at = links.reach.listener().map(Listener::local_addr);
-    let (gossip, addresses) = (links.reach.membership().clone(), links.addresses.clone());
-    let (cluster, displaced) = (cluster(settings, &links, &entrance), CancellationToken::new());
-    let telling = Telling::new(identity.node, (start, starts), (store.clone(), displaced.clone()));
-    let (registers, replication) =
-        join_others((parts, &entrance, born.clock), links, replica, keys.clone(), telling)?;
-    let broker = Arc::new(Broker::new(&BrokerParts {
+    let peers_addr = peers.endpoint.listener().map(Listener::local_addr);
+    let (gossip, addresses) = (peers.endpoint.membership().clone(), peers.addresses.clone());
+    let (cluster, superseded) =
+        (cluster_deps(settings, &peers, &listener), CancellationToken::new());
+    let reporter =
+        StartReporter::new(identity.node, (start, starts), (store.clone(), superseded.clone()));
+    let (registers, replication) = connect_replication(
+        (deps, &listener, startup.clock),
+        peers,
+        replica,
+        keys.clone(),
+        reporter,
+    )?;
+    let broker = Arc::new(Broker::new(&BrokerDeps {
         registers: registers.clone(),
-        receipts: Arc::new(ReceiptSealer::new(&keys, identity.node, boot, &*parts.rng)),
+        receipts: Arc::new(ReceiptCipher::new(&keys, identity.node, incarnation, &*deps.rng)),
         keys,
-        passwords: Arc::new(passwords(parts)),
-        clock: parts.clock.clone(),
-        rng: parts.rng.clone(),
+        passwords: Arc::new(password_hasher(deps)),
+        clock: deps.clock.clone(),
+        rng: deps.rng.clone(),
         replication: replication.clone(),
-        stopping: entrance.stopping.clone(),
+        stopping: listener.stopping.clone(),
         cluster,
-        roster: entrance.roster.clone(),
-        memory: entrance.memory.clone(),
+        tasks: listener.task_registry.clone(),
+        memory: listener.memory.clone(),
         settings: broker_settings(settings),
     }));
-    let work = |task| spawn_worker(parts, &tasks, &workers, task);
-    work(Box::pin(lapses.run()));
-    employ(work, &broker, &registers, &entrance.roster);
-    work(scrub(&replication, settings, &entrance.roster));
-    work(Box::pin(Node::keep_time(store.clone(), identity.clone(), workers.clone())));
+    let spawn_task = |task| spawn_background(deps, &tasks, &stop_tasks, task);
+    spawn_task(Box::pin(timers.run()));
+    spawn_broker_tasks(spawn_task, &broker, &registers, &listener.task_registry);
+    spawn_task(scrubber_task(&replication, settings, &listener.task_registry));
+    spawn_task(Box::pin(Node::persist_service_clock(
+        store.clone(),
+        identity.clone(),
+        stop_tasks.clone(),
+    )));
     Ok(Node {
         id: identity.node,
-        boot,
-        local: entrance.local,
+        incarnation,
+        local_addr: listener.local_addr,
         store,
         broker,
         registers,
         replication,
-        peers_at,
+        peers_addr,
         addresses,
-        replaces: parts.replaces,
+        replaces: deps.replaces,
         gossip,
-        displaced,
-        ready: entrance.ready,
-        stopping: entrance.stopping,
-        workers,
-        look: entrance.look,
+        superseded,
+        ready: listener.ready,
+        stopping: listener.stopping,
+        stop_tasks,
+        cert_reload: listener.cert_reload,
         tasks,
-        server: entrance.server,
+        server: listener.server,
     })
 }
 
-fn scrub(replication: &Replication, settings: &Settings, roster: &Roster) -> Task {
-    let (repairer, settings, worker) =
-        (replication.repairer.clone(), settings.scrub, roster.enter("scrubber"));
-    Box::pin(async move { repairer.run_scrubber(settings, worker).await })
+fn scrubber_task(
+    replication: &Replication,
+    settings: &Settings,
+    task_registry: &TaskRegistry,
+) -> TaskFuture {
+    let (repairer, settings, task) =
+        (replication.repairer.clone(), settings.scrub, task_registry.register("scrubber"));
+    Box::pin(async move { repairer.run_scrubber(settings, task).await })
 }
 
 /// Starts the broker's workers.
-fn employ(work: impl Fn(Task), broker: &Arc<Broker>, registers: &Arc<Registers>, roster: &Roster) {
-    work(Box::pin(broker.objects.clone().run_deletions(roster.enter("deletions"))));
-    work(Box::pin(
-        broker.cluster.clone().run_layout_changes(roster.enter("changes of the layout")),
+fn spawn_broker_tasks(
+    spawn_task: impl Fn(TaskFuture),
+    broker: &Arc<Broker>,
+    registers: &Arc<Registers>,
+    task_registry: &TaskRegistry,
+) {
+    spawn_task(Box::pin(broker.objects.clone().run_deletions(task_registry.register("deletions"))));
+    spawn_task(Box::pin(
+        broker.cluster.clone().run_layout_changes(task_registry.register("changes of the layout")),
     ));
-    work(Box::pin(
-        broker.cluster.clone().run_stepping_back(roster.enter("changes that hold things up")),
+    spawn_task(Box::pin(
+        broker.cluster.clone().run_rollback(task_registry.register("changes that hold things up")),
     ));
-    work(Box::pin(
-        broker.cluster.clone().run_replacements(roster.enter("replacement of damaged stores")),
+    spawn_task(Box::pin(
+        broker
+            .cluster
+            .clone()
+            .run_replacements(task_registry.register("replacement of damaged stores")),
     ));
-    work(Box::pin(broker.cluster.clone().run_resting(roster.enter("members that are away"))));
-    work(Box::pin(
-        broker.messages.clone().run_upkeep(roster.enter("expiry, dead letters and links")),
+    spawn_task(Box::pin(
+        broker.cluster.clone().run_exclusion(task_registry.register("members that are away")),
     ));
-    work(Box::pin(broker.backlogs.clone().run(roster.enter("counts of all queues"))));
-    work(Box::pin(sweep(broker.clone(), roster.enter("ended sessions and keys"))));
-    work(Box::pin(forget_names(registers.clone(), roster.enter("free names"))));
+    spawn_task(Box::pin(
+        broker
+            .messages
+            .clone()
+            .run_maintenance(task_registry.register("expiry, dead letters and links")),
+    ));
+    spawn_task(Box::pin(broker.stats.clone().run(task_registry.register("counts of all queues"))));
+    spawn_task(Box::pin(run_credential_gc(
+        broker.clone(),
+        task_registry.register("ended sessions and keys"),
+    )));
+    spawn_task(Box::pin(run_tombstone_gc(registers.clone(), task_registry.register("free names"))));
 }
 
 fn broker_settings(settings: &Settings) -> BrokerSettings {
     BrokerSettings {
         registration: settings.auth.registration,
-        admin_configured: settings.auth.first_admin.is_some(),
+        has_configured_admin: settings.auth.first_admin.is_some(),
     }
 }
 
-fn passwords(parts: &Parts) -> Passwords {
-    Passwords::new(parts.password_cost_log2, parts.spawn.clone(), parts.rng.clone())
-        .at_once(parts.memory.hashes_at_once)
+fn password_hasher(deps: &NodeDeps) -> Passwords {
+    Passwords::new(deps.password_cost_log2, deps.spawn.clone(), deps.rng.clone())
+        .with_concurrency(deps.memory.hash_concurrency)
 }
 
 /// What the broker may tell of the cluster.
-fn cluster(settings: &Settings, links: &PeerLinks, entrance: &Entrance) -> ClusterParts {
-    ClusterParts {
-        node: links.me.node,
-        address: address(settings, entrance),
+fn cluster_deps(settings: &Settings, peers: &PeerNetwork, listener: &HttpListener) -> ClusterDeps {
+    ClusterDeps {
+        node: peers.local.node,
+        address: client_address(settings, listener),
         zone: settings.cluster.zone,
-        layout: links.first.clone(),
-        members: links.reach.membership().members(),
+        initial_layout: peers.initial.clone(),
+        members: peers.endpoint.membership().members(),
     }
 }
 
 /// The host and port where clients connect.
-pub(super) fn address(settings: &Settings, entrance: &Entrance) -> String {
-    let told = settings.http.advertise.as_ref().map(ToString::to_string);
-    told.unwrap_or_else(|| entrance.local.to_string())
+pub(super) fn client_address(settings: &Settings, listener: &HttpListener) -> String {
+    let advertised = settings.http.advertise.as_ref().map(ToString::to_string);
+    advertised.unwrap_or_else(|| listener.local_addr.to_string())
 }
 
 /// Joins this node's records and its replica with those of the other members.
-fn join_others(
-    (parts, entrance, clock): (&Parts, &Entrance, Arc<ClusterClock>),
-    links: PeerLinks,
+fn connect_replication(
+    (deps, listener, clock): (&NodeDeps, &HttpListener, Arc<ClusterClock>),
+    peers: PeerNetwork,
     replica: Arc<Replica>,
     keys: Arc<Keys>,
-    telling: Telling,
+    reporter: StartReporter,
 ) -> Result<(Arc<Registers>, Replication), StartError> {
-    let (spawn, roster) = (&entrance.spawn, &entrance.roster);
-    let callers = links.callers(links.me, parts, spawn);
-    let registers = Registers::open(HomesParts {
-        node: links.me.node,
+    let (spawn, task_registry) = (&listener.spawn, &listener.task_registry);
+    let clients = peers.client_pool(peers.local, deps, spawn);
+    let registers = Registers::open(RegistersDeps {
+        node: peers.local.node,
         store: replica.store().clone(),
         catalog: replica.catalog().clone(),
-        layouts: links.layouts.clone(),
-        callers: callers.clone(),
+        layouts: peers.layouts.clone(),
+        rpc_clients: clients.clone(),
         spawn: spawn.clone(),
         clock: clock.clone(),
-        rng: parts.rng.clone(),
-        roster: roster.clone(),
-        members: links.reach.membership().members(),
+        rng: deps.rng.clone(),
+        tasks: task_registry.clone(),
+        members: peers.endpoint.membership().members(),
     });
     let registers = registers?;
-    let replication = Replication::new(CoordinatorParts {
+    let replication = Replication::new(CoordinatorDeps {
         replica,
-        peers: Peers::over(callers.clone()),
-        layouts: links.layouts.clone(),
-        members: links.reach.membership().members(),
+        peers: Peers::with_callers(clients.clone()),
+        layouts: peers.layouts.clone(),
+        members: peers.endpoint.membership().members(),
         keys,
         clock,
-        rng: parts.rng.clone(),
+        rng: deps.rng.clone(),
     });
-    spawn.task(Box::pin(telling.run(callers, links.layouts.clone())));
-    links.serve(&replication, registers.handler(), spawn, roster);
-    let worker = roster.enter("forgetting of old keys");
-    spawn.task(Box::pin(replication.maintenance.clone().run_retiring(worker)));
+    spawn.task(Box::pin(reporter.run(clients, peers.layouts.clone())));
+    peers.serve(&replication, registers.handler(), spawn, task_registry);
+    let task = task_registry.register("forgetting of old keys");
+    spawn.task(Box::pin(replication.maintenance.clone().run_key_gc(task)));
     Ok((registers, replication))
 }
 
-type Task = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+type TaskFuture = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Runs a worker until it ends or the node's workers are stopped.
-pub(super) fn spawn_worker(
-    parts: &Parts,
+pub(super) fn spawn_background(
+    deps: &NodeDeps,
     tasks: &TaskTracker,
     stop: &CancellationToken,
-    task: Task,
+    task: TaskFuture,
 ) {
     let stop = stop.clone();
-    let until = async move {
+    let cancellable = async move {
         tokio::select! {
             () = task => {}
             () = stop.cancelled() => {}
         }
     };
-    parts.spawn.task(Box::pin(tasks.track_future(until)));
+    deps.spawn.task(Box::pin(tasks.track_future(cancellable)));
 }
 
 /// Whether a node takes requests.
-pub(super) fn standing(node: &Node) -> Readiness {
-    standing_of(
+pub(super) fn readiness(node: &Node) -> Readiness {
+    compute_readiness(
         &node.registers,
         node.replication.coordinator.layouts(),
         &node.broker,
@@ -268,20 +302,20 @@ pub(super) fn standing(node: &Node) -> Readiness {
     )
 }
 
-fn standing_of(
+fn compute_readiness(
     registers: &Registers,
     layouts: &Layouts,
     broker: &Broker,
     replaces: Option<NodeId>,
 ) -> Readiness {
-    if layouts.is_called() {
+    if layouts.is_joining() {
         return Readiness::NotReady("the node copies what it has to know as a member".into());
     }
-    match (layouts.has_seat(), registers.knows_layout()) {
+    match (layouts.is_voting_member(), registers.knows_layout()) {
         (false, _) => Readiness::NotAMember(
-            match replaces.filter(|old| !layouts.now().seats.past.contains(old)) {
+            match replaces.filter(|old| !layouts.current().layout.former_members.contains(old)) {
                 Some(old) => format!("this node is no member yet. {}", replacement_hint(old)),
-                None => NO_MEMBER.to_owned(),
+                None => NOT_A_MEMBER.to_owned(),
             },
         ),
         (true, true) => Readiness::Ready,
@@ -289,142 +323,144 @@ fn standing_of(
             Readiness::NotReady("the node takes in what it missed".into())
         }
         (true, false) => {
-            let away: Vec<String> =
-                broker.cluster.members_away().iter().map(NodeId::to_string).collect();
-            let these = if away.is_empty() { "" } else { "; these do not: " };
-            let away = away.join(", ");
-            Readiness::NotReady(format!("too few of the other members answer{these}{away}. {LOST}"))
+            let unreachable: Vec<String> =
+                broker.cluster.offline_peers().iter().map(NodeId::to_string).collect();
+            let label = if unreachable.is_empty() { "" } else { "; these do not: " };
+            let unreachable = unreachable.join(", ");
+            Readiness::NotReady(format!(
+                "too few of the other members answer{label}{unreachable}. {RECOVERY_HINT}"
+            ))
         }
     }
 }
 
 /// Worker: keeps up to date whether this node takes requests. It does not while it is cut off from a
 /// majority of the others.
-pub(super) fn watch_standing(node: &Node, parts: &Parts) {
+pub(super) fn watch_readiness(node: &Node, deps: &NodeDeps) {
     let (registers, ready) = (node.registers.clone(), node.ready.clone());
     let layouts = node.replication.coordinator.layouts().clone();
     let (stopping, broker) = (node.stopping.clone(), node.broker.clone());
     let (coordinator, replaces) = (node.replication.coordinator.clone(), node.replaces);
     let watch = async move {
-        let mut known = Vec::new();
+        let mut last_problems = Vec::new();
         while !stopping.is_cancelled() {
-            show(coordinator.ailments());
-            let problems = broker.cluster.own_problems();
-            if problems != known {
+            export_health(coordinator.health());
+            let problems = broker.cluster.local_problems();
+            if problems != last_problems {
                 match problems.is_empty() {
                     true => tracing::info!("nothing is wrong with the disk any more"),
                     false => tracing::warn!("{}", problems.join("; ")),
                 }
-                known = problems;
+                last_problems = problems;
                 // Receivers that wait here may have to wait at another node now, or can wait here again.
-                coordinator.replica().loaded().iter().for_each(|cell| cell.ring_all());
+                coordinator.replica().loaded_cells().iter().for_each(|cell| cell.notify_all());
             }
-            let standing = standing_of(&registers, &layouts, &broker, replaces);
-            ready.send_if_modified(|now| {
-                let is_news = *now != standing && *now != Readiness::Stopping;
-                if is_news {
-                    now.clone_from(&standing);
+            let current = compute_readiness(&registers, &layouts, &broker, replaces);
+            ready.send_if_modified(|published| {
+                let has_changed = *published != current && *published != Readiness::Stopping;
+                if has_changed {
+                    published.clone_from(&current);
                 }
-                is_news
+                has_changed
             });
             metrics::gauge!("tertulia_ready").set(u8::from(*ready.borrow() == Readiness::Ready));
-            tokio::time::sleep(STANDING_PERIOD).await;
+            tokio::time::sleep(READINESS_INTERVAL).await;
         }
     };
-    spawn_worker(parts, &node.tasks, &node.workers, Box::pin(watch));
+    spawn_background(deps, &node.tasks, &node.stop_tasks, Box::pin(watch));
 }
 
 /// Sets the metrics of what is wrong with the node.
-fn show(ailments: Ailments) {
-    metrics::gauge!("tertulia_store_full").set(u8::from(ailments.is_disk_full));
-    metrics::gauge!("tertulia_store_low").set(u8::from(ailments.is_disk_low));
-    metrics::gauge!("tertulia_metadata_damaged").set(u8::from(ailments.had_damaged_metadata));
-    metrics::gauge!("tertulia_streams_damaged").set(ailments.damaged_streams as f64);
-    metrics::gauge!("tertulia_streams_to_copy").set(ailments.streams_to_copy as f64);
-    metrics::gauge!("tertulia_scrub_remaining_streams").set(ailments.scrub_remaining as f64);
+fn export_health(health: Health) {
+    metrics::gauge!("tertulia_store_full").set(u8::from(health.is_disk_full));
+    metrics::gauge!("tertulia_store_low").set(u8::from(health.is_disk_low));
+    metrics::gauge!("tertulia_metadata_damaged").set(u8::from(health.had_corrupt_metadata));
+    metrics::gauge!("tertulia_streams_damaged").set(health.corrupt_streams as f64);
+    metrics::gauge!("tertulia_streams_to_copy").set(health.replicas_pending as f64);
+    metrics::gauge!("tertulia_scrub_remaining_streams").set(health.scrub_remaining as f64);
     metrics::gauge!("tertulia_scrub_last_pass_timestamp_seconds")
-        .set((ailments.last_scrub_ms / 1_000) as f64);
-    metrics::gauge!("tertulia_clock_ahead_seconds").set(ailments.seconds_ahead as f64);
+        .set((health.last_scrub_ms / 1_000) as f64);
+    metrics::gauge!("tertulia_clock_ahead_seconds").set(health.clock_offset_seconds as f64);
 }
 
 /// Worker: makes the configured administrator once enough of the other nodes are there.
-pub(super) fn ensure_admin_later(
+pub(super) fn spawn_ensure_admin(
     node: &Node,
-    parts: &Parts,
+    deps: &NodeDeps,
     name: String,
     password: zeroize::Zeroizing<String>,
 ) {
-    let (broker, rng) = (node.broker.clone(), parts.rng.clone());
+    let (broker, rng) = (node.broker.clone(), deps.rng.clone());
     let ensure = async move {
         loop {
             match broker.access.ensure_admin(&name, &password).await {
                 Ok(()) => return,
-                Err(Refusal::Overloaded { .. } | Refusal::NotEnoughReplicas { .. }) => {}
-                Err(refusal) => {
-                    tracing::error!(%refusal, "auth.admin_username cannot be made administrator");
+                Err(BrokerError::Overloaded { .. } | BrokerError::NotEnoughReplicas { .. }) => {}
+                Err(error) => {
+                    tracing::error!(%error, "auth.admin_username cannot be made administrator");
                     return;
                 }
             }
-            let pause = Duration::from_millis(500 + (*rng).u64() % 500);
-            tokio::time::sleep(pause).await;
+            let backoff = Duration::from_millis(500 + (*rng).u64() % 500);
+            tokio::time::sleep(backoff).await;
         }
     };
-    spawn_worker(parts, &node.tasks, &node.workers, Box::pin(ensure));
+    spawn_background(deps, &node.tasks, &node.stop_tasks, Box::pin(ensure));
 }
 
 /// Worker: frees the records of ended sessions and keys, and ends surplus sessions of users with too many.
-async fn sweep(broker: Arc<Broker>, worker: Worker) {
-    let mut due = Instant::now() + SWEEP_PERIOD;
+async fn run_credential_gc(broker: Arc<Broker>, task: Task) {
+    let mut next_run = Instant::now() + CREDENTIAL_GC_INTERVAL;
     loop {
         let is_due = tokio::select! {
-            () = tokio::time::sleep_until(due) => true,
-            () = broker.access.crowded() => false,
+            () = tokio::time::sleep_until(next_run) => true,
+            () = broker.access.wait_for_excess_sessions() => false,
         };
-        worker.begins();
-        let swept = match is_due {
+        task.start_run();
+        let result = match is_due {
             true => broker.access.sweep().await,
-            false => broker.access.end_surplus().await,
+            false => broker.access.revoke_excess_sessions().await,
         };
         if is_due {
-            due = Instant::now() + SWEEP_PERIOD;
+            next_run = Instant::now() + CREDENTIAL_GC_INTERVAL;
         }
-        if let Err(refusal) = &swept {
-            tracing::warn!(%refusal, "ended sessions have to wait");
+        if let Err(error) = &result {
+            tracing::warn!(%error, "ended sessions have to wait");
         }
-        worker.rests(0, swept.err().map(|refusal| refusal.to_string()));
+        task.finish_run(0, result.err().map(|error| error.to_string()));
     }
 }
 
 /// Worker: forgets names that are free everywhere, and repairs damaged votes.
-async fn forget_names(registers: Arc<Registers>, worker: Worker) {
-    let mut at = Forgetting::default();
+async fn run_tombstone_gc(registers: Arc<Registers>, task: Task) {
+    let mut cursor = TombstoneGcCursor::default();
     loop {
-        tokio::time::sleep(limits::FORGET_PERIOD).await;
-        worker.begins();
-        registers.forget_free(&mut at).await;
-        registers.heal().await;
-        worker.rests(0, None);
+        tokio::time::sleep(limits::TOMBSTONE_GC_INTERVAL).await;
+        task.start_run();
+        registers.collect_tombstones(&mut cursor).await;
+        registers.repair_votes().await;
+        task.finish_run(0, None);
     }
 }
 
 /// What the node answers requests with.
-pub(super) fn api(node: &Node, parts: &Parts, settings: &Settings) -> App {
-    let max_body_bytes = settings.http.max_body_bytes.min(parts.memory.body_bytes_max());
+pub(super) fn build_api(node: &Node, deps: &NodeDeps, settings: &Settings) -> App {
+    let max_body_bytes = settings.http.max_body_bytes.min(deps.memory.body_bytes_max());
     if max_body_bytes < settings.http.max_body_bytes {
         tracing::info!(max_body_bytes, "the container's memory limit lowers http.max_body_bytes");
     }
-    let api = Api {
+    let api = ApiDeps {
         broker: node.broker.clone(),
         node: node.id,
         ready: node.ready.subscribe(),
-        metrics: parts.metrics.clone(),
-        metrics_access: settings.http.metrics,
-        rng: parts.rng.clone(),
-        clock: parts.clock.clone(),
+        metrics: deps.metrics.clone(),
+        metrics_access: settings.http.metrics_access,
+        rng: deps.rng.clone(),
+        clock: deps.clock.clone(),
         max_body_bytes,
         cors_origins: settings.http.cors_origins.clone(),
         trusted_proxies: settings.http.trusted_proxies.clone(),
-        spawn: parts.spawn.clone(),
+        spawn: deps.spawn.clone(),
     };
     api::endpoint(api).into()
 }

@@ -7,7 +7,7 @@ use super::record::Filter;
 use crate::message::envelope::is_attribute_key;
 use std::collections::BTreeMap;
 use tertulia_base::limits::{
-    ATTRIBUTE_KEY_CHARS_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX, PATTERN_WORDS_MAX,
+    ATTRIBUTE_KEY_CHARS_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX, PATTERN_SEGMENTS_MAX,
     ROUTING_KEY_CHARS_MAX,
 };
 
@@ -18,11 +18,11 @@ pub enum FilterError {
     #[error("a pattern has 1 to {ROUTING_KEY_CHARS_MAX} characters")]
     PatternLength,
     /// The pattern has too many words.
-    #[error("a pattern has at most {PATTERN_WORDS_MAX} words; '#' stands for any number")]
-    PatternWords,
+    #[error("a pattern has at most {PATTERN_SEGMENTS_MAX} words; '#' stands for any number")]
+    TooManySegments,
     /// Two dots in a row, or one at an end.
     #[error("a pattern is words joined by '.', none of them empty")]
-    EmptyWord,
+    EmptySegment,
     /// `*` or `#` inside a word.
     #[error("'*' and '#' stand alone between dots")]
     Wildcard,
@@ -48,7 +48,7 @@ impl FilterError {
     #[must_use]
     pub fn field(&self) -> &'static str {
         match self {
-            Self::PatternLength | Self::PatternWords | Self::EmptyWord | Self::Wildcard => {
+            Self::PatternLength | Self::TooManySegments | Self::EmptySegment | Self::Wildcard => {
                 "routing_key"
             }
             Self::Attributes | Self::AttributeKey(_) | Self::AttributeValue(_) => "attributes",
@@ -84,14 +84,14 @@ fn check_pattern(pattern: &str) -> Result<(), FilterError> {
     if pattern.is_empty() || pattern.chars().count() > ROUTING_KEY_CHARS_MAX {
         return Err(FilterError::PatternLength);
     }
-    if pattern.split('.').count() > PATTERN_WORDS_MAX {
-        return Err(FilterError::PatternWords);
+    if pattern.split('.').count() > PATTERN_SEGMENTS_MAX {
+        return Err(FilterError::TooManySegments);
     }
-    for word in pattern.split('.') {
-        if word.is_empty() {
-            return Err(FilterError::EmptyWord);
+    for segment in pattern.split('.') {
+        if segment.is_empty() {
+            return Err(FilterError::EmptySegment);
         }
-        if word.len() > 1 && word.contains(['*', '#']) {
+        if segment.len() > 1 && segment.contains(['*', '#']) {
             return Err(FilterError::Wildcard);
         }
     }
@@ -103,7 +103,7 @@ type Positions = u32;
 
 /// What a filter asks for beside its literal words and its attributes, which the [`Matcher`] has by value.
 #[derive(Clone, Copy, Debug, Default)]
-struct Compiled {
+struct CompiledFilter {
     stars: Positions,
     hashes: Positions,
     /// The position after the last word.
@@ -112,7 +112,7 @@ struct Compiled {
     attributes: usize,
 }
 
-impl Compiled {
+impl CompiledFilter {
     /// Adds the position behind each `#` that is reached: it may stand for no word. No `#` follows another.
     fn skip_hashes(&self, reached: Positions) -> Positions {
         reached | (reached & self.hashes) << 1
@@ -123,18 +123,18 @@ impl Compiled {
 /// number (the shift-and algorithm), so a key takes one step per word and filter, whatever the patterns are.
 #[derive(Debug, Default)]
 pub struct Matcher {
-    filters: Vec<Compiled>,
+    filters: Vec<CompiledFilter>,
     /// For each literal word, the filters that have it, and where.
-    words: BTreeMap<String, BTreeMap<usize, Positions>>,
+    segments: BTreeMap<String, BTreeMap<usize, Positions>>,
     /// For each attribute's key and value, the filters that ask for it.
     attributes: BTreeMap<String, BTreeMap<String, Vec<usize>>>,
 }
 
 /// The filters whose patterns fit, for each routing key that was matched already.
-pub type KnownKeys<'a> = BTreeMap<&'a str, Vec<usize>>;
+pub type KeyCache<'a> = BTreeMap<&'a str, Vec<usize>>;
 
 impl Matcher {
-    /// Compiles filters. A pattern of more than [`PATTERN_WORDS_MAX`] words fits no key.
+    /// Compiles filters. A pattern of more than [`PATTERN_SEGMENTS_MAX`] words fits no key.
     pub fn new<'a>(filters: impl IntoIterator<Item = &'a Filter>) -> Self {
         let mut matcher = Self::default();
         filters.into_iter().for_each(|filter| matcher.add(filter));
@@ -143,18 +143,24 @@ impl Matcher {
 
     fn add(&mut self, filter: &Filter) {
         let index = self.filters.len();
-        let mut compiled = Compiled { attributes: filter.attributes.len(), ..Compiled::default() };
-        let mut words: Vec<&str> =
+        let mut compiled =
+            CompiledFilter { attributes: filter.attributes.len(), ..CompiledFilter::default() };
+        let mut segments: Vec<&str> =
             filter.routing_key.as_deref().unwrap_or("#").split('.').collect();
-        words.dedup_by(|next, word| (*next, *word) == ("#", "#"));
-        if words.len() <= PATTERN_WORDS_MAX {
-            compiled.end = 1 << words.len();
-            for (at, word) in words.into_iter().enumerate() {
-                *match word {
+        segments.dedup_by(|next, segment| (*next, *segment) == ("#", "#"));
+        if segments.len() <= PATTERN_SEGMENTS_MAX {
+            compiled.end = 1 << segments.len();
+            for (position, segment) in segments.into_iter().enumerate() {
+                *match segment {
                     "*" => &mut compiled.stars,
                     "#" => &mut compiled.hashes,
-                    _ => self.words.entry(word.to_owned()).or_default().entry(index).or_default(),
-                } |= 1 << at;
+                    _ => self
+                        .segments
+                        .entry(segment.to_owned())
+                        .or_default()
+                        .entry(index)
+                        .or_default(),
+                } |= 1 << position;
             }
         }
         for (key, value) in &filter.attributes {
@@ -164,40 +170,40 @@ impl Matcher {
         self.filters.push(compiled);
     }
 
-    /// The filters that a message passes, by their order in [`Matcher::new`]. A key that is in `known` is not
+    /// The filters that a message passes, by their order in [`Matcher::new`]. A key that is in `cache` is not
     /// matched again.
-    pub fn passed<'a>(
+    pub fn matches<'a>(
         &self,
         routing_key: Option<&'a str>,
         attributes: &BTreeMap<String, String>,
-        known: &mut KnownKeys<'a>,
+        cache: &mut KeyCache<'a>,
     ) -> Vec<usize> {
         let key = routing_key.unwrap_or_default();
-        let fitting = known.entry(key).or_insert_with(|| self.fitting(key));
-        let mut met = vec![0; self.filters.len()];
-        let asking =
+        let candidates = cache.entry(key).or_insert_with(|| self.match_key(key));
+        let mut matched = vec![0; self.filters.len()];
+        let requiring =
             attributes.iter().filter_map(|(key, value)| self.attributes.get(key)?.get(value));
-        asking.flatten().for_each(|index| met[*index] += 1);
-        fitting
+        requiring.flatten().for_each(|index| matched[*index] += 1);
+        candidates
             .iter()
             .copied()
-            .filter(|index| met[*index] == self.filters[*index].attributes)
+            .filter(|index| matched[*index] == self.filters[*index].attributes)
             .collect()
     }
 
     /// The filters whose patterns fit a key.
-    fn fitting(&self, key: &str) -> Vec<usize> {
+    fn match_key(&self, key: &str) -> Vec<usize> {
         let mut reached: Vec<Positions> = self.filters.iter().map(|it| it.skip_hashes(1)).collect();
         let mut literal: Vec<Positions> = vec![0; self.filters.len()];
-        for word in key.split('.').filter(|_| !key.is_empty()) {
-            for (index, positions) in self.words.get(word).into_iter().flatten() {
+        for segment in key.split('.').filter(|_| !key.is_empty()) {
+            for (index, positions) in self.segments.get(segment).into_iter().flatten() {
                 literal[*index] = *positions;
             }
             for ((reached, literal), filter) in
                 reached.iter_mut().zip(&mut literal).zip(&self.filters)
             {
-                let passed = *reached & (filter.stars | std::mem::take(literal));
-                *reached = filter.skip_hashes(passed << 1 | *reached & filter.hashes);
+                let advanced = *reached & (filter.stars | std::mem::take(literal));
+                *reached = filter.skip_hashes(advanced << 1 | *reached & filter.hashes);
             }
         }
         (0..reached.len()).filter(|index| reached[*index] & self.filters[*index].end != 0).collect()
@@ -213,9 +219,11 @@ mod tests {
     fn naive(pattern: &[&str], key: &[&str]) -> bool {
         match (pattern, key) {
             ([], []) => true,
-            (["#", rest @ ..], _) => (0..=key.len()).any(|n| naive(rest, &key[n..])),
-            (["*", rest @ ..], [_, tail @ ..]) => naive(rest, tail),
-            ([word, rest @ ..], [first, tail @ ..]) => word == first && naive(rest, tail),
+            (["#", remaining @ ..], _) => (0..=key.len()).any(|n| naive(remaining, &key[n..])),
+            (["*", remaining @ ..], [_, tail @ ..]) => naive(remaining, tail),
+            ([segment, remaining @ ..], [first, tail @ ..]) => {
+                segment == first && naive(remaining, tail)
+            }
             _ => false,
         }
     }
@@ -225,10 +233,10 @@ mod tests {
     }
 
     fn matches(filter: &Filter, key: Option<&str>, attributes: &BTreeMap<String, String>) -> bool {
-        Matcher::new([filter]).passed(key, attributes, &mut KnownKeys::new()) == [0]
+        Matcher::new([filter]).matches(key, attributes, &mut KeyCache::new()) == [0]
     }
 
-    fn wants(pattern: &str, key: Option<&str>) -> bool {
+    fn matches_key(pattern: &str, key: Option<&str>) -> bool {
         matches(&filter(pattern), key, &BTreeMap::new())
     }
 
@@ -238,19 +246,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_matches_what_the_definition_says(
+        fn matcher_agrees_with_naive_implementation(
             pattern in proptest::collection::vec(prop_oneof!["[ab]", Just("*".into()), Just("#".into())], 1..7),
             key in proptest::collection::vec("[ab]", 0..8),
         ) {
-            let words: Vec<&str> = pattern.iter().map(String::as_str).collect();
+            let segments: Vec<&str> = pattern.iter().map(String::as_str).collect();
             let parts: Vec<&str> = key.iter().map(String::as_str).collect();
             let joined = key.join(".");
             prop_assert_eq!(filter(&pattern.join(".")).check(), Ok(()));
-            prop_assert_eq!(wants(&pattern.join("."), Some(&joined)), naive(&words, &parts));
+            prop_assert_eq!(matches_key(&pattern.join("."), Some(&joined)), naive(&segments, &parts));
         }
 
         #[test]
-        fn filters_that_are_compiled_together_match_as_each_does_alone(
+        fn combined_filters_match_like_individual_filters(
             filters in proptest::collection::vec(
                 ("[ab*#](\\.[ab*#]){0,4}", proptest::collection::btree_map("[kl]", "[xy]", 0..3)), 0..8),
             messages in proptest::collection::vec(
@@ -258,27 +266,27 @@ mod tests {
         ) {
             let filters: Vec<Filter> =
                 filters.into_iter().map(|(it, attributes)| Filter { attributes, ..filter(&it) }).collect();
-            let (matcher, mut known) = (Matcher::new(&filters), KnownKeys::new());
-            for (key, given) in &messages {
-                let alone = (0..filters.len()).filter(|at| matches(&filters[*at], Some(key), given));
-                prop_assert_eq!(matcher.passed(Some(key), given, &mut known), alone.collect::<Vec<_>>());
+            let (matcher, mut cache) = (Matcher::new(&filters), KeyCache::new());
+            for (key, actual) in &messages {
+                let expected = (0..filters.len()).filter(|index| matches(&filters[*index], Some(key), actual));
+                prop_assert_eq!(matcher.matches(Some(key), actual, &mut cache), expected.collect::<Vec<_>>());
             }
         }
 
         #[test]
-        fn every_attribute_must_be_there_with_its_value(
-            wanted in proptest::collection::btree_map("[abc]", "[xy]", 0..4),
-            given in proptest::collection::btree_map("[abc]", "[xy]", 0..4),
+        fn every_attribute_must_match(
+            required in proptest::collection::btree_map("[abc]", "[xy]", 0..4),
+            actual in proptest::collection::btree_map("[abc]", "[xy]", 0..4),
         ) {
-            let filter = Filter { routing_key: None, attributes: wanted.clone() };
-            let all = wanted.iter().all(|(k, v)| given.iter().any(|(key, value)| k == key && v == value));
-            prop_assert_eq!(matches(&filter, None, &given), all);
+            let filter = Filter { routing_key: None, attributes: required.clone() };
+            let expected = required.iter().all(|(k, v)| actual.iter().any(|(key, value)| k == key && v == value));
+            prop_assert_eq!(matches(&filter, None, &actual), expected);
         }
     }
 
     #[test]
-    fn words_wildcards_and_no_key() {
-        for (pattern, key, fine) in [
+    fn matches_literals_wildcards_and_missing_keys() {
+        for (pattern, key, expected) in [
             ("news.sports", Some("news.sports"), true),
             ("news.sports", Some("news"), false),
             ("news.sports", Some("News.sports"), false),
@@ -293,7 +301,7 @@ mod tests {
             ("*", None, false),
             ("news", None, false),
         ] {
-            assert_eq!(wants(pattern, key), fine, "{pattern} {key:?}");
+            assert_eq!(matches_key(pattern, key), expected, "{pattern} {key:?}");
         }
         assert!(matches(&Filter::default(), None, &BTreeMap::new()));
         assert!(matches(&Filter::default(), Some("a.b"), &map(&[("k", "v")])));
@@ -301,44 +309,50 @@ mod tests {
 
     #[test]
     fn both_conditions_must_hold() {
-        let both = Filter { attributes: map(&[("k", "v")]), ..filter("a.#") };
-        assert!(matches(&both, Some("a.b"), &map(&[("k", "v"), ("other", "")])));
-        assert!(!matches(&both, Some("b"), &map(&[("k", "v")])));
-        assert!(!matches(&both, Some("a"), &map(&[("k", "w")])));
+        let combined = Filter { attributes: map(&[("k", "v")]), ..filter("a.#") };
+        assert!(matches(&combined, Some("a.b"), &map(&[("k", "v"), ("other", "")])));
+        assert!(!matches(&combined, Some("b"), &map(&[("k", "v")])));
+        assert!(!matches(&combined, Some("a"), &map(&[("k", "w")])));
     }
 
     #[test]
-    fn a_pattern_has_at_most_sixteen_words() {
+    fn pattern_has_at_most_sixteen_segments() {
         let (pattern, key) = (format!("{}#.b", "#.a.".repeat(7)), ["a"; 127].join("."));
         assert_eq!(filter(&pattern).check(), Ok(()));
-        assert!(!wants(&pattern, Some(&key)));
-        assert!(wants(&pattern, Some(&format!("{key}.b"))));
-        assert_eq!(filter(&format!("a.{pattern}")).check(), Err(FilterError::PatternWords));
-        assert!(!wants(&key, Some(&key)), "a pattern that was not checked fits nothing");
+        assert!(!matches_key(&pattern, Some(&key)));
+        assert!(matches_key(&pattern, Some(&format!("{key}.b"))));
+        assert_eq!(filter(&format!("a.{pattern}")).check(), Err(FilterError::TooManySegments));
+        assert!(!matches_key(&key, Some(&key)), "a pattern that was not checked fits nothing");
     }
 
     #[test]
-    fn what_is_no_filter() {
+    fn invalid_filters_are_rejected() {
         let check = |pattern: &str| filter(pattern).check();
         assert_eq!(check(""), Err(FilterError::PatternLength));
         assert_eq!(check(&"é".repeat(255)), Ok(()));
         assert_eq!(check(&"a".repeat(256)), Err(FilterError::PatternLength));
         for bad in [".", "a.", ".a", "a..b"] {
-            assert_eq!(check(bad), Err(FilterError::EmptyWord), "{bad}");
+            assert_eq!(check(bad), Err(FilterError::EmptySegment), "{bad}");
         }
         for bad in ["a*", "a.#b", "**", "*#"] {
             assert_eq!(check(bad), Err(FilterError::Wildcard), "{bad}");
         }
-        let with = |attributes| Filter { routing_key: None, attributes }.check();
-        let many = |n: usize| (0..n).map(|n| (n.to_string(), String::new())).collect();
-        assert_eq!(with(many(32)), Ok(()));
-        assert_eq!(with(many(33)), Err(FilterError::Attributes));
-        assert_eq!(with(map(&[("a b", "")])), Err(FilterError::AttributeKey("a b".into())));
+        let check_attributes = |attributes| Filter { routing_key: None, attributes }.check();
+        let attributes_of = |n: usize| (0..n).map(|n| (n.to_string(), String::new())).collect();
+        assert_eq!(check_attributes(attributes_of(32)), Ok(()));
+        assert_eq!(check_attributes(attributes_of(33)), Err(FilterError::Attributes));
+        assert_eq!(
+            check_attributes(map(&[("a b", "")])),
+            Err(FilterError::AttributeKey("a b".into()))
+        );
         let long = "k".repeat(129);
-        assert_eq!(with(map(&[(&long, "")])), Err(FilterError::AttributeKey(long.clone())));
-        assert_eq!(with(map(&[("k", &"v".repeat(1_024))])), Ok(()));
-        let fault = with(map(&[("k", &"v".repeat(1_025))]));
-        assert_eq!(fault, Err(FilterError::AttributeValue("k".into())));
+        assert_eq!(
+            check_attributes(map(&[(&long, "")])),
+            Err(FilterError::AttributeKey(long.clone()))
+        );
+        assert_eq!(check_attributes(map(&[("k", &"v".repeat(1_024))])), Ok(()));
+        let result = check_attributes(map(&[("k", &"v".repeat(1_025))]));
+        assert_eq!(result, Err(FilterError::AttributeValue("k".into())));
         assert_eq!(FilterError::Wildcard.field(), "routing_key");
         assert_eq!(FilterError::Attributes.field(), "attributes");
     }

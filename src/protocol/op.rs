@@ -2,7 +2,7 @@
 //! structs never change their fields.
 
 use super::lease::Attempt;
-use super::stream::{Identity, Mark, Place, SubscriptionSet};
+use super::stream::{DeliveryMeta, Identity, Position, SubscriptionSet};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::layout::view::ViewId;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tertulia_base::ids::{Boot, Generation, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::ids::{Generation, Incarnation, NodeId, RequesterId, SubscriptionId};
 
 /// How a write ended [R30].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct Voter {
     /// The node.
     pub node: NodeId,
     /// Its boot number, so that a node with a restored folder is detected [R4].
-    pub boot: Boot,
+    pub incarnation: Incarnation,
     /// The commit that made the vote durable [R6].
     pub commit: u64,
 }
@@ -77,7 +77,7 @@ pub struct LeaseOp {
     pub duration_ms: u64,
     /// The messages.
     pub dots: Vec<LeaseDot>,
-    /// For [`Purpose::Bury`]: how often each message has failed, as far as the coordinator knows. A replica
+    /// For [`Purpose::DeadLetter`]: how often each message has failed, as far as the coordinator knows. A replica
     /// that missed a failure would otherwise keep a message alive that is dead on the others.
     pub failures: Vec<Failures>,
 }
@@ -94,11 +94,11 @@ pub enum Purpose {
     /// To hand dead messages out.
     DeliverDead,
     /// To mark messages as dead that failed too often: leased without end, and to no consumer.
-    Bury,
+    DeadLetter,
     /// To drop expired messages. A replica grants it only if they have expired by its own clock.
     Expire,
-    /// To mark expired messages as dead: granted like [`Self::Expire`], and held like [`Self::Bury`].
-    BuryExpired,
+    /// To mark expired messages as dead: granted like [`Self::Expire`], and held like [`Self::DeadLetter`].
+    DeadLetterExpired,
     /// To move or reschedule messages, in any state but leased or expired.
     Move,
 }
@@ -107,7 +107,7 @@ impl Purpose {
     /// Whether a replica has to read the messages, to see that they have expired.
     #[must_use]
     pub fn needs_expiry(self) -> bool {
-        matches!(self, Self::Expire | Self::BuryExpired)
+        matches!(self, Self::Expire | Self::DeadLetterExpired)
     }
 }
 
@@ -115,12 +115,12 @@ impl Purpose {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LeaseDot {
     /// Where it stands in the dispatch order.
-    pub place: Place,
+    pub position: Position,
     /// The message itself, for a replica that lacks it [R27].
     pub envelope: Option<Arc<Envelope>>,
     /// For a message of a topic: the subscriptions for which it is unsettled at the sending replica.
     /// Subscriptions that were added later are not named.
-    pub open: Vec<SubscriptionId>,
+    pub pending: Vec<SubscriptionId>,
     /// With `envelope`: see [`crate::time::Moment::retained_from_ms`].
     pub retained_from_ms: u64,
 }
@@ -128,8 +128,8 @@ pub struct LeaseDot {
 impl LeaseDot {
     /// A message that every replica should have.
     #[must_use]
-    pub fn bare(place: Place) -> Self {
-        Self { place, envelope: None, open: Vec::new(), retained_from_ms: 0 }
+    pub fn without_payload(position: Position) -> Self {
+        Self { position, envelope: None, pending: Vec::new(), retained_from_ms: 0 }
     }
 }
 
@@ -156,7 +156,7 @@ pub type Reasons = BTreeMap<(Dot, u64), Bytes>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettleItem {
     /// The message.
-    pub place: Place,
+    pub position: Position,
     /// The holder.
     pub requester: RequesterId,
     /// The lease's counter.
@@ -211,7 +211,7 @@ pub enum SettleAction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReleaseOutcome {
     /// The consumer did not work on it.
-    HandedBack,
+    Requeue,
     /// Working on it failed.
     Failed,
     /// It is dead at once.
@@ -224,14 +224,14 @@ pub struct Seal {
     /// The record version that asked for it; a greater live version lifts it.
     pub record_version: u64,
     /// What it closes.
-    pub closes: Closes,
+    pub scope: SealScope,
     /// The queue's name, by which a restarted node finds the record and completes the deletion.
     pub name: String,
 }
 
 /// What a seal closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Closes {
+pub enum SealScope {
     /// Sends only: the stream drains.
     Sends,
     /// Everything: the stream is being deleted.
@@ -250,36 +250,38 @@ pub enum Request {
     /// Close the stream.
     Seal(OpHeader, Seal),
     /// How many messages are there?
-    Census(OpHeader),
+    Stats(OpHeader),
     /// Which dots were seen?
     Context(OpHeader),
     /// Change a reader, or the set of readers.
     Subscription(OpHeader, SubscriptionOp),
     /// Refuse these ballots for ever, except those whose lease runs on this replica [F10].
-    Disown(OpHeader, SubscriptionId, Vec<(RequesterId, u64)>),
+    RejectBallots(OpHeader, SubscriptionId, Vec<(RequesterId, u64)>),
     /// Undo all grants of a request, whose answer was lost, and grant it nothing more [R25].
     Withdraw(OpHeader, SubscriptionId, RequesterId),
     /// Which messages are leased to this request? [F26]
-    Held(OpHeader, SubscriptionId, RequesterId),
+    ListLeases(OpHeader, SubscriptionId, RequesterId),
     /// Several requests, none of which is a bundle: each gets an answer of its own.
-    Bundle(Vec<Request>),
+    Batch(Vec<Request>),
     /// Which consumer's lease runs on this message? Answered like [`Self::Held`] [R57].
-    LeaseOn(OpHeader, SubscriptionId, Dot),
+    FindLease(OpHeader, SubscriptionId, Dot),
 }
 
 impl Request {
     /// Bytes that it takes when sent, about.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn size_hint(&self) -> usize {
         /// Of a request beside its messages, and of what is said about one message.
-        const BYTES: usize = 128;
-        let brought = |dot: &LeaseDot| dot.envelope.as_ref().map_or(0, |it| it.weight());
-        BYTES
+        const OVERHEAD_BYTES: usize = 128;
+        let payload_size = |dot: &LeaseDot| dot.envelope.as_ref().map_or(0, |it| it.size_hint());
+        OVERHEAD_BYTES
             + match self {
-                Self::Store(op) => op.envelopes.iter().map(|it| it.weight()).sum(),
-                Self::Lease(op) => op.dots.iter().map(|dot| BYTES + brought(dot)).sum::<usize>(),
-                Self::Settle(op) => BYTES * op.items.len(),
-                Self::Bundle(all) => all.iter().map(Self::weight).sum(),
+                Self::Store(op) => op.envelopes.iter().map(|it| it.size_hint()).sum(),
+                Self::Lease(op) => {
+                    op.dots.iter().map(|dot| OVERHEAD_BYTES + payload_size(dot)).sum::<usize>()
+                }
+                Self::Settle(op) => OVERHEAD_BYTES * op.items.len(),
+                Self::Batch(requests) => requests.iter().map(Self::size_hint).sum(),
                 _ => 0,
             }
     }
@@ -293,23 +295,23 @@ pub enum SubscriptionOp {
     /// The next version of the set of subscriptions that read the topic.
     Put(SubscriptionSet),
     /// Messages that a new reader gets although they are older than it.
-    Adopt(SubscriptionId, Vec<Place>),
+    Adopt(SubscriptionId, Vec<Position>),
 }
 
 /// What a replica answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reply {
+pub struct VoterResponse {
     /// The node that answers.
     pub voter: Voter,
     /// The answer.
-    pub answer: Answer,
+    pub response: Response,
 }
 
 /// The answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum Response {
     /// Refused before any write.
-    Refused(ReplicaRefusal),
+    Rejected(ReplicaError),
     /// One verdict per message of the Store.
     Stored(Vec<StoreVote>),
     /// One verdict per message of the Lease.
@@ -319,22 +321,22 @@ pub enum Answer {
     /// The seal is durable here.
     Sealed,
     /// Messages present, leased ones included; of a purge: messages taken out.
-    Counted(u64),
+    Count(u64),
     /// The messages seen.
-    Seen(DotSet),
+    Context(DotSet),
     /// The set, or the adopted messages, are durable here.
-    Joined,
+    Applied,
     /// For each ballot, whether it is refused from now on.
-    Disowned(Vec<bool>),
+    BallotsRejected(Vec<bool>),
     /// The running leases that were asked for.
-    Held(Vec<Attempt>),
+    Leases(Vec<Attempt>),
     /// One answer per request.
-    Bundle(Vec<Answer>),
+    Batch(Vec<Response>),
 }
 
 /// Why a replica refuses a whole operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum ReplicaRefusal {
+pub enum ReplicaError {
     /// Its layout is newer: the coordinator restarts the operation [R3].
     #[error("the layout has changed")]
     ViewChanged,
@@ -343,10 +345,10 @@ pub enum ReplicaRefusal {
     Sealed,
     /// A known dot with other content [R11].
     #[error("the message's name is taken by another content")]
-    OtherContent,
+    ContentConflict,
     /// A Store from a boot below the highest seen of that node [R17].
     #[error("the message comes from an earlier life of its node")]
-    StaleBoot,
+    StaleIncarnation,
     /// A Store stamped more than 500 ms ahead [F24].
     #[error("the message's stamp lies in the future")]
     ClockAhead,
@@ -370,7 +372,7 @@ pub enum ReplicaRefusal {
     TooManyKeys,
     /// The limit of messages with a delay, a time to live or a group is reached.
     #[error("too many messages wait with a time or a group")]
-    TooManyMarks,
+    DeliveryMetaLimit,
     /// No such reader.
     #[error("the stream has no such reader")]
     NoReader,
@@ -382,7 +384,7 @@ pub enum ReplicaRefusal {
     NotMember,
     /// Its rows of the stream are damaged, and it no longer knows all its answers about it [R8].
     #[error("the stream is damaged on the node's disk")]
-    Damaged,
+    Corrupt,
 }
 
 /// A replica's verdict on storing one message.
@@ -393,7 +395,7 @@ pub enum StoreVote {
     /// It was here already, or was settled.
     Known,
     /// Another message occupies its deduplication key [F2]: nothing was written.
-    KeyTaken {
+    KeyInUse {
         /// The other message.
         by: KeyedId,
         /// Whether it has the same content.
@@ -417,7 +419,7 @@ pub enum LeaseVote {
     /// The message is settled already.
     Settled,
     /// Another requester's lease runs.
-    Held,
+    AlreadyLeased,
     /// The counter is not above this one [R24].
     LowBallot {
         /// What it must be above.
@@ -426,7 +428,7 @@ pub enum LeaseVote {
     /// The payload is not here: ask again with it [R27].
     NeedsPayload,
     /// The message does not fit the lease's purpose: not due yet, dead, alive, or not expired [F11].
-    NotFit {
+    Ineligible {
         /// In how many ms it will be due here; 0: another reason.
         due_in_ms: u64,
     },
@@ -438,36 +440,36 @@ pub enum LeaseVote {
         failures: Failures,
     },
     /// Another message occupies its deduplication key here [F2].
-    OtherContent,
+    ContentConflict,
 }
 
 /// A replica's verdict on one item of a settlement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SettleVote {
     /// Done, durably.
-    Counted,
+    Accepted,
     /// The lease was released, or another one has followed: nothing is stored [F4].
-    Lost,
+    LeaseLost,
     /// The replica abstains, and stores nothing: it does not have the message yet, and cannot record the
     /// action without it [F23]; or the message is settled, but another lease on it still runs here [F4].
-    Lacking,
+    Abstained,
 }
 
 /// The rows of a stream that a decision changes; the replica writes them in one commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// A message, as it is kept.
-    PutMessage(Place, Vec<u8>),
+    PutMessage(Position, Vec<u8>),
     /// No reader wants the message any more.
-    DeleteMessage(Place),
+    DeleteMessage(Position),
     /// A message of a topic is unsettled for a reader.
-    PutOpen(SubscriptionId, Place),
+    PutPending(SubscriptionId, Position),
     /// The reader is done with it.
-    DeleteOpen(SubscriptionId, Place),
+    DeletePending(SubscriptionId, Position),
     /// A message's times and group.
-    PutMark(Dot, Mark),
+    PutDeliveryMeta(Dot, DeliveryMeta),
     /// They are not needed any more.
-    DeleteMark(Dot),
+    DeleteDeliveryMeta(Dot),
     /// A keyed message's identity [F1].
     PutIdentity(KeyedId, Identity),
     /// Its window is over and it is settled.

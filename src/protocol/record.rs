@@ -5,7 +5,7 @@ mod identity;
 
 pub use identity::{ApiKey, Quotas, Session, User};
 
-use crate::layout::seats::Seats;
+use crate::layout::versions::Layout;
 use crate::settings::{QueueConfig, SubscriptionConfig, TopicConfig};
 use crate::stream::SubscriptionSet;
 use serde::{Deserialize, Serialize};
@@ -149,7 +149,7 @@ impl Record {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Value {
     /// Nothing: the name is free.
-    Nothing,
+    Empty,
     /// A user.
     User(User),
     /// A session.
@@ -167,12 +167,12 @@ pub enum Value {
     /// The set of a topic's subscriptions: one set per version [R36].
     Readers(SubscriptionSet),
     /// The layout.
-    Layout(Seats),
+    Layout(Layout),
 }
 
 /// A right on an object. Only appended to: the numbers are persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Right {
+pub enum Permission {
     /// Send into it.
     Send,
     /// Receive from it and settle.
@@ -187,7 +187,7 @@ pub enum Right {
     Subscribe,
 }
 
-impl Right {
+impl Permission {
     /// All there are, of all kinds of objects.
     pub const ALL: [Self; 6] =
         [Self::Send, Self::Receive, Self::Browse, Self::Publish, Self::Subscribe, Self::Manage];
@@ -206,7 +206,7 @@ pub enum Grantee {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// What may be done.
-    pub rights: BTreeSet<Right>,
+    pub permissions: BTreeSet<Permission>,
     /// The name of the user who gave it.
     pub granted_by: String,
     /// Wall time, in ms.
@@ -223,7 +223,7 @@ pub struct Topic {
     /// Its settings.
     pub config: TopicConfig,
     /// Whether and how it ends; topics do not drain.
-    pub ending: Ending,
+    pub deletion: DeletionState,
     /// The key of its messages, wrapped by the store key.
     pub data_key: Vec<u8>,
     /// The rights of other users.
@@ -303,9 +303,9 @@ pub struct Subscription {
 
 /// Whether and how a queue ends. In a sealed record it tells any node how to complete the deletion [F5].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ending {
+pub enum DeletionState {
     /// It does not.
-    No,
+    NotRequested,
     /// Sends are refused; it is deleted when its last message is settled.
     Drain,
     /// It is deleted if no message is left, else it lives on.
@@ -322,7 +322,7 @@ pub struct Queue {
     /// Its settings.
     pub config: QueueConfig,
     /// Whether and how it ends.
-    pub ending: Ending,
+    pub deletion: DeletionState,
     /// The key of its messages, wrapped by the store key.
     pub data_key: Vec<u8>,
     /// The rights of other users.

@@ -53,16 +53,16 @@ pub struct Acceptor {
 
 /// A home has promised a greater ballot: this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Outbid(pub Ballot);
+pub struct Preempted(pub Ballot);
 
 impl Acceptor {
     /// Promises to accept nothing of a lower ballot, and returns what was accepted so far.
     ///
     /// # Errors
-    /// [`Outbid`] when that ballot or a greater one was promised; nothing changes then.
-    pub fn prepare(&mut self, ballot: Ballot) -> Result<Option<Accepted>, Outbid> {
+    /// [`Preempted`] when that ballot or a greater one was promised; nothing changes then.
+    pub fn prepare(&mut self, ballot: Ballot) -> Result<Option<Accepted>, Preempted> {
         if ballot <= self.promised {
-            return Err(Outbid(self.promised));
+            return Err(Preempted(self.promised));
         }
         self.promised = ballot;
         Ok(self.accepted.clone())
@@ -71,10 +71,10 @@ impl Acceptor {
     /// Accepts a record in a ballot that a majority promised.
     ///
     /// # Errors
-    /// [`Outbid`] when a greater ballot was promised; nothing changes then.
-    pub fn accept(&mut self, ballot: Ballot, record: Arc<Record>) -> Result<(), Outbid> {
-        if rule_on(Rule::PromisesBind) && ballot < self.promised {
-            return Err(Outbid(self.promised));
+    /// [`Preempted`] when a greater ballot was promised; nothing changes then.
+    pub fn accept(&mut self, ballot: Ballot, record: Arc<Record>) -> Result<(), Preempted> {
+        if rule_on(Rule::AcceptorsHonorPromises) && ballot < self.promised {
+            return Err(Preempted(self.promised));
         }
         self.promised = self.promised.max(ballot);
         self.accepted = Some(Accepted { ballot, record });
@@ -88,15 +88,16 @@ impl Acceptor {
     /// have it accepted here: not below the promised ballot. `false`: it is below, and whether a majority has
     /// decided the record cannot be told from here.
     #[must_use]
-    pub fn join(&mut self, theirs: &Self) -> bool {
+    pub fn join(&mut self, other: &Self) -> bool {
         let ballot = |it: &Self| it.accepted.as_ref().map(|accepted| accepted.ballot);
-        let is_news = ballot(theirs) > ballot(self);
-        let may = !rule_on(Rule::PromisesBind) || ballot(theirs) >= Some(self.promised);
-        if is_news && may {
-            self.accepted.clone_from(&theirs.accepted);
+        let is_newer = ballot(other) > ballot(self);
+        let may_accept =
+            !rule_on(Rule::AcceptorsHonorPromises) || ballot(other) >= Some(self.promised);
+        if is_newer && may_accept {
+            self.accepted.clone_from(&other.accepted);
         }
-        self.promised = self.promised.max(theirs.promised);
-        may || !is_news
+        self.promised = self.promised.max(other.promised);
+        may_accept || !is_newer
     }
 
     /// Takes another home's vote if it is the later one, even below the promised ballot. Only for a register
@@ -134,52 +135,58 @@ impl Floor {
 
 /// The record to build on: of those that a majority reported, the one with the greatest ballot.
 #[must_use]
-pub fn latest(told: impl IntoIterator<Item = Accepted>) -> Option<Accepted> {
-    told.into_iter().max_by_key(|accepted| accepted.ballot)
+pub fn latest(reported: impl IntoIterator<Item = Accepted>) -> Option<Accepted> {
+    reported.into_iter().max_by_key(|accepted| accepted.ballot)
 }
 
 /// What a proposer asks the homes to accept in its ballot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Move {
+pub enum ProposerAction {
     /// The proposer's own record: the register is at the version that it builds on, or holds it already.
-    Own,
+    ProposeOwn,
     /// The record that is there: another proposer has taken the version. It may not be decided yet, so it is
     /// accepted once more before the proposer returns it.
-    Theirs(Arc<Record>),
+    ProposeExisting(Arc<Record>),
     /// Nothing: the register holds less than the proposer knows to be decided.
-    Forgotten,
+    RecordMissing,
     /// Nothing: new versions of this name must be above this number.
-    Above(u64),
+    VersionTooLow(u64),
 }
 
 /// What a proposer does after a majority has promised. It builds on version `own.version - 1`.
 #[must_use]
-pub fn next_move(latest: Option<&Accepted>, own: &Arc<Record>) -> Move {
-    let there = latest.map_or(0, |accepted| accepted.record.version);
+pub fn plan_update(latest: Option<&Accepted>, proposal: &Arc<Record>) -> ProposerAction {
+    let current = latest.map_or(0, |accepted| accepted.record.version);
     match latest {
-        _ if there + 1 == own.version => Move::Own,
-        Some(accepted) if accepted.record == *own => Move::Own,
-        Some(accepted) if there >= own.version => Move::Theirs(Arc::clone(&accepted.record)),
-        _ => Move::Forgotten,
+        _ if current + 1 == proposal.version => ProposerAction::ProposeOwn,
+        Some(accepted) if accepted.record == *proposal => ProposerAction::ProposeOwn,
+        Some(accepted) if current >= proposal.version => {
+            ProposerAction::ProposeExisting(Arc::clone(&accepted.record))
+        }
+        _ => ProposerAction::RecordMissing,
     }
 }
 
 /// What a proposer does that takes a name which is free, or unknown to it. `floor`: the greatest version that
 /// a home has forgotten. Versions may skip numbers here, but never go back [F8].
 #[must_use]
-pub fn first_move(latest: Option<&Accepted>, own: &Arc<Record>, floor: u64) -> Move {
+pub fn plan_create(
+    latest: Option<&Accepted>,
+    proposal: &Arc<Record>,
+    floor: u64,
+) -> ProposerAction {
     match latest {
-        Some(accepted) if accepted.record == *own => Move::Own,
+        Some(accepted) if accepted.record == *proposal => ProposerAction::ProposeOwn,
         // Also a free name at that version or later: our record may have been decided, then deleted.
         Some(accepted)
             if accepted.record.state != RecordState::Free
                 || (rule_on(Rule::VersionsNeverRestart)
-                    && accepted.record.version >= own.version) =>
+                    && accepted.record.version >= proposal.version) =>
         {
-            Move::Theirs(Arc::clone(&accepted.record))
+            ProposerAction::ProposeExisting(Arc::clone(&accepted.record))
         }
-        _ if own.version > floor => Move::Own,
-        _ => Move::Above(floor),
+        _ if proposal.version > floor => ProposerAction::ProposeOwn,
+        _ => ProposerAction::VersionTooLow(floor),
     }
 }
 

@@ -37,7 +37,7 @@ settings! {
         6 max_failures: i32 = 10, count(0, 1_000);
         /// The queue that receives dead letters. It must belong to the owner of this queue or subscription. Without
         /// one, dead letters stay in place. An empty string clears the setting.
-        13 dead_letter: Option<String> = None, QueueName;
+        13 dead_letter_queue: Option<String> = None, QueueName;
         /// The delay before a message is redelivered after its first failure. It doubles with each further
         /// failure, and must not exceed the maximum backoff.
         7 backoff_min_seconds: i32 = 1, seconds(0, DAY);
@@ -56,7 +56,7 @@ settings! {
         /// How long an unacknowledged message is kept, counted from when it is due.
         4 retention_seconds: i32 = 1_209_600, seconds(60, TEN_YEARS);
         /// How long the deduplication key of a message is remembered. With 0, keys are rejected.
-        9 dedup_seconds: i32 = 600, seconds(0, 7 * DAY);
+        9 dedup_window_seconds: i32 = 600, seconds(0, 7 * DAY);
         /// The maximum size of one message: body, attributes and content type.
         2 max_message_bytes: i32 = 1 << 20, bytes(1, MESSAGE_BYTES_MAX as i64);
         /// The maximum total size of all messages. 0 means no limit.

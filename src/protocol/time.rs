@@ -56,14 +56,19 @@ impl Moment {
 
     /// A moment that this replica learns of afterwards.
     #[must_use]
-    pub fn past(wall_ms: u64, now_ms: u64, offset: ClockOffset) -> Self {
+    pub fn from_past(wall_ms: u64, now_ms: u64, offset: ClockOffset) -> Self {
         Self { wall_ms, service_ms: offset.service_ms(wall_ms).min(now_ms.cast_signed()) }
     }
 
-    /// The moment at another replica: `theirs_ms` is its [`Self::retained_from_ms`] at the replica that sent it.
+    /// The moment at another replica: `retained_from_ms` is its [`Self::retained_from_ms`] at the replica that sent it.
     #[must_use]
-    pub fn copied(wall_ms: u64, theirs_ms: u64, now_ms: u64, offset: ClockOffset) -> Self {
-        Self { wall_ms, ..Self::past(wall_ms.max(theirs_ms), now_ms, offset) }
+    pub fn from_replica(
+        wall_ms: u64,
+        retained_from_ms: u64,
+        now_ms: u64,
+        offset: ClockOffset,
+    ) -> Self {
+        Self { wall_ms, ..Self::from_past(wall_ms.max(retained_from_ms), now_ms, offset) }
     }
 
     /// The cluster time from which this replica counts retention. It is later than [`Self::wall_ms`] if the clock

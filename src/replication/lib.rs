@@ -26,7 +26,7 @@ pub mod server;
 
 use maintenance::Maintenance;
 use operations::Operations;
-use quorum::coordinator::{Coordinator, CoordinatorParts};
+use quorum::coordinator::{Coordinator, CoordinatorDeps};
 use repair::Repairer;
 use std::sync::Arc;
 
@@ -46,8 +46,8 @@ pub struct Replication {
 impl Replication {
     /// Builds each module on those below it.
     #[must_use]
-    pub fn new(parts: CoordinatorParts) -> Self {
-        let coordinator = Coordinator::new(parts);
+    pub fn new(deps: CoordinatorDeps) -> Self {
+        let coordinator = Coordinator::new(deps);
         let repairer = Repairer::new(&coordinator);
         let operations = Operations::new(&coordinator, &repairer);
         let maintenance = Maintenance::new(&operations, &repairer);

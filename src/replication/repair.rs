@@ -6,13 +6,13 @@
 //! delays no client's request.
 
 pub(super) mod compare_all;
-mod damaged_pages;
+mod corrupt_messages;
+mod corrupt_pages;
 pub(super) mod drop_moved;
 pub(super) mod handoff;
-mod holes;
 pub(super) mod key_conflicts;
 pub(super) mod pull;
-mod refill;
+mod resync;
 mod salvage;
 pub mod schedule;
 pub(super) mod scrub;
@@ -27,28 +27,28 @@ use super::replica::scan;
 use super::replica::settings;
 use super::replica::stream_cell::StreamCell;
 pub use pull::PeerCopy;
-use pull::put_off;
+use pull::defer_rejection;
 pub use scrubber::ScrubSettings;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
-use tertulia_base::seams::blocking;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
-use tertulia_protocol::op::{Change, ReplicaRefusal};
-use tertulia_protocol::stream::{Place, Repaired, Stream};
+use tertulia_protocol::op::{Change, ReplicaError};
+use tertulia_protocol::stream::{Position, RepairMessage, Stream};
 use tertulia_store::WriteClass;
 use tokio::sync::{Mutex, Semaphore};
-pub use wire::{RepairAnswer, RepairRequest};
+pub use wire::{RepairRequest, RepairResponse};
 
 /// How long a peer has for one answer.
-const ANSWER_TIME: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Places searched at a time for messages that a peer wants: finding a place costs as much as reading its
 /// message.
-const STRIDE: usize = 64;
+const SCAN_PAGE_SIZE: usize = 64;
 /// Searches of that size for one answer, when few messages are wanted.
-const STRIDES_MAX: usize = 64;
+const SCAN_PAGES_MAX: usize = 64;
 /// Keyed messages in one answer.
 const FACTS_MAX: usize = 2_048;
 /// Keyed messages asked for in one call.
@@ -63,243 +63,265 @@ pub(super) const ATTEMPTS_MAX: usize = 1_024;
 pub enum RepairError {
     /// The peer gave no answer, or refused.
     #[error("the peer gave no answer")]
-    NoAnswer,
+    NoResponse,
     /// This replica cannot store it now.
     #[error("what was pulled cannot be stored: {0}")]
-    Refused(#[from] ReplicaRefusal),
+    Rejected(#[from] ReplicaError),
 }
 
 impl From<CallError> for RepairError {
     fn from(_: CallError) -> Self {
-        Self::NoAnswer
+        Self::NoResponse
     }
 }
 
-fn journey(stream: &Stream, reader: SubscriptionId) -> RepairAnswer {
-    stream.journey(reader).map_or(RepairAnswer::Refused, RepairAnswer::Journey)
+fn reader_progress(stream: &Stream, reader: SubscriptionId) -> RepairResponse {
+    stream.reader_progress(reader).map_or(RepairResponse::Rejected, RepairResponse::Progress)
 }
 
 impl Replica {
     /// Answers another replica's question about a stream. All that the answer says is durable here.
-    pub async fn answer_repair(&self, request: RepairRequest) -> RepairAnswer {
-        let answered = match request {
-            RepairRequest::Compare(asker, digests) => self.compare(asker, digests).await,
+    pub async fn handle_repair(&self, request: RepairRequest) -> RepairResponse {
+        let result = match request {
+            RepairRequest::Compare(peer, digests) => self.compare(peer, digests).await,
             RepairRequest::Summary(stream) => {
-                self.tell(stream, |s, now_ms| RepairAnswer::Summary(Box::new(s.summary(now_ms))))
-                    .await
+                self.query_stream(stream, |s, now_ms| {
+                    RepairResponse::Summary(Box::new(s.summary(now_ms)))
+                })
+                .await
             }
             RepairRequest::Settled(stream, ids) => {
-                self.tell(stream, |s, _| RepairAnswer::Settled(s.are_settled(&ids))).await
+                self.query_stream(stream, |s, _| RepairResponse::Settled(s.are_settled(&ids))).await
             }
-            RepairRequest::AreOver(stream, messages) => {
-                let told =
-                    |s: &mut Stream, now_ms| RepairAnswer::Settled(s.are_over(&messages, now_ms));
-                self.tell(stream, told).await
+            RepairRequest::CanForget(stream, messages) => {
+                let query = |s: &mut Stream, now_ms| {
+                    RepairResponse::Settled(s.vote_on_retirement(&messages, now_ms))
+                };
+                self.query_stream(stream, query).await
             }
-            RepairRequest::HaveLeft(stream, reader, dots) => {
-                self.tell(stream, |s, _| RepairAnswer::Settled(s.have_left(reader, &dots))).await
+            RepairRequest::NotPending(stream, reader, dots) => {
+                self.query_stream(stream, |s, _| {
+                    RepairResponse::Settled(s.are_not_pending(reader, &dots))
+                })
+                .await
             }
             RepairRequest::Set(stream) => {
-                self.tell(stream, |s, _| RepairAnswer::Set((**s.set()).clone())).await
+                self.query_stream(stream, |s, _| RepairResponse::Set((**s.subscriptions()).clone()))
+                    .await
             }
             RepairRequest::Keyed(stream, bucket, after) => {
-                self.tell(stream, |s, _| {
-                    let facts = s.keyed_facts(bucket, after, FACTS_MAX);
-                    RepairAnswer::Keyed(s.set().mark(), facts)
+                self.query_stream(stream, |s, _| {
+                    let facts = s.keyed_summaries(bucket, after, FACTS_MAX);
+                    RepairResponse::Keyed(s.subscriptions().fingerprint(), facts)
                 })
                 .await
             }
             RepairRequest::Attempts(stream, reader, dots) => {
-                self.tell(stream, |s, _| {
-                    RepairAnswer::Attempts(s.attempts_at(reader, &dots, ATTEMPTS_MAX))
+                self.query_stream(stream, |s, _| {
+                    RepairResponse::Attempts(s.export_attempts(reader, &dots, ATTEMPTS_MAX))
                 })
                 .await
             }
             RepairRequest::Holds(stream, ids) => {
-                let held = |s: &Stream| ids.iter().map(|id| s.is_known(Dot::Keyed(*id))).collect();
-                self.tell(stream, |s, _| RepairAnswer::Settled(held(s))).await
+                let holdings =
+                    |s: &Stream| ids.iter().map(|id| s.is_known(Dot::Keyed(*id))).collect();
+                self.query_stream(stream, |s, _| RepairResponse::Settled(holdings(s))).await
             }
             RepairRequest::Conflicts(stream, conflicts) => {
-                let held = |s: &Stream| conflicts.iter().map(|it| s.holding(it)).collect();
-                self.tell(stream, |s, _| RepairAnswer::Holdings(held(s))).await
+                let holdings = |s: &Stream| conflicts.iter().map(|it| s.key_occupant(it)).collect();
+                self.query_stream(stream, |s, _| RepairResponse::Holdings(holdings(s))).await
             }
             RepairRequest::SetVersion(stream) => {
-                self.tell(stream, |s, _| RepairAnswer::SetVersion(s.set().version)).await
-            }
-            RepairRequest::Leases(stream, reader, after) => {
-                self.tell(stream, |s, now_ms| {
-                    RepairAnswer::Leases(s.leases(reader, after, ATTEMPTS_MAX, now_ms))
+                self.query_stream(stream, |s, _| {
+                    RepairResponse::SetVersion(s.subscriptions().version)
                 })
                 .await
             }
-            RepairRequest::Journey(stream, reader) => {
-                self.tell(stream, |s, _| journey(s, reader)).await
+            RepairRequest::Leases(stream, reader, after) => {
+                self.query_stream(stream, |s, now_ms| {
+                    RepairResponse::Leases(s.lease_snapshot(reader, after, ATTEMPTS_MAX, now_ms))
+                })
+                .await
+            }
+            RepairRequest::Progress(stream, reader) => {
+                self.query_stream(stream, |s, _| reader_progress(s, reader)).await
             }
             RepairRequest::Gaps(stream, below) => {
-                self.tell(stream, |s, _| RepairAnswer::Gaps(s.gaps(&below, GAPS_MAX))).await
+                self.query_stream(stream, |s, _| RepairResponse::Gaps(s.gaps(&below, GAPS_MAX)))
+                    .await
             }
-            RepairRequest::Lives(stream, route) => {
-                self.tell(stream, |s, _| RepairAnswer::Lives(s.lives(route))).await
+            RepairRequest::Incarnations(stream, route) => {
+                self.query_stream(stream, |s, _| {
+                    RepairResponse::Incarnations(s.incarnation_ranges(route))
+                })
+                .await
             }
-            RepairRequest::Slots(asker, digests) => self.slots_apart(asker, &digests),
-            RepairRequest::ReadBack(stream, after) => self.read_back_part(stream, after).await,
-            RepairRequest::Idle(streams) => self.tell_idle(streams).await,
-            RepairRequest::Pull(stream, dots, after) => self.give(stream, dots, after).await,
-            RepairRequest::PullKeyed(stream, ids) => self.give_keyed(stream, &ids).await,
+            RepairRequest::Slots(peer, digests) => self.handle_slots(peer, &digests),
+            RepairRequest::Verify(stream, after) => self.handle_verify(stream, after).await,
+            RepairRequest::Idle(streams) => self.handle_idle(streams).await,
+            RepairRequest::Pull(stream, dots, after) => self.serve_pull(stream, dots, after).await,
+            RepairRequest::PullKeyed(stream, ids) => self.serve_pull_keyed(stream, &ids).await,
         };
-        answered.unwrap_or(RepairAnswer::Refused)
+        result.unwrap_or(RepairResponse::Rejected)
     }
 
     /// A stream about which this node may answer: one that it replicates, with an undamaged copy [R1].
-    async fn cell_told(&self, stream: Generation) -> Result<Arc<StreamCell>, ReplicaRefusal> {
-        self.check_sound(stream)?;
+    async fn cell_for_repair(&self, stream: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
+        self.check_healthy(stream)?;
         self.cell(stream).await
     }
 
-    async fn tell(
+    async fn query_stream(
         &self,
         stream: Generation,
-        tell: impl FnOnce(&mut Stream, u64) -> RepairAnswer,
-    ) -> Result<RepairAnswer, ReplicaRefusal> {
-        let cell = self.cell_told(stream).await?;
-        let told = self.look(&cell, |stream, now_ms| tell(stream, now_ms));
-        self.store().barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
-        Ok(told)
+        f: impl FnOnce(&mut Stream, u64) -> RepairResponse,
+    ) -> Result<RepairResponse, ReplicaError> {
+        let cell = self.cell_for_repair(stream).await?;
+        let response = self.with_state(&cell, |stream, now_ms| f(stream, now_ms));
+        self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        Ok(response)
     }
 
     async fn compare(
         &self,
-        asker: NodeId,
+        peer: NodeId,
         digests: Vec<(Generation, u64)>,
-    ) -> Result<RepairAnswer, ReplicaRefusal> {
-        let mut differ = Vec::new();
+    ) -> Result<RepairResponse, ReplicaError> {
+        let mut differing = Vec::new();
         self.check_member()?;
-        for (stream, theirs) in digests {
+        for (stream, peer_digest) in digests {
             // Rows of a stream that this node does not replicate are no evidence [R1].
-            if self.check_sound(stream).is_err() {
+            if self.check_healthy(stream).is_err() {
                 continue;
             }
             let is_same = match self.cell(stream).await {
-                Ok(cell) => self.digest(&cell) == theirs,
+                Ok(cell) => self.digest(&cell) == peer_digest,
                 // No record of the stream is here yet: once there is one, the digests of its slot differ.
-                Err(ReplicaRefusal::Sealed) => true,
+                Err(ReplicaError::Sealed) => true,
                 Err(_) => false,
             };
             if !is_same {
-                self.unrepaired().note_for(asker, stream);
-                differ.push(stream);
+                self.repair_queue().push_for(peer, stream);
+                differing.push(stream);
             }
         }
-        self.store().barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
-        Ok(RepairAnswer::Differ(differ))
+        self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        Ok(RepairResponse::Differing(differing))
     }
 
     /// Messages for a replica that lacks them, in the order of their places.
-    async fn give(
+    async fn serve_pull(
         &self,
         stream: Generation,
         dots: DotSet,
-        mut after: Option<Place>,
-    ) -> Result<RepairAnswer, ReplicaRefusal> {
+        mut after: Option<Position>,
+    ) -> Result<RepairResponse, ReplicaError> {
         let store = self.store().clone();
-        let find = move || {
-            let (places, next) =
-                scan::places(&store, stream, SubscriptionId::QUEUE, after, STRIDE)?;
+        let next_page = move || {
+            let (positions, next) =
+                scan::positions(&store, stream, SubscriptionId::QUEUE, after, SCAN_PAGE_SIZE)?;
             after = next;
-            let wanted = places.into_iter().filter(|place| dots.contains(place.1)).collect();
-            Ok::<_, scan::LoadError>((wanted, next))
+            let requested =
+                positions.into_iter().filter(|position| dots.contains(position.1)).collect();
+            Ok::<_, scan::LoadError>((requested, next))
         };
-        self.give_found(&self.cell_told(stream).await?, find).await
+        self.serve_messages(&self.cell_for_repair(stream).await?, next_page).await
     }
 
     /// Keyed messages for a replica that lacks them. Their rows are read one by one: names do not
     /// lie beside each other.
-    async fn give_keyed(
+    async fn serve_pull_keyed(
         &self,
         stream: Generation,
         ids: &[KeyedId],
-    ) -> Result<RepairAnswer, ReplicaRefusal> {
-        let cell = self.cell_told(stream).await?;
+    ) -> Result<RepairResponse, ReplicaError> {
+        let cell = self.cell_for_repair(stream).await?;
         let ids = &ids[..ids.len().min(PULL_IDS_MAX)];
-        let mut places = cell.decide(|state| state.keyed_places(ids));
-        self.give_found(&cell, move || Ok((std::mem::take(&mut places), None))).await
+        let mut positions = cell.decide(|state| state.keyed_positions(ids));
+        self.serve_messages(&cell, move || Ok((std::mem::take(&mut positions), None))).await
     }
 
-    /// Answers with the messages at the places that `find` gives, as many as one answer holds, and after
-    /// which place to go on. Calls `find` again as long as there is more.
-    async fn give_found(
+    /// Answers with the messages at the places that `next_page` gives, as many as one answer holds, and after
+    /// which place to go on. Calls `next_page` again as long as there is more.
+    async fn serve_messages(
         &self,
         cell: &Arc<StreamCell>,
-        mut find: impl FnMut() -> Result<scan::PlacePage, scan::LoadError> + Send + 'static,
-    ) -> Result<RepairAnswer, ReplicaRefusal> {
+        mut next_page: impl FnMut() -> Result<scan::PositionPage, scan::LoadError> + Send + 'static,
+    ) -> Result<RepairResponse, ReplicaError> {
         let (store, stream) = (self.store().clone(), cell.generation);
-        store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
-        let copy = (stream, self.is_only_copy(stream));
+        store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        let source = (stream, self.is_only_copy(stream));
         let read = move || {
-            let (mut kept, mut damaged, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
-            for _ in 0..STRIDES_MAX {
-                let places;
-                (places, next) = find()?;
-                for place in places {
-                    match scan::payload(&store, copy, place)? {
+            let (mut stored, mut corrupt, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
+            for _ in 0..SCAN_PAGES_MAX {
+                let positions;
+                (positions, next) = next_page()?;
+                for position in positions {
+                    match scan::payload(&store, source, position)? {
                         Some(message) => {
-                            bytes += message.envelope.sealed.len();
-                            kept.push(message);
+                            bytes += message.envelope.ciphertext.len();
+                            stored.push(message);
                         }
-                        None => damaged.push(place),
+                        None => corrupt.push(position),
                     }
-                    if bytes >= PULL_BYTES_MAX || kept.len() >= PULL_MESSAGES_MAX {
-                        return Ok((kept, damaged, Some(place)));
+                    if bytes >= PULL_BYTES_MAX || stored.len() >= PULL_MESSAGES_MAX {
+                        return Ok((stored, corrupt, Some(position)));
                     }
                 }
                 if next.is_none() {
                     break;
                 }
             }
-            Ok::<_, scan::LoadError>((kept, damaged, next))
+            Ok::<_, scan::LoadError>((stored, corrupt, next))
         };
         let read = blocking(&**self.spawn(), read).await;
-        let (kept, damaged, next) = read.map_err(|error| self.note_unread(stream, &error))?;
+        let (stored, corrupt, next) =
+            read.map_err(|error| self.handle_read_error(stream, &error))?;
         // The next summary names these holes, so the peer knows that it has to ask other replicas.
-        damaged.into_iter().for_each(|place| self.note_hole(cell, place));
+        corrupt.into_iter().for_each(|position| self.mark_message_corrupt(cell, position));
         let messages = cell.decide(|state| {
-            let repaired = |kept: tertulia_protocol::message::envelope::Kept| Repaired {
-                open: state.open_for_whom(kept.envelope.header.dot),
-                retained_from_ms: state.retained_from_ms(&kept),
-                envelope: kept.envelope,
-            };
+            let repaired =
+                |stored: tertulia_protocol::message::envelope::StoredMessage| RepairMessage {
+                    pending: state.pending_readers(stored.envelope.header.dot),
+                    retained_from_ms: state.retained_from_ms(&stored),
+                    envelope: stored.envelope,
+                };
             // Messages that were settled while they were read are left out.
-            kept.into_iter().map(repaired).filter(|repaired| !repaired.open.is_empty()).collect()
+            stored
+                .into_iter()
+                .map(repaired)
+                .filter(|repaired| !repaired.pending.is_empty())
+                .collect()
         });
-        Ok(RepairAnswer::Messages(messages, next))
+        Ok(RepairResponse::Messages(messages, next))
     }
 
     /// Applies a change that repair makes, and waits until it is durable.
-    pub(super) async fn take_in<T>(
+    pub(super) async fn apply_repair<T>(
         &self,
         cell: &Arc<StreamCell>,
         (class, bytes): (WriteClass, usize),
         merge: impl FnOnce(&mut Stream, u64) -> (T, Vec<Change>),
-    ) -> Result<T, ReplicaRefusal> {
-        let _pass = self.parts.layouts.pass();
+    ) -> Result<T, ReplicaError> {
+        let _pass = self.deps.layouts.start_request();
         self.check_replica(cell.generation)?;
-        if self.damaged().is_unreadable(cell.generation) {
-            return Err(ReplicaRefusal::Damaged);
+        if self.corruption().is_unreadable(cell.generation) {
+            return Err(ReplicaError::Corrupt);
         }
         let admission = self.admit(class, bytes)?;
-        let (result, ticket, changed, now_ms) = self.look(cell, |stream, now_ms| {
+        let (result, ticket, has_changed, now_ms) = self.with_state(cell, |stream, now_ms| {
             let (result, changes) = merge(stream, now_ms);
-            let changed = !changes.is_empty();
-            (result, self.submit(admission, cell.generation, stream, changes), changed, now_ms)
+            let has_changed = !changes.is_empty();
+            (result, self.submit(admission, cell.generation, stream, changes), has_changed, now_ms)
         });
-        if changed {
+        if has_changed {
             if let Some(at_ms) = cell.wake(now_ms) {
-                self.lapses().watch(cell, at_ms);
+                self.timers().set(cell, at_ms);
             }
-            cell.note_left_over();
-            cell.ring_all();
+            cell.schedule_maintenance();
+            cell.notify_all();
         }
-        ticket.await.map_err(|_| ReplicaRefusal::Stopping)?;
+        ticket.await.map_err(|_| ReplicaError::Stopping)?;
         Ok(result)
     }
 }
@@ -314,80 +336,85 @@ pub struct Repairer {
     /// Held during a round that checks which keyed messages a majority holds.
     majority_checks: Semaphore,
     /// Held while a stream's rows are salvaged or removed: a mix of both could leave a context without its messages.
-    rewriting: Mutex<()>,
+    rewrite_lock: Mutex<()>,
 }
 
 impl Repairer {
     pub(super) fn new(coordinator: &Arc<Coordinator>) -> Arc<Self> {
         let (coordinator, replica) = (coordinator.clone(), coordinator.replica().clone());
         let majority_checks = Semaphore::new(MAJORITY_CHECKS_MAX);
-        Arc::new(Self { coordinator, replica, majority_checks, rewriting: Mutex::default() })
+        Arc::new(Self { coordinator, replica, majority_checks, rewrite_lock: Mutex::default() })
     }
 
-    pub(super) async fn ask_repair(
+    pub(super) async fn call_peer(
         &self,
         peer: NodeId,
         request: RepairRequest,
-    ) -> Result<RepairAnswer, RepairError> {
-        let peer = self.coordinator.peers().get(peer).ok_or(RepairError::NoAnswer)?;
-        match wire::ask(&*peer, &request, ANSWER_TIME).await? {
-            RepairAnswer::Refused => Err(RepairError::NoAnswer),
-            answer => Ok(answer),
+    ) -> Result<RepairResponse, RepairError> {
+        let peer = self.coordinator.peers().get(peer).ok_or(RepairError::NoResponse)?;
+        match wire::call(&*peer, &request, RESPONSE_TIMEOUT).await? {
+            RepairResponse::Rejected => Err(RepairError::NoResponse),
+            response => Ok(response),
         }
     }
 
-    pub(super) async fn learn_set(
+    pub(super) async fn fetch_set(
         &self,
         cell: &Arc<StreamCell>,
         peer: NodeId,
     ) -> Result<(), RepairError> {
         let request = RepairRequest::Set(cell.generation);
-        let RepairAnswer::Set(set) = self.ask_repair(peer, request).await? else {
-            return Err(RepairError::NoAnswer);
+        let RepairResponse::Set(set) = self.call_peer(peer, request).await? else {
+            return Err(RepairError::NoResponse);
         };
         let replica = &self.replica;
-        let rules = |id| settings::reader(replica.catalog(), cell.generation, id);
+        let rules = |id| settings::reader_rules(replica.catalog(), cell.generation, id);
         let size = (WriteClass::Reserve, (4 + set.filters.len()) * ROW_BYTES);
         replica
-            .take_in(cell, size, |state, now_ms| ((), state.merge_set(&set, &rules, now_ms)))
+            .apply_repair(cell, size, |state, now_ms| {
+                ((), state.merge_subscriptions(&set, &rules, now_ms))
+            })
             .await?;
         Ok(())
     }
 
     /// Learns what a peer knows of a bucket of keyed messages. Missing ones are added to `wanted`, and
     /// pulled whenever there are enough for a call.
-    pub(super) async fn learn_keyed(
+    pub(super) async fn fetch_keyed_facts(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
         (peer, bucket): (NodeId, u8),
-        wanted: &mut Vec<KeyedId>,
+        missing_ids: &mut Vec<KeyedId>,
     ) -> Result<(), RepairError> {
-        let (mut after, mut refused) = (None, None);
+        let (mut after, mut deferred_error) = (None, None);
         loop {
             let request = RepairRequest::Keyed(cell.generation, bucket, after);
-            let RepairAnswer::Keyed(set, facts) = self.ask_repair(peer, request).await? else {
-                return Err(RepairError::NoAnswer);
+            let RepairResponse::Keyed(set, facts) = self.call_peer(peer, request).await? else {
+                return Err(RepairError::NoResponse);
             };
-            let Some(last) = facts.last() else { return refused.map_or(Ok(()), Err) };
+            let Some(last) = facts.last() else { return deferred_error.map_or(Ok(()), Err) };
             after = Some(last.id);
             let is_end = facts.len() < FACTS_MAX;
             self.resolve_conflicts(stream, cell, &facts).await?;
             let size = (WriteClass::Reserve, facts.len() * ROW_BYTES);
-            let lacking = self
+            let missing = self
                 .replica
-                .take_in(cell, size, |state, now_ms| {
+                .apply_repair(cell, size, |state, now_ms| {
                     let changes = state.merge_keyed(set, &facts, now_ms);
-                    (state.lacks_keyed(&facts), changes)
+                    (state.missing_keyed(&facts), changes)
                 })
                 .await?;
-            wanted.extend(lacking);
-            if wanted.len() >= PULL_IDS_MAX {
-                put_off(self.pull_keyed(stream, cell, peer, wanted).await, &mut refused)?;
-                wanted.clear();
+            missing_ids.extend(missing);
+            if missing_ids.len() >= PULL_IDS_MAX {
+                defer_rejection(
+                    self.pull_keyed(stream, cell, peer, missing_ids).await,
+                    &mut deferred_error,
+                )?;
+                missing_ids.clear();
             }
             if is_end {
-                return refused.map_or(Ok(()), Err);
+                return deferred_error.map_or(Ok(()), Err);
             }
         }
     }
@@ -397,20 +424,20 @@ impl Repairer {
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
         peer: NodeId,
-        wanted: &[KeyedId],
+        ids: &[KeyedId],
     ) -> Result<(), RepairError> {
-        let mut rest = wanted;
-        while !rest.is_empty() {
+        let mut remaining = ids;
+        while !remaining.is_empty() {
             drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
-            let asked = &rest[..rest.len().min(PULL_IDS_MAX)];
-            let request = RepairRequest::PullKeyed(stream.generation, asked.to_vec());
-            let RepairAnswer::Messages(messages, next) = self.ask_repair(peer, request).await?
+            let batch = &remaining[..remaining.len().min(PULL_IDS_MAX)];
+            let request = RepairRequest::PullKeyed(stream.generation, batch.to_vec());
+            let RepairResponse::Messages(messages, next) = self.call_peer(peer, request).await?
             else {
-                return Err(RepairError::NoAnswer);
+                return Err(RepairError::NoResponse);
             };
-            self.take_messages(stream, cell, messages).await?;
-            let last = next.and_then(|(_, dot)| asked.iter().position(|id| dot == Dot::Keyed(*id)));
-            rest = &rest[last.map_or(asked.len(), |last| last + 1)..];
+            self.store_messages(stream, cell, messages).await?;
+            let last = next.and_then(|(_, dot)| batch.iter().position(|id| dot == Dot::Keyed(*id)));
+            remaining = &remaining[last.map_or(batch.len(), |last| last + 1)..];
         }
         Ok(())
     }
@@ -420,51 +447,52 @@ impl Repairer {
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
         peer: NodeId,
-        wanted: &DotSet,
+        dots: &DotSet,
     ) -> Result<(), RepairError> {
-        if wanted.is_empty() {
+        if dots.is_empty() {
             return Ok(());
         }
         // While the disk is full nothing is pulled, or the same messages would be sent over and over.
         drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
-        let ask = |after| async move {
-            let request = RepairRequest::Pull(stream.generation, wanted.clone(), after);
-            match self.ask_repair(peer, request).await? {
-                RepairAnswer::Messages(messages, next) => Ok((messages, next)),
-                _ => Err(RepairError::NoAnswer),
+        let fetch_page = |after| async move {
+            let request = RepairRequest::Pull(stream.generation, dots.clone(), after);
+            match self.call_peer(peer, request).await? {
+                RepairResponse::Messages(messages, next) => Ok((messages, next)),
+                _ => Err(RepairError::NoResponse),
             }
         };
-        let (mut messages, mut next) = ask(None).await?;
+        let (mut messages, mut next) = fetch_page(None).await?;
         while next.is_some() {
             // The peer reads while this node writes.
-            let taking = self.take_messages(stream, cell, messages);
-            ((), (messages, next)) = futures_util::future::try_join(taking, ask(next)).await?;
+            let storing = self.store_messages(stream, cell, messages);
+            ((), (messages, next)) =
+                futures_util::future::try_join(storing, fetch_page(next)).await?;
         }
-        self.take_messages(stream, cell, messages).await
+        self.store_messages(stream, cell, messages).await
     }
 
-    async fn take_messages(
+    async fn store_messages(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
-        messages: Vec<Repaired>,
+        messages: Vec<RepairMessage>,
     ) -> Result<(), RepairError> {
         // A message that does not open is damaged at the peer, and is not stored [G18].
-        let opens = |repaired: &Repaired| stream.open(&repaired.envelope).is_some();
-        let messages: Vec<Repaired> = messages.into_iter().filter(opens).collect();
+        let is_intact = |repaired: &RepairMessage| stream.decrypt(&repaired.envelope).is_some();
+        let messages: Vec<RepairMessage> = messages.into_iter().filter(is_intact).collect();
         if messages.is_empty() {
             return Ok(());
         }
-        let weight = |r: &Repaired| r.envelope.sealed.len() + ROW_BYTES;
+        let weight = |r: &RepairMessage| r.envelope.ciphertext.len() + ROW_BYTES;
         let size = (WriteClass::Growth, messages.iter().map(weight).sum());
         metrics::counter!("tertulia_messages_repaired_total").increment(messages.len() as u64);
         self.replica
-            .take_in(cell, size, |state, now_ms| ((), state.merge_messages(&messages, now_ms)))
+            .apply_repair(cell, size, |state, now_ms| ((), state.merge_messages(&messages, now_ms)))
             .await?;
         Ok(())
     }
 
-    pub(super) async fn learn_fates(
+    pub(super) async fn fetch_dead_letter_states(
         &self,
         cell: &Arc<StreamCell>,
         peer: NodeId,
@@ -473,17 +501,17 @@ impl Repairer {
     ) -> Result<(), RepairError> {
         while !dots.is_empty() {
             let request = RepairRequest::Attempts(cell.generation, reader, dots.clone());
-            let RepairAnswer::Attempts(attempts) = self.ask_repair(peer, request).await? else {
-                return Err(RepairError::NoAnswer);
+            let RepairResponse::Attempts(attempts) = self.call_peer(peer, request).await? else {
+                return Err(RepairError::NoResponse);
             };
             if attempts.is_empty() {
                 return Ok(());
             }
-            dots.subtract(&attempts.iter().map(|attempt| attempt.place.1).collect());
+            dots.subtract(&attempts.iter().map(|attempt| attempt.position.1).collect());
             let size = (WriteClass::Reserve, attempts.len() * ROW_BYTES);
             self.replica
-                .take_in(cell, size, |state, now_ms| {
-                    ((), state.merge_fates(reader, &attempts, now_ms))
+                .apply_repair(cell, size, |state, now_ms| {
+                    ((), state.merge_dead_letter_states(reader, &attempts, now_ms))
                 })
                 .await?;
         }

@@ -1,22 +1,22 @@
 //! What this node answers to other nodes that ask about streams.
 
 use super::operations::Operations;
-use super::operations::receive::{Granted, ReceiveError};
-use super::operations::wire::{Forwarded, Forwardee, StreamVersion};
+use super::operations::receive::{LeasedBatch, ReceiveError};
+use super::operations::wire::{ForwardRequest, ForwardResult, StreamVersion};
 use super::quorum::coordinator::StreamRef;
 use super::quorum::deadline::Deadline;
 use super::quorum::peers::{REPLICA_CALL, SPARE_CALL};
-use super::quorum::spares::SPARE_TIME;
-use super::repair::{RepairAnswer, RepairRequest};
+use super::quorum::spares::SPARE_SYNC_DELAY;
+use super::repair::{RepairRequest, RepairResponse};
 use super::replica::Replica;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::encode::encode;
-use tertulia_base::limits::WATCH_TIME;
+use tertulia_base::limits::WATCH_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::rpc::Handler;
-use tertulia_protocol::op::{ReplicaRefusal, Reply, Request};
+use tertulia_protocol::op::{ReplicaError, Request, VoterResponse};
 use tertulia_protocol::record::Record;
 use tertulia_store::Flush;
 
@@ -25,36 +25,42 @@ const REPLY_BYTES: usize = 512;
 
 impl Operations {
     /// Runs an operation that another node handed on, within the time that it has left.
-    pub(crate) async fn run(self: &Arc<Self>, operation: Forwarded, left: Duration) -> Forwardee {
-        self.try_run(operation, Deadline::handed_on(left)).await.unwrap_or_else(Forwardee::Refused)
+    pub(crate) async fn run(
+        self: &Arc<Self>,
+        operation: ForwardRequest,
+        time_left: Duration,
+    ) -> ForwardResult {
+        self.try_run(operation, Deadline::forwarded(time_left))
+            .await
+            .unwrap_or_else(ForwardResult::Rejected)
     }
 
     /// The stream as this node knows it. Refused as `Behind`, so that another node is asked, when the caller
     /// knows a newer record [F20], or the copy here is missing or damaged.
-    async fn targeted(
+    async fn resolve_target(
         &self,
         target: StreamVersion,
         deadline: Deadline,
-    ) -> Result<StreamRef, ReplicaRefusal> {
-        let stream = self.coordinator.stream_of(target.generation).ok_or(ReplicaRefusal::Behind)?;
-        self.coordinator.touch(&stream).await;
-        let is_here = self.coordinator.is_replica(&stream);
+    ) -> Result<StreamRef, ReplicaError> {
+        let stream = self.coordinator.find_stream(target.generation).ok_or(ReplicaError::Behind)?;
+        self.coordinator.preload(&stream).await;
+        let is_replica = self.coordinator.is_replica(&stream);
         let is_older =
-            rule_on(Rule::OlderRecordsDoNotAct) && stream.record_version < target.record_version;
-        if is_older || !is_here {
-            return Err(ReplicaRefusal::Behind);
+            rule_on(Rule::StaleRecordsAreNotUsed) && stream.record_version < target.record_version;
+        if is_older || !is_replica {
+            return Err(ReplicaError::Behind);
         }
         Ok(StreamRef { deadline, ..stream })
     }
 
     /// Whether a receive failed for a reason that only this replica has, so that the caller should try the next one.
-    fn is_local(&self, stream: &StreamRef, error: &ReceiveError) -> bool {
-        use ReplicaRefusal::{Damaged, DiskFull, NotMember, Overloaded, Stopping};
+    fn is_local_failure(&self, stream: &StreamRef, error: &ReceiveError) -> bool {
+        use ReplicaError::{Corrupt, DiskFull, NotMember, Overloaded, Stopping};
         match error {
-            ReceiveError::Refused(Damaged | DiskFull | NotMember | Overloaded | Stopping) => true,
+            ReceiveError::Rejected(Corrupt | DiskFull | NotMember | Overloaded | Stopping) => true,
             // A replica with a full disk may lack messages, and cannot pull them.
-            ReceiveError::NoQuorum | ReceiveError::Refused(_) => {
-                self.replica.store().is_full() || !self.replica.is_sound(stream.generation)
+            ReceiveError::NoQuorum | ReceiveError::Rejected(_) => {
+                self.replica.store().is_full() || !self.replica.is_healthy(stream.generation)
             }
             _ => false,
         }
@@ -62,13 +68,13 @@ impl Operations {
 
     async fn try_run(
         self: &Arc<Self>,
-        operation: Forwarded,
+        operation: ForwardRequest,
         deadline: Deadline,
-    ) -> Result<Forwardee, ReplicaRefusal> {
+    ) -> Result<ForwardResult, ReplicaError> {
         Ok(match operation {
-            Forwarded::Store(target, sender, messages, all) => {
-                let stream = self.targeted(target, deadline).await?;
-                let stored = self.store_here(&stream, &sender, messages, all).await;
+            ForwardRequest::Store(target, sender, messages, needs_all) => {
+                let stream = self.resolve_target(target, deadline).await?;
+                let stored = self.store_local(&stream, &sender, messages, needs_all).await;
                 // The node that handed this on has no copy of the messages, so this one forwards them along
                 // links.
                 let replica = &self.replica;
@@ -76,51 +82,55 @@ impl Operations {
                     |it: &Record| it.subscription().is_some_and(|s| s.deliver_to.is_some());
                 let readers = replica.catalog().subscriptions_of(stream.generation);
                 if readers.iter().any(|(_, record)| has_link(record)) {
-                    replica.left_over().note(stream.generation);
+                    replica.maintenance_queue().push(stream.generation);
                 }
-                Forwardee::Stored(stored)
+                ForwardResult::Stored(stored)
             }
-            Forwarded::Receive(target, wanted, requester) => {
-                let stream = self.targeted(target, deadline).await?;
-                let received = self.receive_here(&stream, &wanted, requester).await;
-                if received.as_ref().is_err_and(|error| self.is_local(&stream, error)) {
-                    return Err(ReplicaRefusal::Behind);
+            ForwardRequest::Receive(target, options, requester) => {
+                let stream = self.resolve_target(target, deadline).await?;
+                let received = self.receive_local(&stream, &options, requester).await;
+                if received.as_ref().is_err_and(|error| self.is_local_failure(&stream, error)) {
+                    return Err(ReplicaError::Behind);
                 }
-                Forwardee::Received(received.map(Granted::hand_over))
+                ForwardResult::Received(received.map(LeasedBatch::into_deliveries))
             }
-            Forwarded::Watch(target, reader, side) => {
-                let stream = self.targeted(target, deadline).await?;
-                let listening = self.listen(&stream, reader, side).await?;
-                let _ = tokio::time::timeout(WATCH_TIME, listening.bell().notified()).await;
-                Forwardee::Watched
+            ForwardRequest::Watch(target, reader, side) => {
+                let stream = self.resolve_target(target, deadline).await?;
+                let listener = self.listen(&stream, reader, side).await?;
+                let _ = tokio::time::timeout(WATCH_TIMEOUT, listener.notify().notified()).await;
+                ForwardResult::Watched
             }
-            Forwarded::Browse(target, reader, browse, retention_ms) => {
-                let stream = self.targeted(target, deadline).await?;
-                Forwardee::Browsed(self.browse(&stream, reader, browse, retention_ms).await?)
+            ForwardRequest::Browse(target, reader, browse, retention_ms) => {
+                let stream = self.resolve_target(target, deadline).await?;
+                ForwardResult::Browsed(self.browse(&stream, reader, browse, retention_ms).await?)
             }
-            Forwarded::Find(target, reader, id, retention_ms) => {
-                let stream = self.targeted(target, deadline).await?;
-                Forwardee::Found(self.find(&stream, reader, id, retention_ms).await?.map(Box::new))
+            ForwardRequest::Find(target, reader, id, retention_ms) => {
+                let stream = self.resolve_target(target, deadline).await?;
+                ForwardResult::Found(
+                    self.find(&stream, reader, id, retention_ms).await?.map(Box::new),
+                )
             }
-            Forwarded::Redrive(target, reader, max) => {
-                let stream = self.targeted(target, deadline).await?;
-                Forwardee::Redriven(self.redrive(&stream, reader, max).await?)
+            ForwardRequest::Redrive(target, reader, max) => {
+                let stream = self.resolve_target(target, deadline).await?;
+                ForwardResult::Redriven(self.redrive(&stream, reader, max).await?)
             }
-            Forwarded::Stats(target, reader) => {
-                let stream = self.targeted(target, deadline).await?;
-                Forwardee::Counted(self.count_here(&stream, reader).await?)
+            ForwardRequest::Stats(target, reader) => {
+                let stream = self.resolve_target(target, deadline).await?;
+                ForwardResult::Stats(self.local_stats(&stream, reader).await?)
             }
-            Forwarded::Kept(target) => {
-                Forwardee::Kept(self.kept_here(&self.targeted(target, deadline).await?).await?)
+            ForwardRequest::Totals(target) => ForwardResult::Totals(
+                self.local_totals(&self.resolve_target(target, deadline).await?).await?,
+            ),
+            ForwardRequest::LeaseForMove(target, reader, positions) => {
+                let stream = self.resolve_target(target, deadline).await?;
+                ForwardResult::Leased(self.lease_for_move(&stream, reader, positions).await?)
             }
-            Forwarded::Take(target, reader, places) => {
-                let stream = self.targeted(target, deadline).await?;
-                Forwardee::Taken(self.take_to_move(&stream, reader, places).await?)
+            ForwardRequest::ClusterStats => {
+                ForwardResult::ClusterStats(self.count_dispatched().await)
             }
-            Forwarded::Census => Forwardee::Census(self.count_dispatched().await),
-            Forwarded::Adopt(target, reader, filter) => {
-                let stream = self.targeted(target, deadline).await?;
-                Forwardee::Adopted(self.adopt_kept(&stream, reader, &filter).await?)
+            ForwardRequest::Adopt(target, reader, filter) => {
+                let stream = self.resolve_target(target, deadline).await?;
+                ForwardResult::Adopted(self.adopt_backlog(&stream, reader, &filter).await?)
             }
         })
     }
@@ -129,15 +139,15 @@ impl Operations {
 /// Runs operations for other nodes.
 #[must_use]
 pub fn forward_handler(operations: Arc<Operations>) -> Handler {
-    Arc::new(move |body: Bytes, left: Duration| {
+    Arc::new(move |body: Bytes, time_left: Duration| {
         let operations = operations.clone();
         Box::pin(async move {
-            let done = match postcard::from_bytes::<Forwarded>(&body) {
-                Ok(operation) => operations.run(operation, left).await,
+            let result = match postcard::from_bytes::<ForwardRequest>(&body) {
+                Ok(operation) => operations.run(operation, time_left).await,
                 // A newer protocol: nothing was done.
-                Err(_) => Forwardee::Refused(ReplicaRefusal::Behind),
+                Err(_) => ForwardResult::Rejected(ReplicaError::Behind),
             };
-            postcard::to_stdvec(&done).ok().map(Bytes::from)
+            postcard::to_stdvec(&result).ok().map(Bytes::from)
         })
     })
 }
@@ -148,12 +158,12 @@ pub fn repair_handler(replica: Arc<Replica>) -> Handler {
     Arc::new(move |body: Bytes, _left| {
         let replica = replica.clone();
         Box::pin(async move {
-            let answer = match postcard::from_bytes::<RepairRequest>(&body) {
-                Ok(request) => replica.answer_repair(request).await,
+            let response = match postcard::from_bytes::<RepairRequest>(&body) {
+                Ok(request) => replica.handle_repair(request).await,
                 // A newer protocol.
-                Err(_) => RepairAnswer::Refused,
+                Err(_) => RepairResponse::Rejected,
             };
-            postcard::to_stdvec(&answer).ok().map(Bytes::from)
+            postcard::to_stdvec(&response).ok().map(Bytes::from)
         })
     })
 }
@@ -161,7 +171,7 @@ pub fn repair_handler(replica: Arc<Replica>) -> Handler {
 /// Answers other coordinators' calls with this replica: the handlers, by the kind of call.
 #[must_use]
 pub fn replica_handlers(replica: &Arc<Replica>) -> [(u16, Handler); 2] {
-    let kinds = [(REPLICA_CALL, Flush::Now), (SPARE_CALL, Flush::Within(SPARE_TIME))];
+    let kinds = [(REPLICA_CALL, Flush::Now), (SPARE_CALL, Flush::Within(SPARE_SYNC_DELAY))];
     kinds.map(|(kind, flush)| (kind, replica_handler(replica.clone(), flush)))
 }
 
@@ -171,7 +181,7 @@ fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
         Box::pin(async move {
             let Ok(request) = postcard::from_bytes::<Request>(&body) else {
                 // A newer protocol: refused before any write.
-                return Some(encode_reply(&replica.refuse(ReplicaRefusal::ViewChanged)));
+                return Some(encode_reply(&replica.reject(ReplicaError::ViewChanged)));
             };
             let reply = replica.handle_with(&request, flush).await.ok()?;
             Some(encode_reply(&reply))
@@ -179,6 +189,6 @@ fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
     })
 }
 
-fn encode_reply(reply: &Reply) -> Bytes {
+fn encode_reply(reply: &VoterResponse) -> Bytes {
     encode(reply, REPLY_BYTES).into()
 }

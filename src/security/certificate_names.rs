@@ -27,9 +27,9 @@ impl CertificateNames {
     ///
     /// # Errors
     /// The first text that is none of these.
-    pub fn parse<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<Self, &'a str> {
+    pub fn parse<'a>(entries: impl IntoIterator<Item = &'a str>) -> Result<Self, &'a str> {
         let mut names = Self { domains: BTreeSet::new(), networks: BTreeSet::new() };
-        for text in texts.into_iter().chain(LOOPBACK) {
+        for text in entries.into_iter().chain(LOOPBACK) {
             match text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
                 Ok(network) => names.networks.insert(network.trunc()),
                 Err(_) if is_host_name(text) => names.domains.insert(text.to_ascii_lowercase()),
@@ -41,20 +41,22 @@ impl CertificateNames {
 
     /// Whether a DNS name or an IP address is among them.
     #[must_use]
-    pub fn has(&self, host: &str) -> bool {
+    pub fn contains(&self, host: &str) -> bool {
         if let Ok(address) = host.parse::<IpAddr>() {
             return self.networks.iter().any(|network| network.contains(&address));
         }
         let host = host.to_ascii_lowercase();
-        let is_below = |rest: &str| rest.is_empty() || rest.ends_with('.');
-        self.domains.iter().any(|domain| host.strip_suffix(domain).is_some_and(is_below))
+        let is_domain_or_subdomain = |prefix: &str| prefix.is_empty() || prefix.ends_with('.');
+        self.domains
+            .iter()
+            .any(|domain| host.strip_suffix(domain).is_some_and(is_domain_or_subdomain))
     }
 }
 
 /// Whether `text` is a valid DNS host name (RFC 1123).
 #[must_use]
 pub fn is_host_name(text: &str) -> bool {
-    let label = |l: &str| {
+    let is_label = |l: &str| {
         !l.is_empty()
             && l.len() <= 63
             && !l.starts_with('-')
@@ -62,10 +64,10 @@ pub fn is_host_name(text: &str) -> bool {
             && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
     // A last label of digits alone would be a misspelt address.
-    let digits = |l: &str| l.bytes().all(|b| b.is_ascii_digit());
+    let is_numeric = |l: &str| l.bytes().all(|b| b.is_ascii_digit());
     text.len() <= 253
-        && text.split('.').all(label)
-        && !text.split('.').next_back().is_some_and(digits)
+        && text.split('.').all(is_label)
+        && !text.split('.').next_back().is_some_and(is_numeric)
 }
 
 #[cfg(test)]
@@ -74,14 +76,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_domain_has_the_names_below_it_and_no_others() {
+    fn domain_covers_only_itself_and_subdomains() {
         let names = CertificateNames::parse(["Example.com", "10.0.0.7/24"]).unwrap();
         for host in ["example.com", "a.b.EXAMPLE.com", "10.0.0.1", "localhost", "127.0.0.9", "::1"]
         {
-            assert!(names.has(host), "{host}");
+            assert!(names.contains(host), "{host}");
         }
         for host in ["badexample.com", "example.com.evil.test", "com", "10.0.1.1", "::2"] {
-            assert!(!names.has(host), "{host}");
+            assert!(!names.contains(host), "{host}");
         }
         assert_eq!(CertificateNames::parse(["*.example.com"]), Err("*.example.com"));
     }

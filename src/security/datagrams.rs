@@ -5,7 +5,7 @@ use super::ciphers::{self, NONCE_BYTES, TAG_BYTES};
 use super::keys::{self, Keys};
 use aes_gcm::Aes256Gcm;
 use std::collections::BTreeMap;
-use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
@@ -18,10 +18,10 @@ const HEADER_BYTES: usize = 1 + 4 + 4 * 8;
 /// makes room.
 const SENDERS_MAX: usize = 1_024;
 /// How far behind the highest count a datagram may come.
-const WINDOW: u64 = 128;
+const REPLAY_WINDOW: u64 = 128;
 
 /// Bytes by which a sealed datagram is longer than what it carries.
-pub const DATAGRAM_SEAL_BYTES: usize = HEADER_BYTES + TAG_BYTES;
+pub const DATAGRAM_OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 
 /// Names one subkey of the gossip key, as the clear header does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,10 +29,10 @@ pub struct DatagramSender {
     /// The node.
     pub node: NodeId,
     /// Its boot.
-    pub boot: Boot,
+    pub incarnation: Incarnation,
     /// Random bits of this start: without them a node set back to an earlier boot by a restored
     /// snapshot would repeat nonces [F7].
-    pub start: u64,
+    pub salt: u64,
 }
 
 /// A sender that has shown itself genuine.
@@ -41,47 +41,53 @@ struct VerifiedSender {
     epoch: u32,
     /// The highest count taken, and which of those before it: bit n is `highest - n`.
     highest: u64,
-    taken: u128,
+    seen: u128,
     /// When it was heard last, in datagrams.
-    heard: u64,
+    last_seen: u64,
 }
 
 /// Seals the datagrams of one node and boot, and opens those of the others.
-pub struct DatagramSealer {
+pub struct DatagramCipher {
     key: Zeroizing<[u8; 32]>,
     key_id: u32,
-    me: DatagramSender,
+    local: DatagramSender,
     /// Datagrams sealed so far. It is the nonce: no two under one subkey share one.
-    count: u64,
+    counter: u64,
     cipher: Option<(u32, Aes256Gcm)>,
-    known: BTreeMap<DatagramSender, VerifiedSender>,
-    opened: u64,
+    senders: BTreeMap<DatagramSender, VerifiedSender>,
+    received: u64,
 }
 
-impl DatagramSealer {
+impl DatagramCipher {
     /// A sealer for this start of this node.
     #[must_use]
-    pub fn new(keys: &Keys, node: NodeId, boot: Boot, rng: &dyn Rng) -> Self {
-        let me = DatagramSender { node, boot, start: rng.u64() };
+    pub fn new(keys: &Keys, node: NodeId, incarnation: Incarnation, rng: &dyn Rng) -> Self {
+        let local = DatagramSender { node, incarnation, salt: rng.u64() };
         let (key, key_id) = (keys.gossip.clone(), keys.id());
-        let known = BTreeMap::new();
-        Self { key, key_id, me, count: 0, cipher: None, known, opened: 0 }
+        let senders = BTreeMap::new();
+        Self { key, key_id, local, counter: 0, cipher: None, senders, received: 0 }
     }
 
-    /// Seals one; [`DATAGRAM_SEAL_BYTES`] longer.
+    /// Seals one; [`DATAGRAM_OVERHEAD_BYTES`] longer.
     #[must_use]
-    pub fn seal(&mut self, plain: &[u8]) -> Vec<u8> {
-        let count = self.count;
-        self.count += 1;
-        let header = write_header(self.key_id, self.me, count);
-        let epoch = epoch_of(count);
-        let cipher = match self.cipher.take().filter(|(of, _)| *of == epoch) {
+    pub fn encrypt(&mut self, plaintext: &[u8]) -> Vec<u8> {
+        let counter = self.counter;
+        self.counter += 1;
+        let header = write_header(self.key_id, self.local, counter);
+        let epoch = epoch_of(counter);
+        let cipher = match self.cipher.take().filter(|(cached_epoch, _)| *cached_epoch == epoch) {
             Some((_, cipher)) => cipher,
-            None => derive(&self.key, self.me, epoch),
+            None => derive(&self.key, self.local, epoch),
         };
-        let mut bytes = Vec::with_capacity(DATAGRAM_SEAL_BYTES + plain.len());
+        let mut bytes = Vec::with_capacity(DATAGRAM_OVERHEAD_BYTES + plaintext.len());
         bytes.extend_from_slice(&header);
-        ciphers::seal_onto(&cipher, &nonce_of(count), &bind(&header), plain, &mut bytes);
+        ciphers::encrypt_into(
+            &cipher,
+            &nonce_of(counter),
+            &associated_data(&header),
+            plaintext,
+            &mut bytes,
+        );
         self.cipher = Some((epoch, cipher));
         bytes
     }
@@ -89,74 +95,75 @@ impl DatagramSealer {
     /// What another node of this cluster sealed; `None` for anything else, for a datagram that was opened
     /// before, and for one that comes too late.
     #[must_use]
-    pub fn open(&mut self, bytes: &[u8]) -> Option<(DatagramSender, Vec<u8>)> {
-        let (header, sealed) = bytes.split_first_chunk::<HEADER_BYTES>()?;
-        let (key_id, sender, count) = read_header(header)?;
-        if key_id != self.key_id || sender == self.me {
+    pub fn decrypt(&mut self, bytes: &[u8]) -> Option<(DatagramSender, Vec<u8>)> {
+        let (header, ciphertext) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+        let (key_id, sender, counter) = read_header(header)?;
+        if key_id != self.key_id || sender == self.local {
             return None;
         }
-        let epoch = epoch_of(count);
-        let known = self.known.get(&sender).filter(|known| known.epoch == epoch);
-        if known.is_some_and(|known| known.has_taken(count)) {
+        let epoch = epoch_of(counter);
+        let state = self.senders.get(&sender).filter(|state| state.epoch == epoch);
+        if state.is_some_and(|state| state.is_replay(counter)) {
             return None;
         }
-        let fresh = known.is_none().then(|| derive(&self.key, sender, epoch));
-        let cipher = fresh.as_ref().or(known.map(|known| &known.cipher))?;
-        let plain = ciphers::open(cipher, &nonce_of(count), &bind(header), sealed)?;
+        let new_cipher = state.is_none().then(|| derive(&self.key, sender, epoch));
+        let cipher = new_cipher.as_ref().or(state.map(|state| &state.cipher))?;
+        let plaintext =
+            ciphers::decrypt(cipher, &nonce_of(counter), &associated_data(header), ciphertext)?;
         // Only now: forged headers must not drive out genuine senders.
-        self.take(sender, epoch, count, fresh)?;
-        Some((sender, plain))
+        self.accept(sender, epoch, counter, new_cipher)?;
+        Some((sender, plaintext))
     }
 
     /// Notes a genuine datagram; `None` when its time is over.
-    fn take(
+    fn accept(
         &mut self,
         sender: DatagramSender,
         epoch: u32,
-        count: u64,
-        fresh: Option<Aes256Gcm>,
+        counter: u64,
+        new_cipher: Option<Aes256Gcm>,
     ) -> Option<()> {
-        self.opened += 1;
-        let heard = self.opened;
-        if let Some(cipher) = fresh {
-            let (highest, taken) = match self.known.get(&sender) {
+        self.received += 1;
+        let last_seen = self.received;
+        if let Some(cipher) = new_cipher {
+            let (highest, seen) = match self.senders.get(&sender) {
                 // A known sender that has gone on to its next subkey.
-                Some(known) if known.has_taken(count) => return None,
-                Some(known) => (known.highest, known.taken),
-                None => (count, 0),
+                Some(state) if state.is_replay(counter) => return None,
+                Some(state) => (state.highest, state.seen),
+                None => (counter, 0),
             };
-            if self.known.len() >= SENDERS_MAX && !self.known.contains_key(&sender) {
-                let oldest = self.known.iter().min_by_key(|(_, known)| known.heard);
+            if self.senders.len() >= SENDERS_MAX && !self.senders.contains_key(&sender) {
+                let oldest = self.senders.iter().min_by_key(|(_, state)| state.last_seen);
                 let oldest = oldest.map(|(sender, _)| *sender)?;
-                self.known.remove(&oldest);
+                self.senders.remove(&oldest);
             }
-            self.known.insert(sender, VerifiedSender { cipher, epoch, highest, taken, heard });
+            self.senders.insert(sender, VerifiedSender { cipher, epoch, highest, seen, last_seen });
         }
-        let known = self.known.get_mut(&sender)?;
-        known.heard = heard;
-        known.take(count);
+        let state = self.senders.get_mut(&sender)?;
+        state.last_seen = last_seen;
+        state.mark_seen(counter);
         Some(())
     }
 }
 
 impl VerifiedSender {
-    fn has_taken(&self, count: u64) -> bool {
-        match self.highest.checked_sub(count) {
+    fn is_replay(&self, counter: u64) -> bool {
+        match self.highest.checked_sub(counter) {
             None => false,
-            Some(behind) => behind >= WINDOW || self.taken & (1 << behind) != 0,
+            Some(behind) => behind >= REPLAY_WINDOW || self.seen & (1 << behind) != 0,
         }
     }
 
-    fn take(&mut self, count: u64) {
-        match count.checked_sub(self.highest) {
+    fn mark_seen(&mut self, counter: u64) {
+        match counter.checked_sub(self.highest) {
             Some(ahead) => {
-                self.taken = u32::try_from(ahead)
+                self.seen = u32::try_from(ahead)
                     .ok()
-                    .map_or(0, |by| self.taken.checked_shl(by).unwrap_or(0))
+                    .map_or(0, |shift| self.seen.checked_shl(shift).unwrap_or(0))
                     | 1;
-                self.highest = count;
+                self.highest = counter;
             }
-            None => self.taken |= 1 << (self.highest - count),
+            None => self.seen |= 1 << (self.highest - counter),
         }
     }
 }
@@ -165,37 +172,37 @@ fn derive(key: &[u8; 32], sender: DatagramSender, epoch: u32) -> Aes256Gcm {
     let info: [&[u8]; 5] = [
         PURPOSE,
         &sender.node.0.to_be_bytes(),
-        &sender.boot.0.to_be_bytes(),
-        &sender.start.to_be_bytes(),
+        &sender.incarnation.0.to_be_bytes(),
+        &sender.salt.to_be_bytes(),
         &epoch.to_be_bytes(),
     ];
     ciphers::cipher(&keys::subkey(key, &info))
 }
 
 /// A subkey seals 2^32 datagrams [F7].
-fn epoch_of(count: u64) -> u32 {
-    (count >> 32) as u32
+fn epoch_of(counter: u64) -> u32 {
+    (counter >> 32) as u32
 }
 
-fn nonce_of(count: u64) -> [u8; NONCE_BYTES] {
+fn nonce_of(counter: u64) -> [u8; NONCE_BYTES] {
     let mut nonce = [0; NONCE_BYTES];
-    nonce[4..].copy_from_slice(&count.to_be_bytes());
+    nonce[4..].copy_from_slice(&counter.to_be_bytes());
     nonce
 }
 
-fn bind(header: &[u8; HEADER_BYTES]) -> [u8; PURPOSE.len() + HEADER_BYTES] {
-    let mut bound = [0; PURPOSE.len() + HEADER_BYTES];
-    bound[..PURPOSE.len()].copy_from_slice(PURPOSE);
-    bound[PURPOSE.len()..].copy_from_slice(header);
-    bound
+fn associated_data(header: &[u8; HEADER_BYTES]) -> [u8; PURPOSE.len() + HEADER_BYTES] {
+    let mut aad = [0; PURPOSE.len() + HEADER_BYTES];
+    aad[..PURPOSE.len()].copy_from_slice(PURPOSE);
+    aad[PURPOSE.len()..].copy_from_slice(header);
+    aad
 }
 
-fn write_header(key_id: u32, sender: DatagramSender, count: u64) -> [u8; HEADER_BYTES] {
+fn write_header(key_id: u32, sender: DatagramSender, counter: u64) -> [u8; HEADER_BYTES] {
     let mut header = [FORMAT; HEADER_BYTES];
     header[1..5].copy_from_slice(&key_id.to_be_bytes());
-    let fields = [sender.node.0, sender.boot.0, sender.start, count];
-    for (place, field) in header[5..].chunks_exact_mut(8).zip(fields) {
-        place.copy_from_slice(&field.to_be_bytes());
+    let fields = [sender.node.0, sender.incarnation.0, sender.salt, counter];
+    for (chunk, field) in header[5..].chunks_exact_mut(8).zip(fields) {
+        chunk.copy_from_slice(&field.to_be_bytes());
     }
     header
 }
@@ -205,8 +212,8 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(u32, DatagramSender, u64)
     let (key_id, fields) = rest.split_first_chunk::<4>()?;
     let mut fields =
         fields.chunks_exact(8).filter_map(|field| field.try_into().ok().map(u64::from_be_bytes));
-    let (node, boot, start) = (fields.next()?, fields.next()?, fields.next()?);
-    let sender = DatagramSender { node: NodeId(node), boot: Boot(boot), start };
+    let (node, incarnation, salt) = (fields.next()?, fields.next()?, fields.next()?);
+    let sender = DatagramSender { node: NodeId(node), incarnation: Incarnation(incarnation), salt };
     Some((u32::from_be_bytes(*key_id), sender, fields.next()?))
 }
 
@@ -218,77 +225,80 @@ mod tests {
     use crate::keys::tests::{golden_keys, hex};
     use tertulia_base::rng::SystemRng;
 
-    struct Sevens;
-    impl Rng for Sevens {
+    struct ConstantRng;
+    impl Rng for ConstantRng {
         fn fill(&self, buffer: &mut [u8]) {
             buffer.fill(7);
         }
     }
 
-    fn sealer(node: u64) -> DatagramSealer {
-        DatagramSealer::new(&golden_keys(), NodeId(node), Boot(1), &SystemRng)
+    fn new_cipher(node: u64) -> DatagramCipher {
+        DatagramCipher::new(&golden_keys(), NodeId(node), Incarnation(1), &SystemRng)
     }
 
     #[test]
-    fn a_datagram_opens_at_another_node_once_and_never_at_its_own() {
-        let (mut here, mut there) = (sealer(1), sealer(2));
-        let sealed = here.seal(b"hi");
-        assert_eq!(sealed.len(), 2 + DATAGRAM_SEAL_BYTES);
-        let (sender, plain) = there.open(&sealed).unwrap();
-        assert_eq!((sender.node, &plain[..]), (NodeId(1), &b"hi"[..]));
-        assert!(there.open(&sealed).is_none(), "a replay");
-        assert!(here.open(&sealed).is_none(), "a reflection");
+    fn replayed_and_reflected_datagrams_are_rejected() {
+        let (mut local_node, mut peer) = (new_cipher(1), new_cipher(2));
+        let datagram = local_node.encrypt(b"hi");
+        assert_eq!(datagram.len(), 2 + DATAGRAM_OVERHEAD_BYTES);
+        let (sender, plaintext) = peer.decrypt(&datagram).unwrap();
+        assert_eq!((sender.node, &plaintext[..]), (NodeId(1), &b"hi"[..]));
+        assert!(peer.decrypt(&datagram).is_none(), "a replay");
+        assert!(local_node.decrypt(&datagram).is_none(), "a reflection");
     }
 
     #[test]
-    fn whatever_order_each_is_taken_once_unless_it_comes_too_late() {
-        let (mut here, mut there) = (sealer(1), sealer(2));
-        let sealed: Vec<_> = (0..300u32).map(|at| here.seal(&at.to_be_bytes())).collect();
-        for at in [5usize, 3, 100, 4, 227] {
-            assert!(there.open(&sealed[at]).is_some(), "{at}");
-            assert!(there.open(&sealed[at]).is_none(), "{at} again");
+    fn reordered_datagrams_are_accepted_once_within_window() {
+        let (mut local_node, mut peer) = (new_cipher(1), new_cipher(2));
+        let datagram: Vec<_> =
+            (0..300u32).map(|index| local_node.encrypt(&index.to_be_bytes())).collect();
+        for index in [5usize, 3, 100, 4, 227] {
+            assert!(peer.decrypt(&datagram[index]).is_some(), "{index}");
+            assert!(peer.decrypt(&datagram[index]).is_none(), "{index} again");
         }
         // 128 or more behind the highest: no longer remembered.
-        assert!(there.open(&sealed[99]).is_none());
-        assert!(there.open(&sealed[101]).is_some());
-        assert!(there.open(&sealed[299]).is_some());
-        assert!(there.open(&sealed[227]).is_none(), "taken before the window moved");
-        assert!(there.open(&sealed[228]).is_some());
+        assert!(peer.decrypt(&datagram[99]).is_none());
+        assert!(peer.decrypt(&datagram[101]).is_some());
+        assert!(peer.decrypt(&datagram[299]).is_some());
+        assert!(peer.decrypt(&datagram[227]).is_none(), "taken before the window moved");
+        assert!(peer.decrypt(&datagram[228]).is_some());
     }
 
     #[test]
-    fn other_keys_bent_bytes_and_noise_never_open() {
-        let (mut here, mut there) = (sealer(1), sealer(2));
-        let others = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
-        let stranger = DatagramSealer::new(&others, NodeId(3), Boot(1), &SystemRng).seal(b"hi");
-        assert!(there.open(&stranger).is_none());
+    fn foreign_tampered_and_truncated_datagrams_are_rejected() {
+        let (mut local_node, mut peer) = (new_cipher(1), new_cipher(2));
+        let other_keys = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
+        let foreign =
+            DatagramCipher::new(&other_keys, NodeId(3), Incarnation(1), &SystemRng).encrypt(b"hi");
+        assert!(peer.decrypt(&foreign).is_none());
         // Not even with our key's id in front.
-        let mut posing = stranger;
-        posing[1..5].copy_from_slice(&golden_keys().id().to_be_bytes());
-        assert!(there.open(&posing).is_none());
-        let sealed = here.seal(b"hi");
-        for bit in 0..sealed.len() * 8 {
-            let mut bent = sealed.clone();
-            bent[bit / 8] ^= 1 << (bit % 8);
-            assert!(there.open(&bent).is_none(), "bit {bit}");
+        let mut forged = foreign;
+        forged[1..5].copy_from_slice(&golden_keys().id().to_be_bytes());
+        assert!(peer.decrypt(&forged).is_none());
+        let datagram = local_node.encrypt(b"hi");
+        for bit in 0..datagram.len() * 8 {
+            let mut tampered = datagram.clone();
+            tampered[bit / 8] ^= 1 << (bit % 8);
+            assert!(peer.decrypt(&tampered).is_none(), "bit {bit}");
         }
-        for len in 0..sealed.len() {
-            assert!(there.open(&sealed[..len]).is_none());
+        for len in 0..datagram.len() {
+            assert!(peer.decrypt(&datagram[..len]).is_none());
         }
-        assert!(there.known.is_empty(), "nobody was believed");
-        assert!(there.open(&sealed).is_some());
+        assert!(peer.senders.is_empty(), "nobody was believed");
+        assert!(peer.decrypt(&datagram).is_some());
     }
 
     #[test]
-    fn f7_two_starts_of_one_boot_have_different_keys() {
-        let (one, two) = (sealer(1).seal(b"hi"), sealer(1).seal(b"hi"));
-        assert_ne!(one[HEADER_BYTES..], two[HEADER_BYTES..]);
+    fn f7_repeated_incarnation_uses_different_keys() {
+        let (first, second) = (new_cipher(1).encrypt(b"hi"), new_cipher(1).encrypt(b"hi"));
+        assert_ne!(first[HEADER_BYTES..], second[HEADER_BYTES..]);
     }
 
     #[test]
-    fn golden_bytes_of_a_datagram() {
-        let mut sealer = DatagramSealer::new(&golden_keys(), NodeId(1), Boot(2), &Sevens);
-        assert_eq!(hex(&sealer.seal(b"hi")), GOLDEN);
+    fn datagram_matches_golden_bytes() {
+        let mut cipher =
+            DatagramCipher::new(&golden_keys(), NodeId(1), Incarnation(2), &ConstantRng);
+        assert_eq!(hex(&cipher.encrypt(b"hi")), GOLDEN);
     }
 
     const GOLDEN: &str = "01424033650000000000000001000000000000000207070707070707070000000000000000\

@@ -1,7 +1,7 @@
 //! The cluster secret, the keys that follow from it, and the data key of a stream.
 
-use super::ciphers::{self, Ciphers, NONCE_BYTES};
-use super::sealing::Subkey;
+use super::ciphers::{self, CipherCache, NONCE_BYTES};
+use super::encryption::SubkeyId;
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
@@ -145,7 +145,7 @@ impl Keys {
         out.push(WRAP_FORMAT);
         out.extend_from_slice(&nonce);
         let cipher = ciphers::cipher(&self.wrapping_key(generation));
-        ciphers::seal_onto(&cipher, &nonce, &wrap_associated(generation), &*key.0.bytes, &mut out);
+        ciphers::encrypt_into(&cipher, &nonce, &wrap_aad(generation), &*key.0.bytes, &mut out);
         out
     }
 
@@ -156,15 +156,15 @@ impl Keys {
         let (&WRAP_FORMAT, rest) = wrapped.split_first()? else {
             return None;
         };
-        let (nonce, sealed) = rest.split_first_chunk::<NONCE_BYTES>()?;
+        let (nonce, ciphertext) = rest.split_first_chunk::<NONCE_BYTES>()?;
         let cipher = ciphers::cipher(&self.wrapping_key(generation));
-        let plain = ciphers::open(&cipher, nonce, &wrap_associated(generation), sealed)?;
-        let plain = Zeroizing::new(plain);
+        let plaintext = ciphers::decrypt(&cipher, nonce, &wrap_aad(generation), ciphertext)?;
+        let plaintext = Zeroizing::new(plaintext);
         let mut bytes = Zeroizing::new([0; 32]);
-        if plain.len() != bytes.len() {
+        if plaintext.len() != bytes.len() {
             return None;
         }
-        bytes.copy_from_slice(&plain);
+        bytes.copy_from_slice(&plaintext);
         Some(DataKey::from_bytes(bytes))
     }
 
@@ -172,10 +172,10 @@ impl Keys {
     /// a byte from one to the next gives another mark.
     #[must_use]
     pub fn mac_cursor(&self, parts: &[&[u8]]) -> [u8; 16] {
-        let whole = self.cursor.mac(parts);
-        let mut half = [0; 16];
-        half.copy_from_slice(&whole[..16]);
-        half
+        let mac = self.cursor.mac(parts);
+        let mut truncated = [0; 16];
+        truncated.copy_from_slice(&mac[..16]);
+        truncated
     }
 
     /// One key per generation: the store key itself seals nothing [F7].
@@ -187,7 +187,7 @@ impl Keys {
 const WRAP_FORMAT: u8 = 1;
 const WRAPPED_BYTES: usize = 1 + NONCE_BYTES + 32 + ciphers::TAG_BYTES;
 
-fn wrap_associated(generation: Generation) -> [u8; 17] {
+fn wrap_aad(generation: Generation) -> [u8; 17] {
     let mut out = [WRAP_FORMAT; 17];
     out[1..].copy_from_slice(&generation.0);
     out
@@ -196,12 +196,12 @@ fn wrap_associated(generation: Generation) -> [u8; 17] {
 /// A stream's key, random per generation: its messages are sealed under subkeys of it. Clones
 /// share one key and its cache.
 #[derive(Clone)]
-pub struct DataKey(Arc<DataKeyInside>);
+pub struct DataKey(Arc<DataKeyInner>);
 
-struct DataKeyInside {
+struct DataKeyInner {
     bytes: Zeroizing<[u8; 32]>,
     mac: MacKey,
-    subkeys: Ciphers<Subkey>,
+    subkeys: CipherCache<SubkeyId>,
 }
 
 impl DataKey {
@@ -215,7 +215,7 @@ impl DataKey {
 
     pub(super) fn from_bytes(bytes: Zeroizing<[u8; 32]>) -> Self {
         let mac = MacKey::new(&subkey(&bytes, &[b"tertulia/1 content"]));
-        Self(Arc::new(DataKeyInside { bytes, mac, subkeys: Ciphers::new() }))
+        Self(Arc::new(DataKeyInner { bytes, mac, subkeys: CipherCache::new() }))
     }
 
     /// The key itself: only to derive from.
@@ -229,7 +229,7 @@ impl DataKey {
     }
 
     /// The subkeys used last.
-    pub(super) fn subkeys(&self) -> &Ciphers<Subkey> {
+    pub(super) fn subkeys(&self) -> &CipherCache<SubkeyId> {
         &self.0.subkeys
     }
 }
@@ -263,18 +263,18 @@ impl MacKey {
             context.update(&(part.len() as u64).to_le_bytes());
             context.update(part);
         }
-        whole(&context.sign())
+        tag_bytes(&context.sign())
     }
 
     /// Hashes the parts as they are: callers give all but the last a fixed length.
     pub(super) fn mac_joined(&self, parts: &[&[u8]]) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.0);
         parts.iter().for_each(|part| context.update(part));
-        whole(&context.sign())
+        tag_bytes(&context.sign())
     }
 }
 
-fn whole(tag: &hmac::Tag) -> [u8; 32] {
+fn tag_bytes(tag: &hmac::Tag) -> [u8; 32] {
     tag.as_ref().try_into().expect("HMAC-SHA256 gives 32 bytes")
 }
 
@@ -295,22 +295,22 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_secret_survives_its_text() {
+    fn secret_round_trips_through_base64() {
         let secret = ClusterSecret::generate(&SystemRng);
         let text = secret.to_base64();
         assert_eq!(*ClusterSecret::parse(&text).unwrap().0, *secret.0);
-        let spaced = format!("  {}\n", text.trim_end_matches('='));
-        assert_eq!(*ClusterSecret::parse(&spaced).unwrap().0, *secret.0);
+        let with_whitespace = format!("  {}\n", text.trim_end_matches('='));
+        assert_eq!(*ClusterSecret::parse(&with_whitespace).unwrap().0, *secret.0);
     }
 
     #[test]
-    fn a_short_or_garbled_secret_is_refused() {
+    fn short_or_malformed_secret_is_rejected() {
         let short = BASE64.encode([7; 31]);
         assert_eq!(ClusterSecret::parse(&short).err(), Some(SecretError::TooShort { bytes: 31 }));
         let empty = ClusterSecret::parse("");
         assert_eq!(empty.err(), Some(SecretError::TooShort { bytes: 0 }));
-        let garbled = ClusterSecret::parse("not base64!");
-        assert_eq!(garbled.err(), Some(SecretError::NotBase64));
+        let malformed = ClusterSecret::parse("not base64!");
+        assert_eq!(malformed.err(), Some(SecretError::NotBase64));
     }
 
     #[test]
@@ -327,7 +327,7 @@ pub(super) mod tests {
 
     /// Changing a derivation locks every cluster out of its data.
     #[test]
-    fn derivation_is_as_it_was() {
+    fn derivation_matches_golden_values() {
         let keys = golden_keys();
         assert_eq!(keys.id(), GOLDEN_ID);
         assert_eq!(hex(&*keys.receipt), GOLDEN_RECEIPT);
@@ -338,38 +338,38 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_wrapped_key_opens_for_its_generation_alone() {
+    fn wrapped_key_is_bound_to_its_generation() {
         let keys = golden_keys();
         let key = DataKey::generate(&SystemRng);
         let generation = Generation::random(&SystemRng);
         let wrapped = keys.wrap(generation, &key, &SystemRng);
         assert_eq!(wrapped.len(), WRAPPED_BYTES);
-        let back = keys.unwrap(generation, &wrapped).unwrap();
-        assert_eq!(back.bytes(), key.bytes());
+        let unwrapped = keys.unwrap(generation, &wrapped).unwrap();
+        assert_eq!(unwrapped.bytes(), key.bytes());
         assert!(keys.unwrap(Generation::random(&SystemRng), &wrapped).is_none());
-        let others = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
-        assert!(others.unwrap(generation, &wrapped).is_none());
-        for at in 0..wrapped.len() {
-            let mut bent = wrapped.clone();
-            bent[at] ^= 1;
-            assert!(keys.unwrap(generation, &bent).is_none());
-            assert!(keys.unwrap(generation, &wrapped[..at]).is_none());
+        let other_keys = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
+        assert!(other_keys.unwrap(generation, &wrapped).is_none());
+        for index in 0..wrapped.len() {
+            let mut tampered = wrapped.clone();
+            tampered[index] ^= 1;
+            assert!(keys.unwrap(generation, &tampered).is_none());
+            assert!(keys.unwrap(generation, &wrapped[..index]).is_none());
         }
     }
 
     /// A key wrapped by an earlier release opens.
     #[test]
-    fn a_key_wrapped_long_ago_opens() {
+    fn golden_wrapped_key_unwraps() {
         let wrapped = (0..GOLDEN_WRAPPED.len())
             .step_by(2)
-            .map(|at| u8::from_str_radix(&GOLDEN_WRAPPED[at..at + 2], 16).unwrap())
+            .map(|index| u8::from_str_radix(&GOLDEN_WRAPPED[index..index + 2], 16).unwrap())
             .collect::<Vec<_>>();
         let key = golden_keys().unwrap(Generation([9; 16]), &wrapped).unwrap();
         assert_eq!(key.bytes(), &[5; 32]);
     }
 
     #[test]
-    fn a_byte_moved_between_parts_gives_another_mark() {
+    fn cursor_mac_depends_on_part_boundaries() {
         let keys = golden_keys();
         assert_ne!(keys.mac_cursor(&[b"ab", b"c"]), keys.mac_cursor(&[b"a", b"bc"]));
         assert_ne!(keys.mac_cursor(&[b"abc"]), keys.mac_cursor(&[b"abc", b""]));

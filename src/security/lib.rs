@@ -4,7 +4,7 @@
 //! never what the credential allows.
 //!
 //! At startup a node parses the [`ClusterSecret`] and derives all [`Keys`] from it with HKDF-SHA256 [F6]. Requests
-//! then use [`Passwords`], [`Token`], [`seal_message`] and [`ReceiptSealer`].
+//! then use [`Passwords`], [`Token`], [`encrypt_message`] and [`ReceiptCipher`].
 //!
 //! Two rules hold throughout. A long-lived key never encrypts data itself: it derives subkeys that each encrypt a
 //! bounded amount [F7]. Secrets are zeroed on drop and do not implement `Debug`.
@@ -14,19 +14,19 @@
 mod certificate_names;
 mod ciphers;
 pub mod datagrams;
+pub mod encryption;
 pub mod keys;
 pub mod passwords;
 pub mod receipts;
-pub mod sealing;
 pub mod tls;
 pub mod tokens;
 
 pub use certificate_names::{CertificateNames, is_host_name};
-pub use datagrams::{DATAGRAM_SEAL_BYTES, DatagramSealer, DatagramSender};
+pub use datagrams::{DATAGRAM_OVERHEAD_BYTES, DatagramCipher, DatagramSender};
+pub use encryption::{Ciphertext, content_mac, decrypt_message, encrypt_message};
 pub use keys::{ClusterSecret, DataKey, Keys, SecretError};
 pub use passwords::{HashersBusy, Passwords};
-pub use receipts::ReceiptSealer;
-pub use sealing::{Sealed, content_mac, open_message, seal_message};
-pub use tls::peers::{PeerTls, node_of};
-pub use tls::{Certificate, ClientCa, Issued, ShownCertificate, TlsError, server_config};
+pub use receipts::ReceiptCipher;
+pub use tls::peers::{PeerTls, node_id_of};
+pub use tls::{Certificate, ClientCa, IssuedCert, ServingCert, TlsError, server_config};
 pub use tokens::{Token, TokenKind};

@@ -9,9 +9,9 @@ use scrypt::password_hash::{PasswordHasher as _, PasswordVerifier as _};
 use scrypt::{Params, Scrypt, phc::ALG_ID};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tertulia_base::limits::{PASSWORD_HASHES_AT_ONCE, PASSWORD_HASHES_WAITING};
+use tertulia_base::env::{Spawn, blocking};
+use tertulia_base::limits::{PASSWORD_HASH_CONCURRENCY, PASSWORD_HASH_QUEUE_MAX};
 use tertulia_base::rng::Rng;
-use tertulia_base::seams::{Spawn, blocking};
 use tokio::sync::Semaphore;
 use unicode_normalization::UnicodeNormalization as _;
 use zeroize::Zeroizing;
@@ -36,13 +36,13 @@ pub struct Passwords {
     spawn: Arc<dyn Spawn>,
     rng: Arc<dyn Rng>,
     /// Stands in for the hash of a user that is not there: random, so that no password fits.
-    nobody: PasswordHash,
+    dummy_hash: PasswordHash,
     /// Passwords running or waiting. A permit goes along with the work, so that a caller that gives up
     /// frees no room while its work still runs.
     admitted: Arc<Semaphore>,
-    /// Passwords running. At most `PASSWORD_HASHES_AT_ONCE`.
+    /// Passwords running. At most `PASSWORD_HASH_CONCURRENCY`.
     running: Arc<Semaphore>,
-    hashes: AtomicU64,
+    hash_count: AtomicU64,
 }
 
 impl Passwords {
@@ -54,23 +54,23 @@ impl Passwords {
     pub fn new(cost_log2: u8, spawn: Arc<dyn Spawn>, rng: Arc<dyn Rng>) -> Self {
         let params = Params::new(cost_log2, BLOCK_SIZE, PARALLELISM)
             .expect("r = 8 and p = 3 go with every cost that a machine can pay");
-        let nobody = nobody(params, &*rng);
-        assert!(affordable(&nobody), "a password's hash may need 512 MiB");
+        let dummy_hash = new_dummy_hash(params, &*rng);
+        assert!(is_supported(&dummy_hash), "a password's hash may need 512 MiB");
         Self {
             params,
             spawn,
             rng,
-            nobody,
-            admitted: Arc::new(Semaphore::new(PASSWORD_HASHES_AT_ONCE + PASSWORD_HASHES_WAITING)),
-            running: Arc::new(Semaphore::new(PASSWORD_HASHES_AT_ONCE)),
-            hashes: AtomicU64::new(0),
+            dummy_hash,
+            admitted: Arc::new(Semaphore::new(PASSWORD_HASH_CONCURRENCY + PASSWORD_HASH_QUEUE_MAX)),
+            running: Arc::new(Semaphore::new(PASSWORD_HASH_CONCURRENCY)),
+            hash_count: AtomicU64::new(0),
         }
     }
 
-    /// Hashes so many passwords at once, instead of [`PASSWORD_HASHES_AT_ONCE`].
+    /// Hashes so many passwords at once, instead of [`PASSWORD_HASH_CONCURRENCY`].
     #[must_use]
-    pub fn at_once(self, hashes: usize) -> Self {
-        Self { running: Arc::new(Semaphore::new(hashes)), ..self }
+    pub fn with_concurrency(self, concurrency: usize) -> Self {
+        Self { running: Arc::new(Semaphore::new(concurrency)), ..self }
     }
 
     /// The PHC string to store for a password.
@@ -95,21 +95,21 @@ impl Passwords {
     /// # Errors
     /// [`HashersBusy`] when too many wait already.
     pub async fn verify(&self, password: &str, phc: Option<&str>) -> Result<bool, HashersBusy> {
-        let stored = phc.and_then(|phc| PasswordHash::new(phc).ok()).filter(affordable);
-        let known = stored.is_some();
-        let hash = stored.unwrap_or_else(|| self.nobody.clone());
+        let stored = phc.and_then(|phc| PasswordHash::new(phc).ok()).filter(is_supported);
+        let is_known = stored.is_some();
+        let hash = stored.unwrap_or_else(|| self.dummy_hash.clone());
         self.run(password, move |password| {
             // Takes the parameters from the hash, and compares in constant time.
-            let fits = Scrypt::default().verify_password(password, &hash).is_ok();
-            fits & known
+            let is_match = Scrypt::default().verify_password(password, &hash).is_ok();
+            is_match & is_known
         })
         .await
     }
 
     /// Runs of scrypt so far.
     #[must_use]
-    pub fn hashes(&self) -> u64 {
-        self.hashes.load(Ordering::Relaxed)
+    pub fn hash_count(&self) -> u64 {
+        self.hash_count.load(Ordering::Relaxed)
     }
 
     async fn run<T: Send + 'static>(
@@ -121,11 +121,11 @@ impl Passwords {
         let admitted = admitted.try_acquire_owned().map_err(|_| HashersBusy)?;
         let running = Arc::clone(&self.running).acquire_owned().await;
         let running = running.expect("this semaphore is never closed");
-        let password = composed(password);
-        self.hashes.fetch_add(1, Ordering::Relaxed);
+        let password = normalize(password);
+        self.hash_count.fetch_add(1, Ordering::Relaxed);
         metrics::counter!("tertulia_password_hashes_total").increment(1);
         let work = move || {
-            let _held = (admitted, running);
+            let _permits = (admitted, running);
             work(password.as_bytes())
         };
         Ok(blocking(&*self.spawn, work).await)
@@ -133,14 +133,14 @@ impl Passwords {
 }
 
 /// A password in Unicode's form NFC (RFC 8265): keyboards spell `ñ` as one character or as two.
-fn composed(password: &str) -> Zeroizing<String> {
+fn normalize(password: &str) -> Zeroizing<String> {
     // NFC is three times as long at most. A text that grows would leave copies behind.
-    let mut composed = Zeroizing::new(String::with_capacity(3 * password.len()));
-    composed.extend(password.nfc());
-    composed
+    let mut normalized = Zeroizing::new(String::with_capacity(3 * password.len()));
+    normalized.extend(password.nfc());
+    normalized
 }
 
-fn nobody(params: Params, rng: &dyn Rng) -> PasswordHash {
+fn new_dummy_hash(params: Params, rng: &dyn Rng) -> PasswordHash {
     PasswordHash {
         algorithm: ALG_ID,
         version: None,
@@ -152,7 +152,7 @@ fn nobody(params: Params, rng: &dyn Rng) -> PasswordHash {
 
 /// Whether it is a whole scrypt hash that this machine can check. Older and newer parameters than
 /// ours are.
-fn affordable(hash: &PasswordHash) -> bool {
+fn is_supported(hash: &PasswordHash) -> bool {
     let param = |name: &str| hash.params.get_decimal(name);
     let (Some(cost_log2), Some(block_size), Some(parallelism)) =
         (param("ln"), param("r"), param("p"))
@@ -177,8 +177,8 @@ mod tests {
     use futures_util::future::BoxFuture;
     use futures_util::poll;
     use std::sync::Mutex;
+    use tertulia_base::env::SystemSpawn;
     use tertulia_base::rng::SystemRng;
-    use tertulia_base::seams::SystemSpawn;
 
     fn passwords(cost_log2: u8) -> Passwords {
         Passwords::new(cost_log2, Arc::new(SystemSpawn), Arc::new(SystemRng))
@@ -209,11 +209,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_check_costs_one_run_whatever_it_finds() {
+    async fn every_verification_runs_scrypt_once() {
         let passwords = passwords(6);
         let phc = passwords.hash("correct horse").await.unwrap();
         assert!(phc.starts_with("$scrypt$ln=6,r=8,p=3$"), "{phc}");
-        assert_eq!(passwords.hashes(), 1);
+        assert_eq!(passwords.hash_count(), 1);
         let checks = [
             ("correct horse", Some(phc.as_str()), true),
             ("correct horsf", Some(&phc), false),
@@ -221,21 +221,21 @@ mod tests {
             ("correct horse", None, false),
             ("correct horse", Some("no phc"), false),
         ];
-        for (runs, (password, phc, fits)) in (2..).zip(checks) {
-            assert_eq!(passwords.verify(password, phc).await, Ok(fits));
-            assert_eq!(passwords.hashes(), runs);
+        for (runs, (password, phc, expected)) in (2..).zip(checks) {
+            assert_eq!(passwords.verify(password, phc).await, Ok(expected));
+            assert_eq!(passwords.hash_count(), runs);
         }
     }
 
     #[tokio::test]
-    async fn one_password_has_many_hashes() {
+    async fn hashes_are_salted() {
         let passwords = passwords(4);
         let first = passwords.hash("same").await.unwrap();
         assert_ne!(first, passwords.hash("same").await.unwrap());
     }
 
     #[tokio::test]
-    async fn hashes_of_another_cost_still_verify() {
+    async fn hashes_with_other_costs_verify() {
         let phc = passwords(5).hash("pässword").await.unwrap();
         assert_eq!(passwords(7).verify("pässword", Some(&phc)).await, Ok(true));
         // Made by passlib, at N = 2^16.
@@ -244,11 +244,12 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_that_would_take_the_machine_is_not_computed() {
+    fn hash_with_unsupported_parameters_is_rejected() {
         let tail = "$aM15713r3Xsvxbi31lqr1Q$nFNh2CVHVjNldFVKDHDlm4CbdRSCdEBsjjJxD+iCs5E";
-        let of = |head: &str| affordable(&PasswordHash::new(&format!("{head}{tail}")).unwrap());
-        assert!(of("$scrypt$ln=17,r=8,p=1"));
-        assert!(of("$scrypt$ln=19,r=8,p=1"));
+        let is_accepted =
+            |head: &str| is_supported(&PasswordHash::new(&format!("{head}{tail}")).unwrap());
+        assert!(is_accepted("$scrypt$ln=17,r=8,p=1"));
+        assert!(is_accepted("$scrypt$ln=19,r=8,p=1"));
         for bad in [
             "$scrypt$ln=20,r=8,p=1",
             "$scrypt$ln=63,r=8,p=1",
@@ -259,22 +260,22 @@ mod tests {
             "$scrypt$ln=17,r=8",
             "$argon2id$ln=17,r=8,p=1",
         ] {
-            assert!(!of(bad), "{bad}");
+            assert!(!is_accepted(bad), "{bad}");
         }
     }
 
     #[tokio::test]
-    async fn few_run_some_wait_and_the_rest_is_refused() {
-        let held = Arc::new(DeferredSpawn::default());
-        let spawn = Arc::clone(&held) as Arc<dyn Spawn>;
+    async fn concurrency_and_queue_are_bounded() {
+        let deferred = Arc::new(DeferredSpawn::default());
+        let spawn = Arc::clone(&deferred) as Arc<dyn Spawn>;
         let passwords = Passwords::new(4, spawn, Arc::new(SystemRng));
-        let mut callers: Vec<_> = (0..PASSWORD_HASHES_AT_ONCE + PASSWORD_HASHES_WAITING)
+        let mut callers: Vec<_> = (0..PASSWORD_HASH_CONCURRENCY + PASSWORD_HASH_QUEUE_MAX)
             .map(|_| Box::pin(passwords.hash("x")))
             .collect();
         for caller in &mut callers {
             assert!(poll!(caller).is_pending());
         }
-        assert_eq!(held.waiting(), PASSWORD_HASHES_AT_ONCE);
+        assert_eq!(deferred.waiting(), PASSWORD_HASH_CONCURRENCY);
         assert_eq!(passwords.hash("x").await, Err(HashersBusy));
         assert_eq!(passwords.verify("x", None).await, Err(HashersBusy));
 
@@ -287,18 +288,18 @@ mod tests {
         assert!(poll!(&mut late).is_pending());
 
         while !callers.is_empty() {
-            held.run_all();
-            let mut left = Vec::new();
+            deferred.run_all();
+            let mut pending = Vec::new();
             for mut caller in callers {
                 if poll!(&mut caller).is_pending() {
-                    left.push(caller);
+                    pending.push(caller);
                 }
-                assert!(held.waiting() <= PASSWORD_HASHES_AT_ONCE);
+                assert!(deferred.waiting() <= PASSWORD_HASH_CONCURRENCY);
             }
-            callers = left;
+            callers = pending;
         }
         assert!(poll!(&mut late).is_pending());
-        held.run_all();
+        deferred.run_all();
         assert_eq!(late.await, Ok(false));
     }
 }

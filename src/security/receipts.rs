@@ -1,14 +1,14 @@
 //! Receipts: what a consumer hands back to settle a message. Sealed, so that clients can neither forge nor
 //! read one; any node of the cluster opens any other's.
 
-use super::ciphers::{self, Ciphers, NONCE_BYTES, TAG_BYTES};
+use super::ciphers::{self, CipherCache, NONCE_BYTES, TAG_BYTES};
 use super::keys::{self, Keys};
 use aes_gcm::Aes256Gcm;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::invariant;
 use tertulia_base::limits::RECEIPT_CHARS_MAX;
 use tertulia_base::rng::Rng;
@@ -25,38 +25,38 @@ pub const RECEIPT_BYTES_MAX: usize = RECEIPT_CHARS_MAX / 4 * 3 - HEADER_BYTES - 
 
 /// Names one subkey of the receipt key, as the clear header does.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct ReceiptKey {
+struct SubkeyId {
     node: NodeId,
-    boot: Boot,
+    incarnation: Incarnation,
     /// Random bits of the sealer. Without them a node set back to an earlier boot by a restored
     /// snapshot would repeat nonces.
-    start: u64,
+    salt: u64,
     /// The upper half of the count: a subkey seals 2^32 receipts [F7].
     epoch: u32,
 }
 
 /// Seals receipts of one node and boot, and opens those of all.
-pub struct ReceiptSealer {
+pub struct ReceiptCipher {
     key: Zeroizing<[u8; 32]>,
     node: NodeId,
-    boot: Boot,
-    start: u64,
+    incarnation: Incarnation,
+    salt: u64,
     /// Receipts sealed so far. It is the nonce: no two receipts under one subkey share one.
-    count: AtomicU64,
-    subkeys: Ciphers<ReceiptKey>,
+    counter: AtomicU64,
+    subkeys: CipherCache<SubkeyId>,
 }
 
-impl ReceiptSealer {
+impl ReceiptCipher {
     /// A sealer for this start of this node.
     #[must_use]
-    pub fn new(keys: &Keys, node: NodeId, boot: Boot, rng: &dyn Rng) -> Self {
+    pub fn new(keys: &Keys, node: NodeId, incarnation: Incarnation, rng: &dyn Rng) -> Self {
         Self {
             key: keys.receipt.clone(),
             node,
-            boot,
-            start: rng.u64(),
-            count: AtomicU64::new(0),
-            subkeys: Ciphers::new(),
+            incarnation,
+            salt: rng.u64(),
+            counter: AtomicU64::new(0),
+            subkeys: CipherCache::new(),
         }
     }
 
@@ -66,101 +66,113 @@ impl ReceiptSealer {
     /// # Panics
     /// When given more bytes: no client could hand such a receipt back.
     #[must_use]
-    pub fn seal(&self, plain: &[u8]) -> String {
+    pub fn encrypt(&self, plaintext: &[u8]) -> String {
         invariant!(
-            plain.len() <= RECEIPT_BYTES_MAX,
+            plaintext.len() <= RECEIPT_BYTES_MAX,
             "F7",
             "a receipt of {} bytes does not fit its bound",
-            plain.len()
+            plaintext.len()
         );
-        let count = self.count.fetch_add(1, Ordering::Relaxed);
-        let name = ReceiptKey {
+        let counter = self.counter.fetch_add(1, Ordering::Relaxed);
+        let id = SubkeyId {
             node: self.node,
-            boot: self.boot,
-            start: self.start,
-            epoch: epoch_of(count),
+            incarnation: self.incarnation,
+            salt: self.salt,
+            epoch: epoch_of(counter),
         };
-        let cipher = self.subkeys.get(&name).unwrap_or_else(|| {
-            let cipher = self.derive(name);
-            self.subkeys.keep(name, Arc::clone(&cipher));
+        let cipher = self.subkeys.get(&id).unwrap_or_else(|| {
+            let cipher = self.derive(id);
+            self.subkeys.insert(id, Arc::clone(&cipher));
             cipher
         });
-        let header = write_header(name, count);
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + plain.len() + TAG_BYTES);
+        let header = write_header(id, counter);
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + plaintext.len() + TAG_BYTES);
         bytes.extend_from_slice(&header);
-        ciphers::seal_onto(&cipher, &nonce_of(count), &bind(&header), plain, &mut bytes);
+        ciphers::encrypt_into(
+            &cipher,
+            &nonce_of(counter),
+            &associated_data(&header),
+            plaintext,
+            &mut bytes,
+        );
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
     /// What any node of this cluster sealed into the receipt; `None` for any other text.
     #[must_use]
-    pub fn open(&self, text: &str) -> Option<Vec<u8>> {
+    pub fn decrypt(&self, text: &str) -> Option<Vec<u8>> {
         if text.len() > RECEIPT_CHARS_MAX {
             return None;
         }
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-        let (header, sealed) = bytes.split_first_chunk::<HEADER_BYTES>()?;
-        let (name, count) = read_header(header)?;
-        let open =
-            |cipher: &Aes256Gcm| ciphers::open(cipher, &nonce_of(count), &bind(header), sealed);
-        if let Some(cipher) = self.subkeys.get(&name) {
-            return open(&cipher);
+        let (header, ciphertext) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+        let (id, counter) = read_header(header)?;
+        let decrypt = |cipher: &Aes256Gcm| {
+            ciphers::decrypt(cipher, &nonce_of(counter), &associated_data(header), ciphertext)
+        };
+        if let Some(cipher) = self.subkeys.get(&id) {
+            return decrypt(&cipher);
         }
-        let cipher = self.derive(name);
-        let plain = open(&cipher)?;
+        let cipher = self.derive(id);
+        let plaintext = decrypt(&cipher)?;
         // Only now: made-up headers must not drive the subkeys in use out of the cache.
-        self.subkeys.keep(name, cipher);
-        Some(plain)
+        self.subkeys.insert(id, cipher);
+        Some(plaintext)
     }
 
-    fn derive(&self, name: ReceiptKey) -> Arc<Aes256Gcm> {
+    fn derive(&self, id: SubkeyId) -> Arc<Aes256Gcm> {
         let info: [&[u8]; 5] = [
             PURPOSE,
-            &name.node.0.to_be_bytes(),
-            &name.boot.0.to_be_bytes(),
-            &name.start.to_be_bytes(),
-            &name.epoch.to_be_bytes(),
+            &id.node.0.to_be_bytes(),
+            &id.incarnation.0.to_be_bytes(),
+            &id.salt.to_be_bytes(),
+            &id.epoch.to_be_bytes(),
         ];
         Arc::new(ciphers::cipher(&keys::subkey(&self.key, &info)))
     }
 }
 
-fn epoch_of(count: u64) -> u32 {
-    (count >> 32) as u32
+fn epoch_of(counter: u64) -> u32 {
+    (counter >> 32) as u32
 }
 
-fn nonce_of(count: u64) -> [u8; NONCE_BYTES] {
+fn nonce_of(counter: u64) -> [u8; NONCE_BYTES] {
     let mut nonce = [0; NONCE_BYTES];
-    nonce[4..].copy_from_slice(&count.to_be_bytes());
+    nonce[4..].copy_from_slice(&counter.to_be_bytes());
     nonce
 }
 
-fn bind(header: &[u8; HEADER_BYTES]) -> [u8; PURPOSE.len() + HEADER_BYTES] {
-    let mut bound = [0; PURPOSE.len() + HEADER_BYTES];
-    bound[..PURPOSE.len()].copy_from_slice(PURPOSE);
-    bound[PURPOSE.len()..].copy_from_slice(header);
-    bound
+fn associated_data(header: &[u8; HEADER_BYTES]) -> [u8; PURPOSE.len() + HEADER_BYTES] {
+    let mut aad = [0; PURPOSE.len() + HEADER_BYTES];
+    aad[..PURPOSE.len()].copy_from_slice(PURPOSE);
+    aad[PURPOSE.len()..].copy_from_slice(header);
+    aad
 }
 
-fn write_header(name: ReceiptKey, count: u64) -> [u8; HEADER_BYTES] {
+fn write_header(id: SubkeyId, counter: u64) -> [u8; HEADER_BYTES] {
     let mut header = [FORMAT; HEADER_BYTES];
-    let fields = [name.node.0, name.boot.0, name.start, count];
-    for (place, field) in header[1..].chunks_exact_mut(8).zip(fields) {
-        place.copy_from_slice(&field.to_be_bytes());
+    let fields = [id.node.0, id.incarnation.0, id.salt, counter];
+    for (chunk, field) in header[1..].chunks_exact_mut(8).zip(fields) {
+        chunk.copy_from_slice(&field.to_be_bytes());
     }
     header
 }
 
-fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(ReceiptKey, u64)> {
+fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(SubkeyId, u64)> {
     let (&FORMAT, fields) = header.split_first()? else {
         return None;
     };
     let mut fields =
         fields.chunks_exact(8).filter_map(|field| field.try_into().ok().map(u64::from_be_bytes));
-    let (node, boot, start) = (fields.next()?, fields.next()?, fields.next()?);
-    let count = fields.next()?;
-    let name = ReceiptKey { node: NodeId(node), boot: Boot(boot), start, epoch: epoch_of(count) };
-    Some((name, count))
+    let (node, incarnation, salt) = (fields.next()?, fields.next()?, fields.next()?);
+    let counter = fields.next()?;
+    let id = SubkeyId {
+        node: NodeId(node),
+        incarnation: Incarnation(incarnation),
+        salt,
+        epoch: epoch_of(counter),
+    };
+    Some((id, counter))
 }
 
 #[cfg(test)]
@@ -173,82 +185,82 @@ mod tests {
     use std::collections::BTreeSet;
     use tertulia_base::rng::SystemRng;
 
-    fn sealer(node: u64, boot: u64) -> ReceiptSealer {
-        ReceiptSealer::new(&golden_keys(), NodeId(node), Boot(boot), &SystemRng)
+    fn new_cipher(node: u64, incarnation: u64) -> ReceiptCipher {
+        ReceiptCipher::new(&golden_keys(), NodeId(node), Incarnation(incarnation), &SystemRng)
     }
 
     proptest! {
         #[test]
-        fn any_node_opens_what_another_sealed(
-            plain in proptest::collection::vec(any::<u8>(), 0..=RECEIPT_BYTES_MAX),
-            (node, boot) in any::<(u64, u64)>(),
+        fn any_node_decrypts_a_receipt(
+            plaintext in proptest::collection::vec(any::<u8>(), 0..=RECEIPT_BYTES_MAX),
+            (node, incarnation) in any::<(u64, u64)>(),
         ) {
-            let theirs = sealer(node, boot);
-            let ours = sealer(7, 7);
-            let text = theirs.seal(&plain);
+            let remote = new_cipher(node, incarnation);
+            let local = new_cipher(7, 7);
+            let text = remote.encrypt(&plaintext);
             prop_assert!(text.len() <= RECEIPT_CHARS_MAX);
-            for opener in [&theirs, &ours, &ours] {
-                let opened = opener.open(&text);
-                prop_assert_eq!(opened.as_ref(), Some(&plain));
+            for cipher in [&remote, &local, &local] {
+                let decrypted = cipher.decrypt(&text);
+                prop_assert_eq!(decrypted.as_ref(), Some(&plaintext));
             }
         }
 
         #[test]
-        fn any_other_text_never_opens(text in "[A-Za-z0-9_-]{0,600}") {
-            prop_assert_eq!(sealer(1, 1).open(&text), None);
+        fn random_string_is_rejected(text in "[A-Za-z0-9_-]{0,600}") {
+            prop_assert_eq!(new_cipher(1, 1).decrypt(&text), None);
         }
     }
 
     #[test]
-    fn a_receipt_with_one_bit_or_character_changed_never_opens() {
-        let sealer = sealer(1, 2);
-        let text = sealer.seal(&[3; 48]);
+    fn tampered_receipt_is_rejected() {
+        let cipher = new_cipher(1, 2);
+        let text = cipher.encrypt(&[3; 48]);
         let bytes = URL_SAFE_NO_PAD.decode(&text).unwrap();
-        for at in 0..bytes.len() * 8 {
-            let mut bent = bytes.clone();
-            bent[at / 8] ^= 1 << (at % 8);
-            assert_eq!(sealer.open(&URL_SAFE_NO_PAD.encode(bent)), None);
+        for index in 0..bytes.len() * 8 {
+            let mut tampered = bytes.clone();
+            tampered[index / 8] ^= 1 << (index % 8);
+            assert_eq!(cipher.decrypt(&URL_SAFE_NO_PAD.encode(tampered)), None);
         }
-        for at in 0..text.len() {
-            for other in ["A", "B", "_", "=", ""] {
-                let bent = format!("{}{other}{}", &text[..at], &text[at + 1..]);
-                assert!(bent == text || sealer.open(&bent).is_none());
+        for index in 0..text.len() {
+            for replacement in ["A", "B", "_", "=", ""] {
+                let tampered = format!("{}{replacement}{}", &text[..index], &text[index + 1..]);
+                assert!(tampered == text || cipher.decrypt(&tampered).is_none());
             }
-            assert_eq!(sealer.open(&text[..at]), None);
+            assert_eq!(cipher.decrypt(&text[..index]), None);
         }
-        assert_eq!(sealer.open(&format!("{text}A")), None);
-        assert_eq!(sealer.open("é"), None);
+        assert_eq!(cipher.decrypt(&format!("{text}A")), None);
+        assert_eq!(cipher.decrypt("é"), None);
     }
 
     #[test]
-    fn another_cluster_does_not_open_it() {
-        let text = sealer(1, 2).seal(b"plain");
+    fn receipt_of_another_cluster_is_rejected() {
+        let text = new_cipher(1, 2).encrypt(b"plain");
         let secret = ClusterSecret::generate(&SystemRng);
         let keys = Keys::derive(&secret, "prod");
-        let other = ReceiptSealer::new(&keys, NodeId(1), Boot(2), &SystemRng);
-        assert_eq!(other.open(&text), None);
+        let other = ReceiptCipher::new(&keys, NodeId(1), Incarnation(2), &SystemRng);
+        assert_eq!(other.decrypt(&text), None);
     }
 
     #[test]
     fn receipts_are_short() {
-        let sealer = sealer(u64::MAX, u64::MAX);
-        assert_eq!(sealer.seal(&[0; 48]).len(), 130);
-        assert_eq!(sealer.seal(&[0; 120]).len(), 226);
-        assert_eq!(sealer.seal(&[0; RECEIPT_BYTES_MAX]).len(), RECEIPT_CHARS_MAX);
+        let cipher = new_cipher(u64::MAX, u64::MAX);
+        assert_eq!(cipher.encrypt(&[0; 48]).len(), 130);
+        assert_eq!(cipher.encrypt(&[0; 120]).len(), 226);
+        assert_eq!(cipher.encrypt(&[0; RECEIPT_BYTES_MAX]).len(), RECEIPT_CHARS_MAX);
     }
 
     #[test]
     #[should_panic(expected = "invariant [F7]")]
-    fn what_no_client_could_hand_back_is_not_sealed() {
-        let _ = sealer(1, 1).seal(&[0; RECEIPT_BYTES_MAX + 1]);
+    fn oversized_receipt_panics() {
+        let _ = new_cipher(1, 1).encrypt(&[0; RECEIPT_BYTES_MAX + 1]);
     }
 
     #[test]
-    fn no_nonce_comes_twice_under_a_subkey() {
-        let sealer = sealer(1, 1);
+    fn nonces_are_unique_per_subkey() {
+        let cipher = new_cipher(1, 1);
         let texts = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..4)
-                .map(|_| scope.spawn(|| (0..500).map(|_| sealer.seal(b"")).collect::<Vec<_>>()))
+                .map(|_| scope.spawn(|| (0..500).map(|_| cipher.encrypt(b"")).collect::<Vec<_>>()))
                 .collect();
             threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
         });
@@ -257,38 +269,38 @@ mod tests {
     }
 
     #[test]
-    fn after_two_to_the_32_comes_another_subkey() {
-        let ours = sealer(1, 1);
-        ours.count.store(u64::from(u32::MAX), Ordering::Relaxed);
-        let (last, first) = (ours.seal(b"last"), ours.seal(b"first"));
-        for opener in [&ours, &sealer(2, 2)] {
-            assert_eq!(opener.open(&last).unwrap(), b"last");
-            assert_eq!(opener.open(&first).unwrap(), b"first");
+    fn subkey_rotates_after_2_pow_32_receipts() {
+        let local = new_cipher(1, 1);
+        local.counter.store(u64::from(u32::MAX), Ordering::Relaxed);
+        let (last, first) = (local.encrypt(b"last"), local.encrypt(b"first"));
+        for cipher in [&local, &new_cipher(2, 2)] {
+            assert_eq!(cipher.decrypt(&last).unwrap(), b"last");
+            assert_eq!(cipher.decrypt(&first).unwrap(), b"first");
         }
         let bytes = URL_SAFE_NO_PAD.decode(&first).unwrap();
-        let (name, count) = read_header(bytes.first_chunk().unwrap()).unwrap();
-        assert_eq!((name.epoch, count), (1, 1 << 32));
+        let (id, counter) = read_header(bytes.first_chunk().unwrap()).unwrap();
+        assert_eq!((id.epoch, counter), (1, 1 << 32));
     }
 
     #[test]
-    fn made_up_headers_drive_no_subkey_out() {
-        let ours = sealer(1, 1);
-        let theirs = sealer(2, 2).seal(b"plain");
-        assert!(ours.open(&theirs).is_some());
-        let bytes = URL_SAFE_NO_PAD.decode(&theirs).unwrap();
-        let (name, _) = read_header(bytes.first_chunk().unwrap()).unwrap();
+    fn forged_headers_do_not_evict_subkeys() {
+        let local = new_cipher(1, 1);
+        let receipt = new_cipher(2, 2).encrypt(b"plain");
+        assert!(local.decrypt(&receipt).is_some());
+        let bytes = URL_SAFE_NO_PAD.decode(&receipt).unwrap();
+        let (id, _) = read_header(bytes.first_chunk().unwrap()).unwrap();
         for node in 100..120 {
             let mut forged = bytes.clone();
             forged[8] = node;
-            assert_eq!(ours.open(&URL_SAFE_NO_PAD.encode(forged)), None);
+            assert_eq!(local.decrypt(&URL_SAFE_NO_PAD.encode(forged)), None);
         }
-        assert!(ours.subkeys.get(&name).is_some());
+        assert!(local.subkeys.get(&id).is_some());
     }
 
     /// Consumers hold receipts across an upgrade.
     #[test]
-    fn a_receipt_sealed_long_ago_opens() {
-        assert_eq!(sealer(1, 1).open(GOLDEN_RECEIPT).unwrap(), b"plain");
+    fn golden_receipt_decrypts() {
+        assert_eq!(new_cipher(1, 1).decrypt(GOLDEN_RECEIPT).unwrap(), b"plain");
     }
 
     const GOLDEN_RECEIPT: &str =

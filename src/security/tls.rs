@@ -28,14 +28,14 @@ use time::{Duration, OffsetDateTime};
 use zeroize::Zeroizing;
 
 pub mod peers;
-mod shown;
+mod serving_cert;
 
-pub use shown::{Certificate, ShownCertificate};
+pub use serving_cert::{Certificate, ServingCert};
 
 /// How long an issued certificate lives.
-const LIFE: Duration = Duration::days(90);
+const VALIDITY: Duration = Duration::days(90);
 /// How much earlier it begins, for clients whose clocks are behind.
-const BACKDATED: Duration = Duration::hours(1);
+const BACKDATE: Duration = Duration::hours(1);
 /// Characters of a common name, by RFC 5280.
 const COMMON_NAME_CHARS_MAX: usize = 64;
 
@@ -47,10 +47,10 @@ pub enum TlsError {
     NoHosts,
     /// Neither an IP address nor a DNS name.
     #[error("{0:?} is neither an IP address nor a DNS name")]
-    BadHost(String),
+    InvalidHost(String),
     /// A time that no certificate can carry.
     #[error("the clock shows {now_ms} ms since 1970: no certificate can begin then")]
-    BadTime {
+    InvalidTime {
         /// The time given.
         now_ms: u64,
     },
@@ -66,7 +66,7 @@ pub enum TlsError {
     /// Certificate and key are readable and do not serve, for instance because they do not belong
     /// together.
     #[error("certificate and key cannot serve: {0}")]
-    Refused(#[from] rustls::Error),
+    Unusable(#[from] rustls::Error),
 }
 
 /// The certificate authority for clients. The same on every node of a cluster, to the last byte.
@@ -76,7 +76,7 @@ pub struct ClientCa {
 }
 
 /// A certificate with its key.
-pub struct Issued {
+pub struct IssuedCert {
     /// The certificate, as PEM. The authority's own is not in it: clients have that already.
     pub chain_pem: String,
     /// Its private key, PKCS#8 as PEM.
@@ -90,7 +90,7 @@ impl ClientCa {
     #[must_use]
     pub fn derive(keys: &Keys, cluster_name: &str, names: &CertificateNames) -> Self {
         let name = format!("Tertulia client CA {cluster_name}");
-        let (issuer, certificate) = authority(&keys.client_ca, &name, Some(names));
+        let (issuer, certificate) = build_ca(&keys.client_ca, &name, Some(names));
         Self { issuer, pem: certificate.pem() }
     }
 
@@ -105,11 +105,17 @@ impl ClientCa {
     ///
     /// # Errors
     /// [`TlsError`] when there is no host, a text is none, or the time is out of all bounds.
-    pub fn issue(&self, hosts: &[String], now_ms: u64, rng: &dyn Rng) -> Result<Issued, TlsError> {
+    pub fn issue(
+        &self,
+        hosts: &[String],
+        now_ms: u64,
+        rng: &dyn Rng,
+    ) -> Result<IssuedCert, TlsError> {
         let first = hosts.first().ok_or(TlsError::NoHosts)?;
-        let (not_before, not_after) = life_from(now_ms).ok_or(TlsError::BadTime { now_ms })?;
-        let (secret, public, mut params) = leaf(rng);
-        params.distinguished_name = named(first);
+        let (not_before, not_after) =
+            validity_period(now_ms).ok_or(TlsError::InvalidTime { now_ms })?;
+        let (secret, public, mut params) = new_leaf(rng);
+        params.distinguished_name = distinguished_name(first);
         params.subject_alt_names = alternative_names(hosts)?;
         params.not_before = not_before;
         params.not_after = not_after;
@@ -118,7 +124,7 @@ impl ClientCa {
 
         let key_pem =
             secret.to_pkcs8_pem(LineEnding::LF).expect("a key of fixed length is written");
-        Ok(Issued {
+        Ok(IssuedCert {
             chain_pem: certificate.pem(),
             key_pem,
             not_after_ms: not_after.unix_timestamp().unsigned_abs() * 1_000,
@@ -127,13 +133,13 @@ impl ClientCa {
 }
 
 /// A fresh key, and what every certificate that is no authority's says.
-fn leaf(rng: &dyn Rng) -> (SecretKey, LeafKey, CertificateParams) {
+fn new_leaf(rng: &dyn Rng) -> (SecretKey, LeafKey, CertificateParams) {
     let mut random = Zeroizing::new([0; 48]);
     rng.fill(&mut *random);
-    let secret = secret_of(&random);
+    let secret = secret_key_from(&random);
     let public = LeafKey(public_bytes(&secret.public_key()));
     let mut params = CertificateParams::default();
-    params.serial_number = Some(serial_of(&public.0));
+    params.serial_number = Some(serial_number(&public.0));
     params.is_ca = IsCa::ExplicitNoCa; // With it goes the SKI.
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.use_authority_key_identifier_extension = true;
@@ -145,38 +151,38 @@ fn leaf(rng: &dyn Rng) -> (SecretKey, LeafKey, CertificateParams) {
 ///
 /// # Errors
 /// [`TlsError`] when the provider lacks a protocol version.
-pub fn server_config(shown: Arc<ShownCertificate>) -> Result<rustls::ServerConfig, TlsError> {
+pub fn server_config(cert: Arc<ServingCert>) -> Result<rustls::ServerConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
         .with_no_client_auth()
-        .with_cert_resolver(shown);
+        .with_cert_resolver(cert);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
 
 /// An authority of that name: a P-256 key from these bytes, a certificate with fixed dates. `hosts`: the
 /// only ones that it may speak for.
-fn authority(
+fn build_ca(
     bytes: &[u8; 48],
     name: &str,
     hosts: Option<&CertificateNames>,
 ) -> (Issuer<'static, CaKey>, rcgen::Certificate) {
-    let key = CaKey::new(&secret_of(bytes));
+    let key = CaKey::new(&secret_key_from(bytes));
     let mut params = CertificateParams::default();
     // Browsers refuse two certificates of one issuer and serial number that differ.
     let mut content = key.public.clone();
     params.name_constraints = hosts.map(|CertificateNames { domains, networks }| {
-        let texts = domains.iter().cloned().chain(networks.iter().map(ToString::to_string));
-        content.extend(texts.collect::<Vec<_>>().join(",").bytes());
+        let entries = domains.iter().cloned().chain(networks.iter().map(ToString::to_string));
+        content.extend(entries.collect::<Vec<_>>().join(",").bytes());
         let domains = domains.iter().cloned().map(GeneralSubtree::DnsName);
         let networks =
             networks.iter().map(|it| CidrSubnet::from_addr_prefix(it.addr(), it.prefix_len()));
         let permitted_subtrees = domains.chain(networks.map(GeneralSubtree::IpAddress)).collect();
         NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() }
     });
-    params.serial_number = Some(serial_of(&content));
-    params.distinguished_name = named(name);
+    params.serial_number = Some(serial_number(&content));
+    params.distinguished_name = distinguished_name(name);
     params.not_before = date_time_ymd(2020, 1, 1);
     params.not_after = date_time_ymd(2070, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -232,7 +238,7 @@ impl PublicKeyData for LeafKey {
 
 /// The key that is the number in 48 bytes (big endian) modulo the order of P-256. 128 bits more than the order
 /// has leave no bias. In constant time: upper part · 2^256 + lower part, all in the field.
-fn secret_of(bytes: &[u8; 48]) -> SecretKey {
+fn secret_key_from(bytes: &[u8; 48]) -> SecretKey {
     let (upper, lower) = bytes.split_at(16);
     let mut upper_word = Zeroizing::new([0; 32]);
     upper_word[16..].copy_from_slice(upper);
@@ -251,34 +257,34 @@ fn public_bytes(key: &p256::PublicKey) -> Vec<u8> {
 
 /// A serial number for a key: 20 bytes at most, positive, never zero. After a new secret the
 /// authority keeps its name; with another serial number browsers tell the two apart.
-fn serial_of(public: &[u8]) -> SerialNumber {
+fn serial_number(public: &[u8]) -> SerialNumber {
     let mut bytes = Sha256::digest(public);
     bytes[0] = bytes[0] & 0x7f | 0x40;
     SerialNumber::from_slice(&bytes[..20])
 }
 
-fn named(name: &str) -> DistinguishedName {
+fn distinguished_name(name: &str) -> DistinguishedName {
     let name: String = name.chars().take(COMMON_NAME_CHARS_MAX).collect();
     let mut names = DistinguishedName::new();
     names.push(DnType::CommonName, name);
     names
 }
 
-fn life_from(now_ms: u64) -> Option<(OffsetDateTime, OffsetDateTime)> {
+fn validity_period(now_ms: u64) -> Option<(OffsetDateTime, OffsetDateTime)> {
     let seconds = i64::try_from(now_ms / 1_000).ok()?;
     let now = OffsetDateTime::from_unix_timestamp(seconds).ok()?;
-    Some((now.checked_sub(BACKDATED)?, now.checked_add(LIFE)?))
+    Some((now.checked_sub(BACKDATE)?, now.checked_add(VALIDITY)?))
 }
 
 fn alternative_names(hosts: &[String]) -> Result<Vec<SanType>, TlsError> {
     let mut names = Vec::with_capacity(hosts.len());
     for host in hosts {
-        let bad = || TlsError::BadHost(host.clone());
+        let invalid = || TlsError::InvalidHost(host.clone());
         let name = match host.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
             Err(_) => {
-                DnsName::try_from(host.as_str()).map_err(|_| bad())?;
-                SanType::DnsName(host.as_str().try_into().map_err(|_| bad())?)
+                DnsName::try_from(host.as_str()).map_err(|_| invalid())?;
+                SanType::DnsName(host.as_str().try_into().map_err(|_| invalid())?)
             }
         };
         if !names.contains(&name) {

@@ -53,7 +53,7 @@ impl Token {
 impl Keys {
     /// Draws a fresh token. Answers it and the keyed hash under which it is stored.
     #[must_use]
-    pub fn mint_token(&self, kind: TokenKind, rng: &dyn Rng) -> (Token, [u8; HASH_BYTES]) {
+    pub fn generate_token(&self, kind: TokenKind, rng: &dyn Rng) -> (Token, [u8; HASH_BYTES]) {
         let mut random = Zeroizing::new([0; RANDOM_BYTES]);
         rng.fill(&mut *random);
         // With all its room from the start, the text is never moved and left behind.
@@ -95,24 +95,24 @@ mod tests {
     use tertulia_base::rng::SystemRng;
 
     #[test]
-    fn a_minted_token_hashes_to_what_is_stored() {
+    fn generated_token_matches_its_stored_hash() {
         let keys = golden_keys();
         for (kind, prefix) in [(TokenKind::Session, "tts_"), (TokenKind::ApiKey, "ttk_")] {
-            let (token, hash) = keys.mint_token(kind, &SystemRng);
+            let (token, hash) = keys.generate_token(kind, &SystemRng);
             assert!(token.as_str().starts_with(prefix));
             assert_eq!(token.as_str().len(), TOKEN_CHARS);
             assert_eq!(keys.token_hash(token.as_str()), Some((kind, hash)));
-            let others = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
-            assert_ne!(others.token_hash(token.as_str()).unwrap().1, hash);
+            let other_keys = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
+            assert_ne!(other_keys.token_hash(token.as_str()).unwrap().1, hash);
         }
     }
 
     #[test]
-    fn what_is_not_shaped_like_a_token_has_no_hash() {
+    fn malformed_token_has_no_hash() {
         let keys = golden_keys();
-        let (token, _) = keys.mint_token(TokenKind::Session, &SystemRng);
+        let (token, _) = keys.generate_token(TokenKind::Session, &SystemRng);
         let text = token.as_str();
-        let other_tail = format!("{}B", &text[..TOKEN_CHARS - 1]); // bits beyond 32 bytes
+        let non_canonical = format!("{}B", &text[..TOKEN_CHARS - 1]); // bits beyond 32 bytes
         for bad in [
             "",
             "tts_",
@@ -124,7 +124,7 @@ mod tests {
             &format!("ttx_{}", &text[4..]),
             &format!("tts_é{}", &text[6..]),
             &format!("tts_+{}", &text[5..]),
-            &other_tail,
+            &non_canonical,
         ] {
             assert!(keys.token_hash(bad).is_none(), "{bad}");
         }
@@ -132,7 +132,7 @@ mod tests {
 
     /// Changing the hash ends every session and API key.
     #[test]
-    fn the_hash_is_as_it_was() {
+    fn hash_matches_golden_value() {
         let text = format!("tts_{}", "A".repeat(43));
         let (kind, hash) = golden_keys().token_hash(&text).unwrap();
         assert_eq!(kind, TokenKind::Session);

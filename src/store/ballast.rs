@@ -6,8 +6,8 @@
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::env::{BallastFile, BlockFile, Disk};
 use tertulia_base::limits::BALLAST_BYTES_MAX;
-use tertulia_base::seams::{BallastFile, BlockFile, Disk};
 
 /// The unit in which disks give out room, in bytes.
 const BLOCK_BYTES: u64 = 4096;
@@ -18,38 +18,38 @@ pub(super) struct Ballast {
     /// Locked while its size changes.
     file: Mutex<Arc<dyn BallastFile>>,
     /// Another file of the disk, which tells the free bytes.
-    beside: Arc<dyn BlockFile>,
-    wanted_bytes: u64,
-    held_bytes: AtomicU64,
+    journal: Arc<dyn BlockFile>,
+    target_bytes: u64,
+    allocated_bytes: AtomicU64,
 }
 
 impl Ballast {
     pub(super) fn new(disk: &dyn Disk, reserve_bytes: u64) -> Self {
-        let (file, beside) = (disk.ballast(), disk.journal());
-        let held_bytes = AtomicU64::new(file.bytes().unwrap_or(0));
-        let wanted_bytes = (reserve_bytes / 2).min(BALLAST_BYTES_MAX) / BLOCK_BYTES * BLOCK_BYTES;
-        Self { file: Mutex::new(file), beside, wanted_bytes, held_bytes }
+        let (file, journal) = (disk.ballast(), disk.journal());
+        let allocated_bytes = AtomicU64::new(file.bytes().unwrap_or(0));
+        let target_bytes = (reserve_bytes / 2).min(BALLAST_BYTES_MAX) / BLOCK_BYTES * BLOCK_BYTES;
+        Self { file: Mutex::new(file), journal, target_bytes, allocated_bytes }
     }
 
     /// Bytes that the store can still write: those that are free on the disk, and those that it holds.
     pub(super) fn usable_bytes(&self) -> io::Result<u64> {
-        Ok(self.beside.free_bytes()?.saturating_add(self.held_bytes.load(Ordering::Acquire)))
+        Ok(self.journal.free_bytes()?.saturating_add(self.allocated_bytes.load(Ordering::Acquire)))
     }
 
-    /// Takes as much of the wanted room as the disk has, but for `spared_bytes`.
-    pub(super) fn refill(&self, spared_bytes: u64) {
-        self.resize(|held| {
-            let free = || self.beside.free_bytes().unwrap_or(0).saturating_sub(spared_bytes);
-            let more =
-                if held < self.wanted_bytes { free() / BLOCK_BYTES * BLOCK_BYTES } else { 0 };
-            self.wanted_bytes.min(held.saturating_add(more))
+    /// Takes as much of the wanted room as the disk has, but for `headroom_bytes`.
+    pub(super) fn refill(&self, headroom_bytes: u64) {
+        self.resize(|allocated| {
+            let free = || self.journal.free_bytes().unwrap_or(0).saturating_sub(headroom_bytes);
+            let extra =
+                if allocated < self.target_bytes { free() / BLOCK_BYTES * BLOCK_BYTES } else { 0 };
+            self.target_bytes.min(allocated.saturating_add(extra))
         });
     }
 
     /// Runs a write of so many bytes; while it finds the disk full, gives it room and runs it again.
     ///
     /// Unlike a failed fsync, a write that is refused for lack of room has lost nothing, and may be repeated.
-    pub(super) fn with_room(
+    pub(super) fn retry_on_full(
         &self,
         bytes: usize,
         write: impl Fn() -> io::Result<()>,
@@ -57,30 +57,30 @@ impl Ballast {
         let mut step = (bytes as u64).max(1).next_multiple_of(BLOCK_BYTES);
         loop {
             match write() {
-                Err(error) if is_lack_of_room(&error) && self.release(step) => step *= 2,
-                written => return written,
+                Err(error) if is_out_of_space(&error) && self.release(step) => step *= 2,
+                result => return result,
             }
         }
     }
 
     /// Gives the disk so many bytes, or what is left; returns whether that was anything.
     fn release(&self, bytes: u64) -> bool {
-        let (before, after) = self.resize(|held| held.saturating_sub(bytes));
+        let (before, after) = self.resize(|allocated| allocated.saturating_sub(bytes));
         after < before
     }
 
     /// Returns the held bytes before and after.
-    fn resize(&self, to: impl FnOnce(u64) -> u64) -> (u64, u64) {
+    fn resize(&self, new_size: impl FnOnce(u64) -> u64) -> (u64, u64) {
         let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = self.held_bytes.load(Ordering::Acquire);
-        let wanted = to(before);
-        if wanted != before {
-            if let Err(error) = file.resize(wanted) {
-                tracing::debug!(%error, wanted, "the disk keeps no room for the store");
+        let before = self.allocated_bytes.load(Ordering::Acquire);
+        let target_bytes = new_size(before);
+        if target_bytes != before {
+            if let Err(error) = file.resize(target_bytes) {
+                tracing::debug!(%error, target_bytes, "the disk keeps no room for the store");
             }
-            self.held_bytes.store(file.bytes().unwrap_or(0), Ordering::Release);
+            self.allocated_bytes.store(file.bytes().unwrap_or(0), Ordering::Release);
         }
-        let after = self.held_bytes.load(Ordering::Acquire);
+        let after = self.allocated_bytes.load(Ordering::Acquire);
         metrics::gauge!("tertulia_store_ballast_bytes").set(after as f64);
         (before, after)
     }
@@ -88,6 +88,6 @@ impl Ballast {
 
 /// Whether the disk, or the user's share of it, has no block or no inode left.
 #[must_use]
-pub fn is_lack_of_room(error: &io::Error) -> bool {
+pub fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }

@@ -11,13 +11,13 @@ use super::journal::{Journal, JournalPosition, SegmentNumber};
 use super::memtable::{Changes, RowValue, TableChanges};
 use super::mirror;
 use super::schema::{position_row, segment_row};
-use super::space::DiskRoom;
+use super::space::PayloadSpace;
 use redb::WriteTransaction;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits::SPARSE_SEGMENTS_MAX;
 
 /// Sparse segments that one checkpoint empties: one more than it adds.
-const EVACUATED_MAX: usize = 2;
+const EVACUATIONS_MAX: usize = 2;
 
 type OpenTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
 
@@ -28,7 +28,7 @@ pub(super) enum Checkpoint {
     /// date, or a step of a sweep.
     Direct,
     /// Those of the first open segment; the second one is being written.
-    SegmentEnd { next_record: u64, room: DiskRoom },
+    SegmentEnd { next_record: u64, space: PayloadSpace },
     /// Those of both open segments, at a start.
     Replay { next_record: u64 },
 }
@@ -57,13 +57,13 @@ impl Checkpointer {
     }
 
     /// The segments that hold payloads, in order.
-    pub(super) fn closed(&self) -> impl Iterator<Item = SegmentNumber> {
+    pub(super) fn closed_segments(&self) -> impl Iterator<Item = SegmentNumber> {
         self.live.keys().copied()
     }
 
     /// The segments that are open or hold payloads.
-    fn used(&self) -> BTreeSet<SegmentNumber> {
-        self.closed().chain(self.position.open).collect()
+    fn used_segments(&self) -> BTreeSet<SegmentNumber> {
+        self.closed_segments().chain(self.position.open).collect()
     }
 
     /// Makes changes durable in the tables, and gives the disk the segments back that become free.
@@ -73,79 +73,86 @@ impl Checkpointer {
         changes: &Changes,
         kind: Checkpoint,
     ) -> Result<TableTurnover, redb::Error> {
-        let (journal, before, used) = (&rows.journal, self.live.clone(), self.used());
-        let moving = match kind {
-            Checkpoint::SegmentEnd { room, .. } if room != DiskRoom::None => {
-                self.of_sparse_segments(rows)
+        let (journal, before, used_segments) =
+            (&rows.journal, self.live.clone(), self.used_segments());
+        let to_move = match kind {
+            Checkpoint::SegmentEnd { space, .. } if space != PayloadSpace::None => {
+                self.select_for_evacuation(rows)
             }
             _ => Vec::new(),
         };
-        let staying = match kind {
-            Checkpoint::SegmentEnd { room: DiskRoom::InTables, .. } => BTreeSet::new(),
+        let retained = match kind {
+            Checkpoint::SegmentEnd { space: PayloadSpace::InTables, .. } => BTreeSet::new(),
             _ => dense_segments(journal, changes),
         };
         rows.commit(|transaction| {
             // Before the changes, which may replace or remove these messages.
             let mut messages = transaction.open_table(definition(Table::Messages))?;
-            for (key, extent) in moving {
+            for (key, extent) in to_move {
                 self.move_payload(&mut messages, journal, &key, extent)?;
             }
             drop(messages);
             for (table, rows) in changes {
-                self.put_rows(transaction, (journal, &staying), *table, rows)?;
+                self.put_rows(transaction, (journal, &retained), *table, rows)?;
             }
             self.live.retain(|_, bytes| *bytes > 0);
             self.evacuated.retain(|segment| self.live.contains_key(segment));
             self.advance(kind);
-            let all = before.keys().chain(self.live.keys());
-            let changed = all.filter(|segment| before.get(segment) != self.live.get(segment));
-            let own = changed.map(|segment| segment_row(*segment, self.live.get(segment).copied()));
-            mirror::put_rows(transaction, &own.chain([position_row(&self.position)]).collect())
+            let segments = before.keys().chain(self.live.keys());
+            let changed = segments.filter(|segment| before.get(segment) != self.live.get(segment));
+            let segment_rows =
+                changed.map(|segment| segment_row(*segment, self.live.get(segment).copied()));
+            mirror::put_rows(
+                transaction,
+                &segment_rows.chain([position_row(&self.position)]).collect(),
+            )
         })?;
-        let freed = &used - &self.used();
+        let freed = &used_segments - &self.used_segments();
         if !freed.is_empty() {
             freed.into_iter().for_each(|segment| journal.discard(segment));
             // For the end of the file, and for blocks that lie across two pieces.
             self.trim(journal)?;
         }
-        metrics::gauge!("tertulia_journal_segments").set(self.used().len() as f64);
+        metrics::gauge!("tertulia_journal_segments").set(self.used_segments().len() as f64);
         Ok(std::mem::take(&mut self.turnover))
     }
 
     /// Gives the disk the free segments back.
     pub(super) fn trim(&self, journal: &Journal) -> std::io::Result<()> {
-        journal.trim(self.used().into_iter())
+        journal.trim(self.used_segments().into_iter())
     }
 
     /// The messages of the emptiest segments, if too many are sparse.
-    fn of_sparse_segments(&mut self, rows: &Rows) -> Vec<(Vec<u8>, Extent)> {
-        let untried = self.live.iter().filter(|(segment, _)| !self.evacuated.contains(segment));
-        let sparse = untried.filter(|(_, bytes)| is_sparse(&rows.journal, **bytes));
+    fn select_for_evacuation(&mut self, rows: &Rows) -> Vec<(Vec<u8>, Extent)> {
+        let candidates = self.live.iter().filter(|(segment, _)| !self.evacuated.contains(segment));
+        let sparse = candidates.filter(|(_, bytes)| is_sparse(&rows.journal, **bytes));
         let sparse: BTreeSet<_> = sparse.map(|(segment, bytes)| (*bytes, *segment)).collect();
-        let count = sparse.len().saturating_sub(SPARSE_SEGMENTS_MAX).min(EVACUATED_MAX);
+        let count = sparse.len().saturating_sub(SPARSE_SEGMENTS_MAX).min(EVACUATIONS_MAX);
         let mut messages = Vec::new();
         for (_, segment) in sparse.into_iter().take(count) {
             self.evacuated.insert(segment);
             // A segment that cannot be read stays until its messages are gone.
             for record in rows.journal.records(segment, 0).unwrap_or_default() {
-                messages.extend(payloads_of(&record.changes).map(|(key, at)| (key.clone(), at)));
+                messages.extend(
+                    journal_payloads(&record.changes).map(|(key, extent)| (key.clone(), extent)),
+                );
             }
         }
-        rows.pointing_to(messages)
+        rows.filter_referenced(messages)
     }
 
     /// Opens as many segments as the checkpoint closes: the first ones that are free.
     fn advance(&mut self, kind: Checkpoint) {
-        let (next_record, stays) = match kind {
+        let (next_record, still_open) = match kind {
             Checkpoint::Direct => return,
             Checkpoint::SegmentEnd { next_record, .. } => {
                 (next_record, Some(self.position.open[1]))
             }
             Checkpoint::Replay { next_record } => (next_record, None),
         };
-        let free =
-            (0..SegmentNumber::MAX).filter(|it| !self.live.contains_key(it) && Some(*it) != stays);
-        let mut open = stays.into_iter().chain(free);
+        let free = (0..SegmentNumber::MAX)
+            .filter(|segment| !self.live.contains_key(segment) && Some(*segment) != still_open);
+        let mut open = still_open.into_iter().chain(free);
         self.position.open = [(); 2].map(|()| open.next().expect("no file has so many segments"));
         self.position.next_record = next_record;
     }
@@ -153,33 +160,37 @@ impl Checkpointer {
     fn put_rows(
         &mut self,
         transaction: &WriteTransaction,
-        (journal, staying): (&Journal, &BTreeSet<SegmentNumber>),
+        (journal, retained): (&Journal, &BTreeSet<SegmentNumber>),
         table: Table,
         rows: &TableChanges,
     ) -> Result<(), redb::Error> {
         if table == Table::Node {
             return mirror::put_rows(transaction, rows);
         }
-        let mut open = transaction.open_table(definition(table))?;
+        let mut target = transaction.open_table(definition(table))?;
         for (key, value) in rows {
             match value {
-                Some(RowValue::InJournal(at)) if staying.contains(&journal.segment_of(*at)) => {
-                    self.put_pointer(&mut open, journal, key, *at)?;
+                Some(RowValue::InJournal(extent))
+                    if retained.contains(&journal.segment_of(*extent)) =>
+                {
+                    self.put_pointer(&mut target, journal, key, *extent)?;
                 }
-                Some(RowValue::InJournal(at)) => self.move_payload(&mut open, journal, key, *at)?,
-                Some(RowValue::Here(tag, bytes)) if table == Table::Messages => {
+                Some(RowValue::InJournal(extent)) => {
+                    self.move_payload(&mut target, journal, key, *extent)?
+                }
+                Some(RowValue::Inline(tag, bytes)) if table == Table::Messages => {
                     let mut stored = vec![0; HEADER_BYTES + bytes.len()];
                     codec::encode_into(&mut stored, key, *tag, bytes);
-                    self.put_message(&mut open, journal, key, Some(&stored))?;
+                    self.put_message(&mut target, journal, key, Some(&stored))?;
                 }
                 None if table == Table::Messages => {
-                    self.put_message(&mut open, journal, key, None)?
+                    self.put_message(&mut target, journal, key, None)?
                 }
-                Some(RowValue::Here(tag, bytes)) => {
-                    let mut stored = open.insert_reserve(&key[..], HEADER_BYTES + bytes.len())?;
+                Some(RowValue::Inline(tag, bytes)) => {
+                    let mut stored = target.insert_reserve(&key[..], HEADER_BYTES + bytes.len())?;
                     codec::encode_into(stored.as_mut(), key, *tag, bytes);
                 }
-                None => drop(open.remove(&key[..])?),
+                None => drop(target.remove(&key[..])?),
             }
         }
         Ok(())
@@ -208,7 +219,7 @@ impl Checkpointer {
         extent: Extent,
     ) -> Result<(), redb::Error> {
         *self.live.entry(journal.segment_of(extent)).or_default() += u64::from(extent.len);
-        self.put_message(messages, journal, key, Some(&codec::pointer(key, extent)))
+        self.put_message(messages, journal, key, Some(&codec::encode_pointer(key, extent)))
     }
 
     /// Writes or removes the row of a message, and counts what its old value has taken as free.
@@ -226,7 +237,7 @@ impl Checkpointer {
         };
         let Some(old) = old else { return Ok(()) };
         self.turnover.removed_bytes += old.value().len() as u64;
-        if let Some(extent) = codec::extent_in(key, old.value())
+        if let Some(extent) = codec::parse_pointer(key, old.value())
             && let Some(live) = self.live.get_mut(&journal.segment_of(extent))
         {
             *live = live.saturating_sub(extent.len.into());
@@ -242,7 +253,7 @@ fn is_sparse(journal: &Journal, live_bytes: u64) -> bool {
 /// The segments in which the payloads of some changes stay.
 fn dense_segments(journal: &Journal, changes: &Changes) -> BTreeSet<SegmentNumber> {
     let mut bytes = BTreeMap::<SegmentNumber, u64>::new();
-    for (_, extent) in payloads_of(changes) {
+    for (_, extent) in journal_payloads(changes) {
         *bytes.entry(journal.segment_of(extent)).or_default() += u64::from(extent.len);
     }
     bytes.retain(|_, bytes| !is_sparse(journal, *bytes));
@@ -250,7 +261,7 @@ fn dense_segments(journal: &Journal, changes: &Changes) -> BTreeSet<SegmentNumbe
 }
 
 /// The messages that some changes put into the journal.
-fn payloads_of(changes: &Changes) -> impl Iterator<Item = (&Vec<u8>, Extent)> {
+fn journal_payloads(changes: &Changes) -> impl Iterator<Item = (&Vec<u8>, Extent)> {
     changes.get(&Table::Messages).into_iter().flatten().filter_map(|(key, value)| match value {
         Some(RowValue::InJournal(extent)) => Some((key, *extent)),
         _ => None,

@@ -22,9 +22,9 @@ pub(super) struct Extent {
 
 /// A value that is known to be what was written under its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SoundValue<'a> {
+pub(super) enum VerifiedValue<'a> {
     /// Its tag and bytes.
-    Here(u8, &'a [u8]),
+    Inline(u8, &'a [u8]),
     InJournal(Extent),
 }
 
@@ -51,7 +51,7 @@ pub(super) fn encode_into(out: &mut [u8], key: &[u8], tag: u8, bytes: &[u8]) {
 }
 
 /// The stored form of a pointer.
-pub(super) fn pointer(key: &[u8], Extent { offset, len }: Extent) -> [u8; POINTER_BYTES] {
+pub(super) fn encode_pointer(key: &[u8], Extent { offset, len }: Extent) -> [u8; POINTER_BYTES] {
     let mut out = [0; POINTER_BYTES];
     let (header, bytes) = out.split_at_mut(HEADER_BYTES);
     bytes[..8].copy_from_slice(&offset.to_le_bytes());
@@ -61,28 +61,28 @@ pub(super) fn pointer(key: &[u8], Extent { offset, len }: Extent) -> [u8; POINTE
 }
 
 /// The value of a stored form; `None` when it is not what was written under this key.
-pub(super) fn parse<'a>(key: &[u8], stored: &'a [u8]) -> Option<SoundValue<'a>> {
+pub(super) fn parse<'a>(key: &[u8], stored: &'a [u8]) -> Option<VerifiedValue<'a>> {
     let ([tag, crc @ ..], bytes) = stored.split_first_chunk::<HEADER_BYTES>()?;
     let (found, computed) = (u32::from_le_bytes(*crc), checksum(*tag, key, bytes));
     if found == computed {
-        return Some(SoundValue::Here(*tag, bytes));
+        return Some(VerifiedValue::Inline(*tag, bytes));
     }
     let (offset, len) = bytes.split_first_chunk().filter(|_| found == !computed)?;
     let (offset, len) = (u64::from_le_bytes(*offset), u32::from_le_bytes(len.try_into().ok()?));
-    Some(SoundValue::InJournal(Extent { offset, len }))
+    Some(VerifiedValue::InJournal(Extent { offset, len }))
 }
 
 /// The pointer in a stored form, if it is a sound one. Longer values are not even looked at.
-pub(super) fn extent_in(key: &[u8], stored: &[u8]) -> Option<Extent> {
-    match parse(key, Some(stored).filter(|it| it.len() == POINTER_BYTES)?)? {
-        SoundValue::InJournal(extent) => Some(extent),
-        SoundValue::Here(..) => None,
+pub(super) fn parse_pointer(key: &[u8], stored: &[u8]) -> Option<Extent> {
+    match parse(key, Some(stored).filter(|stored| stored.len() == POINTER_BYTES)?)? {
+        VerifiedValue::InJournal(extent) => Some(extent),
+        VerifiedValue::Inline(..) => None,
     }
 }
 
 /// The row of a stored form that was read from the journal; `None` when it is not what was written under this key.
 pub(super) fn decode(key: &[u8], stored: Bytes) -> Option<Row> {
-    let SoundValue::Here(tag, _) = parse(key, &stored)? else { return None };
+    let VerifiedValue::Inline(tag, _) = parse(key, &stored)? else { return None };
     Some(Row { tag, bytes: stored.slice(HEADER_BYTES..) })
 }
 
@@ -102,11 +102,11 @@ mod tests {
     }
 
     #[test]
-    fn a_pointer_is_no_value_and_no_flipped_bit_leaves_one() {
+    fn pointer_differs_from_value_and_detects_bit_flips() {
         let extent = Extent { offset: 5 << 32, len: 1_200 };
-        let stored = pointer(b"key", extent);
-        assert_eq!((extent_in(b"key", &stored), decode(b"key", &stored)), (Some(extent), None));
-        assert_eq!(extent_in(b"key", &encode(b"key", 0, &stored[HEADER_BYTES..])), None);
+        let stored = encode_pointer(b"key", extent);
+        assert_eq!((parse_pointer(b"key", &stored), decode(b"key", &stored)), (Some(extent), None));
+        assert_eq!(parse_pointer(b"key", &encode(b"key", 0, &stored[HEADER_BYTES..])), None);
         assert_eq!(parse(b"kez", &stored), None);
         for bit in 0..stored.len() * 8 {
             let mut flipped = stored;
@@ -116,13 +116,13 @@ mod tests {
     }
 
     #[test]
-    fn golden_bytes_of_a_row() {
+    fn row_matches_golden_bytes() {
         // Files in the field hold these bytes: the format may be added to, never changed.
         // CRC-32C("\x07" "key" "bytes") as any implementation gives it.
         assert_eq!(crc32c::crc32c(b"123456789"), 0xe306_9283, "the check value of CRC-32C");
-        let whole = crc32c::crc32c(b"\x07keybytes").to_le_bytes();
+        let crc = crc32c::crc32c(b"\x07keybytes").to_le_bytes();
         let stored = encode(b"key", 7, b"bytes");
-        assert_eq!(stored[1..5], whole);
+        assert_eq!(stored[1..5], crc);
         assert_eq!(stored, GOLDEN);
         assert_eq!(encode(b"", 0, b""), GOLDEN_EMPTY);
     }
@@ -131,7 +131,7 @@ mod tests {
     const GOLDEN_EMPTY: [u8; 5] = [0x00, 0x51, 0x53, 0x7d, 0x52];
 
     #[test]
-    fn a_row_comes_back_as_it_was_put() {
+    fn row_round_trips() {
         for bytes in [&b""[..], b"x", &[7; 3000]] {
             let row = decode(b"k", &encode(b"k", 9, bytes)).unwrap();
             assert_eq!((row.tag, &row.bytes[..]), (9, bytes));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_shows() {
+    fn every_bit_flip_is_detected() {
         let stored = encode(b"some key", 3, b"some bytes");
         for bit in 0..stored.len() * 8 {
             let mut flipped = stored.clone();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_short_is_not_a_row() {
+    fn truncated_row_is_rejected() {
         let stored = encode(b"k", 3, b"");
         (0..HEADER_BYTES).for_each(|len| assert_eq!(decode(b"k", &stored[..len]), None));
     }

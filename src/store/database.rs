@@ -7,7 +7,7 @@ use super::codec::{self, Extent, Row};
 use super::journal::Journal;
 use super::memtable::{Changes, Memtable, TableChanges};
 use super::mirror::RowCopy;
-use super::paged_file::{DamagedPage, PagedFile};
+use super::paged_file::{CorruptPage, PagedFile};
 use super::rebuild;
 use super::search::{self, FoundRow, KeyRange, RowView, Snapshot, TableSearch};
 use super::{OpenError, ReadError, ScannedRow, Table};
@@ -22,7 +22,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tertulia_base::limits::{COMMIT_BYTES_MAX, MEMTABLE_ROWS_MAX};
 
 /// The rows of a scan, and the key behind which it has not looked.
-type CutScan<T> = (Vec<FoundRow<T>>, Option<Vec<u8>>);
+type PartialScan<T> = (Vec<FoundRow<T>>, Option<Vec<u8>>);
 
 /// All rows of an open store.
 pub(super) struct Rows {
@@ -33,18 +33,18 @@ pub(super) struct Rows {
     pub(super) file: PagedFile,
     pub(super) journal: Journal,
     /// A damaged row of metadata was read since the store was opened.
-    pub(super) had_damaged_metadata: AtomicBool,
+    pub(super) had_corrupt_metadata: AtomicBool,
 }
 
 pub(super) fn definition(table: Table) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
     TableDefinition::new(table.name())
 }
 
-fn shared<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+fn read_lock<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
     lock.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn exclusive<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+fn write_lock<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
     lock.write().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -53,11 +53,11 @@ impl Rows {
         database: Database,
         file: PagedFile,
         journal: Journal,
-        had_damaged_metadata: bool,
+        had_corrupt_metadata: bool,
     ) -> Self {
         let (database, memtable) = (RwLock::new(Some(database)), RwLock::default());
-        let had_damaged_metadata = had_damaged_metadata.into();
-        Self { database, memtable, file, journal, had_damaged_metadata }
+        let had_corrupt_metadata = had_corrupt_metadata.into();
+        Self { database, memtable, file, journal, had_corrupt_metadata }
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
@@ -69,17 +69,17 @@ impl Rows {
         }
     }
 
-    fn get_in(&self, side: RowCopy, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
+    fn get_in(&self, copy: RowCopy, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
         let recent = |memtable: &Memtable| memtable.get(table, key).cloned();
         self.read(table, recent, |transaction, recent| match recent {
             Some(None) => Ok(None),
             Some(Some(value)) => {
-                Ok(Some(search::load(&self.journal, (table, key), value.as_sound())??))
+                Ok(Some(search::load(&self.journal, (table, key), value.as_verified())??))
             }
             None => {
-                let (rows, journal) = (&snapshot(transaction, side, table)?, &self.journal);
+                let (rows, journal) = (&open_table(transaction, copy, table)?, &self.journal);
                 let row = TableSearch { table, rows, journal }.get(key)?;
-                Ok(row.map(|row| side.row(row)))
+                Ok(row.map(|row| copy.row(row)))
             }
         })
     }
@@ -91,37 +91,38 @@ impl Rows {
         range: KeyRange,
         limit: usize,
     ) -> Result<Vec<ScannedRow>, ReadError> {
-        let scan = |side: RowCopy| self.scan_in((side, table), range, limit, |row| side.row(row));
-        let is_whole = |rows: &Result<Vec<ScannedRow>, ReadError>| {
+        let scan = |copy: RowCopy| self.scan_in((copy, table), range, limit, |row| copy.row(row));
+        let is_intact = |rows: &Result<Vec<ScannedRow>, ReadError>| {
             rows.as_ref().is_ok_and(|rows| rows.iter().all(|(_, row)| row.is_ok()))
         };
         let found = scan(RowCopy::Table);
-        if table != Table::Node || is_whole(&found) {
+        if table != Table::Node || is_intact(&found) {
             return found;
         }
-        Some(scan(RowCopy::Mirror)).filter(is_whole).unwrap_or(found)
+        Some(scan(RowCopy::Mirror)).filter(is_intact).unwrap_or(found)
     }
 
-    /// `as_put` turns a row of this copy of the table into the row that was put.
+    /// `restore` turns a row of this copy of the table into the row that was put.
     pub(super) fn scan_in<T: RowView>(
         &self,
-        (side, table): (RowCopy, Table),
+        (copy, table): (RowCopy, Table),
         (from, to): KeyRange,
         limit: usize,
-        as_put: impl Fn(T) -> T,
+        restore: impl Fn(T) -> T,
     ) -> Result<Vec<FoundRow<T>>, ReadError> {
-        let (mut found, mut cut_at) = self.scan_once((side, table), (from, to), limit, &as_put)?;
-        let mut sound = found.iter().filter(|(_, row)| row.is_ok()).count();
+        let (mut found, mut truncated_at) =
+            self.scan_once((copy, table), (from, to), limit, &restore)?;
+        let mut intact = found.iter().filter(|(_, row)| row.is_ok()).count();
         // Recent rows turned out to be damaged, and a short result would say that the range ends here.
-        while let Some(last) = cut_at.filter(|_| sound < limit) {
+        while let Some(last) = truncated_at.filter(|_| intact < limit) {
             let rest = (Bound::Excluded(&last[..]), to);
-            let (more, next) = self.scan_once((side, table), rest, limit - sound, &as_put)?;
-            sound += more.iter().filter(|(_, row)| row.is_ok()).count();
+            let (more, next) = self.scan_once((copy, table), rest, limit - intact, &restore)?;
+            intact += more.iter().filter(|(_, row)| row.is_ok()).count();
             found.extend(more);
-            cut_at = next;
+            truncated_at = next;
         }
-        if sound < found.len() {
-            self.note_damage(table);
+        if intact < found.len() {
+            self.record_corruption(table);
         }
         Ok(found)
     }
@@ -129,51 +130,51 @@ impl Rows {
     /// Scans as far as `limit` rows of the memtable reach; also returns the key at which that cut the range short.
     fn scan_once<T: RowView>(
         &self,
-        (side, table): (RowCopy, Table),
+        (copy, table): (RowCopy, Table),
         (from, to): KeyRange,
         limit: usize,
-        as_put: &impl Fn(T) -> T,
-    ) -> Result<CutScan<T>, ReadError> {
+        restore: &impl Fn(T) -> T,
+    ) -> Result<PartialScan<T>, ReadError> {
         let recent = |memtable: &Memtable| memtable.range(table, (from, to), limit);
         self.read(table, recent, |transaction, recent: TableChanges| {
             // Behind the last of `limit` recent rows there may be changes that were not copied.
-            let is_cut = recent.values().flatten().count() == limit;
-            let last = recent.keys().next_back().filter(|_| is_cut).cloned();
+            let is_truncated = recent.values().flatten().count() == limit;
+            let last = recent.keys().next_back().filter(|_| is_truncated).cloned();
             let to = last.as_deref().map_or(to, Bound::Included);
-            let (rows, journal) = (&snapshot(transaction, side, table)?, &self.journal);
+            let (rows, journal) = (&open_table(transaction, copy, table)?, &self.journal);
             let scanned = TableSearch { table, rows, journal }.scan((from, to), limit, &recent)?;
-            let scanned = scanned.into_iter().map(|(key, row)| (key, row.map(as_put))).collect();
+            let scanned = scanned.into_iter().map(|(key, row)| (key, row.map(restore))).collect();
             Ok((search::merge(journal, table, (scanned, recent), limit)?, last))
         })
     }
 
     /// Those of some messages whose rows in the tables point to these extents. A damaged row points nowhere.
-    pub(super) fn pointing_to(
+    pub(super) fn filter_referenced(
         &self,
         mut messages: Vec<(Vec<u8>, Extent)>,
     ) -> Vec<(Vec<u8>, Extent)> {
         let table = Table::Messages;
-        let sift = |transaction: &ReadTransaction, ()| {
-            let rows = snapshot(transaction, RowCopy::Table, table)?;
+        let filter = |transaction: &ReadTransaction, ()| {
+            let rows = open_table(transaction, RowCopy::Table, table)?;
             messages.retain(|(key, extent)| {
                 let stored = rows.get(&key[..]).ok().flatten();
-                stored.and_then(|stored| codec::extent_in(key, stored.value())) == Some(*extent)
+                stored.and_then(|stored| codec::parse_pointer(key, stored.value())) == Some(*extent)
             });
             Ok(messages)
         };
-        self.read(table, |_| (), sift).unwrap_or_default()
+        self.read(table, |_| (), filter).unwrap_or_default()
     }
 
     /// Removals of the tables' sound rows with a prefix, from a key on and as many as suit one checkpoint; and the
     /// next such key. If more than rows is damaged there are none: a scan reports that.
-    pub(super) fn removals(
+    pub(super) fn plan_removals(
         &self,
         table: Table,
         prefix: &[u8],
         from: &[u8],
     ) -> (TableChanges, Option<Vec<u8>>) {
         let list = |transaction: &ReadTransaction, ()| {
-            let rows = snapshot(transaction, RowCopy::Table, table)?;
+            let rows = open_table(transaction, RowCopy::Table, table)?;
             let (mut found, mut bytes) = (TableChanges::new(), 0);
             for entry in rows.range::<&[u8]>(from..).map_err(|e| read_error(table, e))? {
                 let (key, stored) = entry.map_err(|e| read_error(table, e))?;
@@ -198,12 +199,12 @@ impl Rows {
 
     /// Makes a commit visible that is durable in the journal; returns how many rows its segment has changed by now.
     pub(super) fn insert(&self, changes: Changes) -> usize {
-        exclusive(&self.memtable).insert(changes)
+        write_lock(&self.memtable).insert(changes)
     }
 
     /// Ends the active segment; returns its changes, for a checkpoint.
     pub(super) fn freeze(&self) -> Arc<Changes> {
-        exclusive(&self.memtable).freeze()
+        write_lock(&self.memtable).freeze()
     }
 
     /// Runs `work` in a transaction and makes it durable, or nothing of it. After an error it is unknown which of the
@@ -213,29 +214,29 @@ impl Rows {
         work: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), redb::Error> {
         let transaction =
-            begin_durable(shared(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
+            begin_durable(read_lock(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
         work(&transaction)?;
         transaction.commit()?;
-        let _no_reads = exclusive(&self.database);
-        exclusive(&self.memtable).release();
+        let _reader_barrier = write_lock(&self.database);
+        write_lock(&self.memtable).release();
         Ok(())
     }
 
     /// The tables as they are now, without the memtable. Its pointers into the journal must not be followed.
     pub(super) fn snapshot(&self) -> Result<ReadTransaction, redb::Error> {
-        Ok(shared(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?.begin_read()?)
+        Ok(read_lock(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?.begin_read()?)
     }
 
     /// Moves everything to the front of the tables' file and cuts off the rest. Takes long, and blocks all reads
     /// and writes.
     pub(super) fn compact(&self) -> Result<(), String> {
-        let mut database = exclusive(&self.database);
+        let mut database = write_lock(&self.database);
         let Some(database) = database.as_mut() else { return Ok(()) };
         // A compaction that stops at a damaged page would leave a file that redb cannot open.
-        if !without_panic(|| rebuild::is_all_readable(database))? {
+        if !catch_panic(|| rebuild::is_all_readable(database))? {
             return Err("tables.redb has damaged pages, so it cannot be compacted".to_owned());
         }
-        without_panic(|| -> Result<(), redb::CompactionError> {
+        catch_panic(|| -> Result<(), redb::CompactionError> {
             while database.compact()? {}
             Ok(())
         })
@@ -244,8 +245,8 @@ impl Rows {
     /// Writes what makes the next opening quick, and lets go of the file; reads end. After a failed
     /// write redb leaves the file as it is [R7].
     pub(super) fn close(&self) -> Result<(), String> {
-        let database = exclusive(&self.database).take();
-        database.map_or(Ok(()), |database| without_panic(|| database.close()))
+        let database = write_lock(&self.database).take();
+        database.map_or(Ok(()), |database| catch_panic(|| database.close()))
     }
 
     /// Runs `work` on the tables and on what `recent` takes from the memtable, both as of one moment. A panic in it
@@ -257,25 +258,26 @@ impl Rows {
         work: impl FnOnce(&ReadTransaction, R) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
         let guarded = || {
-            let database = shared(&self.database);
-            let memtable = shared(&self.memtable);
+            let database = read_lock(&self.database);
+            let memtable = read_lock(&self.memtable);
             let transaction = database.as_ref().ok_or(ReadError::Closed)?.begin_read();
             let recent = recent(&memtable);
             drop(memtable);
             work(&transaction.map_err(|e| read_error(table, e))?, recent)
         };
-        let read = catch_unwind(AssertUnwindSafe(guarded))
-            .unwrap_or_else(|panic| Err(ReadError::Damaged { table, why: panic_text(&*panic) }));
-        if matches!(read, Err(ReadError::Corrupt(_) | ReadError::Damaged { .. })) {
-            self.note_damage(table);
+        let result = catch_unwind(AssertUnwindSafe(guarded)).unwrap_or_else(|panic| {
+            Err(ReadError::CorruptPage { table, reason: panic_message(&*panic) })
+        });
+        if matches!(result, Err(ReadError::Corrupt(_) | ReadError::CorruptPage { .. })) {
+            self.record_corruption(table);
         }
-        read
+        result
     }
 
     /// Metadata is restored from its copies at once, so only this note tells an operator of the bad disk.
-    fn note_damage(&self, table: Table) {
+    fn record_corruption(&self, table: Table) {
         if matches!(table, Table::Node | Table::Records | Table::Acceptors) {
-            self.had_damaged_metadata.store(true, Ordering::Relaxed);
+            self.had_corrupt_metadata.store(true, Ordering::Relaxed);
         }
     }
 }
@@ -289,12 +291,12 @@ impl Drop for Rows {
     }
 }
 
-fn snapshot(
+fn open_table(
     transaction: &ReadTransaction,
-    side: RowCopy,
+    copy: RowCopy,
     table: Table,
 ) -> Result<Snapshot, ReadError> {
-    transaction.open_table(side.definition(table)).map_err(|e| read_error(table, e))
+    transaction.open_table(copy.definition(table)).map_err(|e| read_error(table, e))
 }
 
 /// Begins a transaction that is durable once it is committed.
@@ -312,7 +314,7 @@ pub(super) fn read_error(table: Table, error: impl Into<redb::Error>) -> ReadErr
     match error.into() {
         redb::Error::Io(error) => ReadError::Disk(error),
         redb::Error::DatabaseClosed => ReadError::Closed,
-        other => ReadError::Damaged { table, why: other.to_string() },
+        other => ReadError::CorruptPage { table, reason: other.to_string() },
     }
 }
 
@@ -322,23 +324,23 @@ pub(super) fn open_error(error: impl Into<redb::Error>) -> OpenError {
             OpenError::NotAStore(error.to_string())
         }
         redb::Error::Io(error) => OpenError::Disk(error),
-        other => OpenError::Damaged(other.to_string()),
+        other => OpenError::Corrupt(other.to_string()),
     }
 }
 
 /// Runs work that may panic on a damaged page; its error or the panic comes back in words.
-pub(super) fn without_panic<T, E: ToString>(
+pub(super) fn catch_panic<T, E: ToString>(
     work: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, String> {
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(result) => result.map_err(|error| error.to_string()),
-        Err(panic) => Err(panic_text(&*panic)),
+        Err(panic) => Err(panic_message(&*panic)),
     }
 }
 
 /// What a caught panic said.
-pub(super) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
-    if let Some(page) = panic.downcast_ref::<DamagedPage>() {
+pub(super) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
+    if let Some(page) = panic.downcast_ref::<CorruptPage>() {
         return page.to_string();
     }
     let text = panic.downcast_ref::<String>().map(String::as_str);

@@ -10,8 +10,8 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::env::{BallastFile, BlockFile, Disk};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::seams::{BallastFile, BlockFile, Disk};
 use thiserror::Error;
 
 /// A store's folder on a real disk, locked against other processes for as long as its files are in use.
@@ -41,7 +41,7 @@ struct SystemFile {
 
 /// Why a file could not be opened.
 #[derive(Debug, Error)]
-pub enum LockedOrIo {
+pub enum DiskOpenError {
     /// Another process has the file open as its store.
     #[error("{} is in use by another process; stop that one first", path.display())]
     Locked {
@@ -68,28 +68,30 @@ impl FileDisk {
     ///
     /// # Errors
     /// When another process holds the lock, or as the operating system says.
-    pub fn open(folder: impl AsRef<Path>) -> Result<Self, LockedOrIo> {
-        let path = folder.as_ref();
-        let failed = |source| LockedOrIo::Io { path: path.to_owned(), source };
+    pub fn open(dir: impl AsRef<Path>) -> Result<Self, DiskOpenError> {
+        let path = dir.as_ref();
+        let io_error = |source| DiskOpenError::Io { path: path.to_owned(), source };
         match DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(failed(error));
+                return Err(io_error(error));
             }
             _ => {}
         }
         let directories = [path, &path.join("..")].map(File::open).into_iter();
-        let directories = directories.collect::<io::Result<_>>().map_err(failed)?;
+        let directories = directories.collect::<io::Result<_>>().map_err(io_error)?;
         let directories = Arc::new(Mutex::new(directories));
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let [tables, journal] = Self::FILES.map(|name| {
-            let file = options.open(path.join(name)).map_err(failed)?;
+            let file = options.open(path.join(name)).map_err(io_error)?;
             match file.try_lock() {
                 Ok(()) => {
                     Ok(Arc::new(SystemFile { file, unsynced_directories: directories.clone() }))
                 }
-                Err(TryLockError::WouldBlock) => Err(LockedOrIo::Locked { path: path.to_owned() }),
-                Err(TryLockError::Error(source)) => Err(failed(source)),
+                Err(TryLockError::WouldBlock) => {
+                    Err(DiskOpenError::Locked { path: path.to_owned() })
+                }
+                Err(TryLockError::Error(source)) => Err(io_error(source)),
             }
         });
         let (tables, journal) = (tables?, journal?);
@@ -101,11 +103,8 @@ impl FileDisk {
     ///
     /// # Errors
     /// As the operating system says; also when a file is missing.
-    pub fn taken_bytes(folder: &Path) -> io::Result<u64> {
-        Self::FILES
-            .iter()
-            .map(|name| Ok(folder.join(name).metadata()?.blocks() * SECTOR_BYTES))
-            .sum()
+    pub fn allocated_bytes(dir: &Path) -> io::Result<u64> {
+        Self::FILES.iter().map(|name| Ok(dir.join(name).metadata()?.blocks() * SECTOR_BYTES)).sum()
     }
 }
 
@@ -125,9 +124,9 @@ impl Disk for FileDisk {
 
 impl BallastFile for SystemBallast {
     fn bytes(&self) -> io::Result<u64> {
-        let file = self.0.as_ref().ok_or(io::ErrorKind::NotFound)?.metadata()?;
+        let metadata = self.0.as_ref().ok_or(io::ErrorKind::NotFound)?.metadata()?;
         // A copy may have the length without the blocks.
-        Ok(file.len().min(file.blocks() * SECTOR_BYTES))
+        Ok(metadata.len().min(metadata.blocks() * SECTOR_BYTES))
     }
 
     fn resize(&self, bytes: u64) -> io::Result<()> {
@@ -170,7 +169,7 @@ impl BlockFile for SystemFile {
         self.file.sync_data()
     }
 
-    fn forget_cache(&self, range: Range<u64>) -> io::Result<()> {
+    fn drop_cache(&self, range: Range<u64>) -> io::Result<()> {
         let Some(len) = NonZeroU64::new(range.end.saturating_sub(range.start)) else {
             return Ok(());
         };
@@ -194,7 +193,7 @@ pub(super) struct GuardedFile {
 
 impl GuardedFile {
     /// The files of the tables and of the journal.
-    pub(super) fn both(disk: &dyn Disk, reserve_bytes: u64) -> [Self; 2] {
+    pub(super) fn pair(disk: &dyn Disk, reserve_bytes: u64) -> [Self; 2] {
         let (has_failed, ballast) =
             (Arc::<AtomicBool>::default(), Arc::new(Ballast::new(disk, reserve_bytes)));
         let guarded =
@@ -216,28 +215,31 @@ impl GuardedFile {
     }
 
     pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.change(|file| self.ballast.with_room(bytes.len(), || file.write(offset, bytes)))
+        self.mutate(|file| self.ballast.retry_on_full(bytes.len(), || file.write(offset, bytes)))
     }
 
     pub(super) fn set_len(&self, len: u64) -> io::Result<()> {
-        self.change(|file| self.ballast.with_room(0, || file.set_len(len)))
+        self.mutate(|file| self.ballast.retry_on_full(0, || file.set_len(len)))
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
-        self.change(|file| file.sync())
+        self.mutate(|file| file.sync())
     }
 
     /// Makes what is read from some ranges durable, whatever became of the last process. One that was killed has left
     /// writes without an fsync. After a failed fsync Linux still shows the pages that it could not write, and no later
     /// fsync writes them [R56].
-    pub(super) fn settle(&self, ranges: impl IntoIterator<Item = Range<u64>>) -> io::Result<()> {
+    pub(super) fn sync_and_drop_cache(
+        &self,
+        ranges: impl IntoIterator<Item = Range<u64>>,
+    ) -> io::Result<()> {
         /// The cache holds pages in groups of up to 2 MiB, and keeps a group that reaches out of the range.
         const MARGIN_BYTES: u64 = 2 << 20;
         self.sync()?;
         for Range { start, end } in
-            ranges.into_iter().filter(|_| rule_on(Rule::StartsDistrustTheCache))
+            ranges.into_iter().filter(|_| rule_on(Rule::StartupDropsPageCache))
         {
-            self.file.forget_cache(start.saturating_sub(MARGIN_BYTES)..end + MARGIN_BYTES)?;
+            self.file.drop_cache(start.saturating_sub(MARGIN_BYTES)..end + MARGIN_BYTES)?;
         }
         Ok(())
     }
@@ -249,7 +251,7 @@ impl GuardedFile {
         }
     }
 
-    fn change(&self, work: impl FnOnce(&dyn BlockFile) -> io::Result<()>) -> io::Result<()> {
+    fn mutate(&self, work: impl FnOnce(&dyn BlockFile) -> io::Result<()>) -> io::Result<()> {
         if self.has_failed.load(Ordering::Acquire) {
             return Err(io::Error::other("the disk has failed before"));
         }
@@ -263,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_it_wrote_and_nothing_past_the_end() {
+    fn reads_return_written_data_and_fail_past_the_end() {
         let directory = tempfile::tempdir().unwrap();
         let disk = FileDisk::open(directory.path().join("store")).unwrap().journal();
         assert!(disk.is_empty().unwrap());
@@ -279,20 +281,20 @@ mod tests {
     }
 
     #[test]
-    fn a_discarded_range_takes_no_blocks() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = FileDisk::open(folder.path()).unwrap().journal();
+    fn discard_frees_blocks() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = FileDisk::open(dir.path()).unwrap().journal();
         file.write(0, &vec![7; 4 << 20]).and_then(|()| file.sync()).unwrap();
         file.discard(0, 3 << 20).and_then(|()| file.sync()).unwrap();
         assert_eq!(file.len().unwrap(), 4 << 20);
-        assert!(FileDisk::taken_bytes(folder.path()).unwrap() < 2 << 20);
+        assert!(FileDisk::allocated_bytes(dir.path()).unwrap() < 2 << 20);
     }
 
     #[test]
-    fn the_ballast_takes_blocks_also_where_a_copy_has_only_its_length() {
-        let folder = tempfile::tempdir().unwrap();
-        File::create(folder.path().join(FileDisk::BALLAST)).unwrap().set_len(8 << 20).unwrap();
-        let ballast = FileDisk::open(folder.path()).unwrap().ballast();
+    fn sparse_ballast_file_is_reallocated() {
+        let dir = tempfile::tempdir().unwrap();
+        File::create(dir.path().join(FileDisk::BALLAST)).unwrap().set_len(8 << 20).unwrap();
+        let ballast = FileDisk::open(dir.path()).unwrap().ballast();
         assert_eq!(ballast.bytes().unwrap(), 0);
         for bytes in [8 << 20, 1 << 20, 0] {
             ballast.resize(bytes).unwrap();
@@ -301,19 +303,19 @@ mod tests {
     }
 
     #[test]
-    fn a_second_opener_is_told_that_the_file_is_in_use() {
+    fn second_open_fails_while_locked() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("store");
         let first = FileDisk::open(&path).unwrap();
-        assert!(matches!(FileDisk::open(&path), Err(LockedOrIo::Locked { .. })));
+        assert!(matches!(FileDisk::open(&path), Err(DiskOpenError::Locked { .. })));
         drop(first);
         FileDisk::open(&path).unwrap();
     }
 
     #[test]
-    fn a_missing_directory_is_an_error() {
+    fn missing_parent_directory_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
-        let lost = FileDisk::open(directory.path().join("no/store"));
-        assert!(matches!(lost, Err(LockedOrIo::Io { .. })));
+        let result = FileDisk::open(directory.path().join("no/store"));
+        assert!(matches!(result, Err(DiskOpenError::Io { .. })));
     }
 }

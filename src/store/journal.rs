@@ -6,7 +6,7 @@
 
 use super::codec::Extent;
 use super::disk::GuardedFile;
-use super::memtable::{Changes, absorb};
+use super::memtable::{Changes, merge_into};
 use super::record::{self, JournalRecord, PAGE, StoreId};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -14,10 +14,10 @@ use std::io;
 /// What the first page has twice, in front of the store's id: in each of its halves.
 const MAGIC: [u8; 16] = *b"tertulia journal";
 /// An fsync that allocates blocks takes twice as long. Records of up to this size would notice. So the last of
-/// [`SHORT_RUN`] in a row has [`FILL_BYTES`] of zeros written behind it when it comes to new blocks.
+/// [`SHORT_RUN_MIN`] in a row has [`FILL_BYTES`] of zeros written behind it when it comes to new blocks.
 const SHORT_BYTES_MAX: usize = 16 << 10;
 /// Under load short records come between long ones, and zeros would only double the bytes written.
-const SHORT_RUN: u32 = 16;
+const SHORT_RUN_MIN: u32 = 16;
 const FILL_BYTES: u64 = 256 << 10;
 /// Bytes that one system call gives back to the disk. Commits wait for that call: 10 ms or more for a whole segment.
 const DISCARD_BYTES_MAX: u64 = 1 << 20;
@@ -43,7 +43,7 @@ pub(super) struct Unapplied {
     /// Above the number of every record that was found, also of a torn one.
     pub(super) next_record: u64,
     /// A durable record does not open any more: what it changed is unknown.
-    pub(super) is_some_lost: bool,
+    pub(super) has_lost_records: bool,
 }
 
 /// The journal's file. Clones are the same journal.
@@ -91,15 +91,15 @@ impl Journal {
         let mut stored = vec![0; len as usize];
         match self.file.read(offset, &mut stored) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(Vec::new()),
-            read => read.map(|()| stored),
+            result => result.map(|()| stored),
         }
     }
 
-    /// The records of a segment from the number `least` on. What is left of earlier rounds has lower numbers.
+    /// The records of a segment from the number `min_number` on. What is left of earlier rounds has lower numbers.
     pub(super) fn records(
         &self,
         segment: SegmentNumber,
-        least: u64,
+        min_number: u64,
     ) -> io::Result<Vec<JournalRecord>> {
         let start = self.start_of(segment);
         let mut bytes =
@@ -107,10 +107,11 @@ impl Journal {
         if !bytes.is_empty() {
             self.file.read(start, &mut bytes)?;
         }
-        let (mut at, mut records) = (0, Vec::new());
-        while at < bytes.len() {
-            let found = record::parse(&self.id, least, &bytes[at..], start + at as u64);
-            at += found.as_ref().map_or(PAGE, |record| record.bytes);
+        let (mut offset, mut records) = (0, Vec::new());
+        while offset < bytes.len() {
+            let found =
+                record::parse(&self.id, min_number, &bytes[offset..], start + offset as u64);
+            offset += found.as_ref().map_or(PAGE, |record| record.bytes);
             records.extend(found);
         }
         Ok(records)
@@ -120,47 +121,47 @@ impl Journal {
     pub(super) fn replay(&self, position: &JournalPosition) -> io::Result<Unapplied> {
         // Records are written nowhere else.
         let starts = position.open.map(|segment| self.start_of(segment));
-        self.file.settle(starts.map(|start| start..start + self.segment_bytes))?;
+        self.file.sync_and_drop_cache(starts.map(|start| start..start + self.segment_bytes))?;
         let mut records = self.records(position.open[0], position.next_record)?;
         records.extend(self.records(position.open[1], position.next_record)?);
         let last = records.iter().map(|record| record.number).max();
-        let mut lacking = Unapplied { next_record: position.next_record, ..Unapplied::default() };
-        for JournalRecord { number, changes, is_whole, .. } in records {
-            if number < lacking.next_record {
+        let mut unapplied = Unapplied { next_record: position.next_record, ..Unapplied::default() };
+        for JournalRecord { number, changes, is_intact, .. } in records {
+            if number < unapplied.next_record {
                 continue;
             }
             // A record or a seal is written only after the record before it is durable.
-            lacking.is_some_lost |= number > lacking.next_record;
-            lacking.next_record = number + u64::from(!changes.is_empty());
+            unapplied.has_lost_records |= number > unapplied.next_record;
+            unapplied.next_record = number + u64::from(!changes.is_empty());
             // So only the last one can have been torn by a power cut; in others a bad payload is damage.
-            if is_whole || Some(number) < last {
-                absorb(&mut lacking.changes, changes);
+            if is_intact || Some(number) < last {
+                merge_into(&mut unapplied.changes, changes);
             }
         }
-        Ok(lacking)
+        Ok(unapplied)
     }
 
     /// Gives the disk a free segment back in pieces, between which commits can go on.
     pub(super) fn discard(&self, segment: SegmentNumber) {
-        for at in (0..self.segment_bytes).step_by(DISCARD_BYTES_MAX as usize) {
-            let bytes = DISCARD_BYTES_MAX.min(self.segment_bytes - at);
-            self.file.discard(self.start_of(segment) + at, bytes);
+        for offset in (0..self.segment_bytes).step_by(DISCARD_BYTES_MAX as usize) {
+            let bytes = DISCARD_BYTES_MAX.min(self.segment_bytes - offset);
+            self.file.discard(self.start_of(segment) + offset, bytes);
         }
     }
 
     /// Gives the disk all segments back that are not among the `used` ones, which come in order. Where the file
     /// system has no holes, only the end of the file is given back.
     pub(super) fn trim(&self, used: impl Iterator<Item = SegmentNumber>) -> io::Result<()> {
-        let mut free = self.start_of(0);
+        let mut free_start = self.start_of(0);
         for segment in used {
             let start = self.start_of(segment);
-            if start > free {
-                self.file.discard(free, start - free);
+            if start > free_start {
+                self.file.discard(free_start, start - free_start);
             }
-            free = start + self.segment_bytes;
+            free_start = start + self.segment_bytes;
         }
         // One page stays behind the first: a journal that was used must not pass for a new one.
-        let end = free.max(2 * PAGE as u64);
+        let end = free_start.max(2 * PAGE as u64);
         if self.file.len()? > end { self.file.set_len(end) } else { Ok(()) }
     }
 }
@@ -179,7 +180,7 @@ pub(super) struct Appender {
     /// The segment before: if none of its payloads is left, it comes next.
     previous: Option<FilledSegment>,
     /// Where the next record begins within the current segment.
-    at: u64,
+    write_offset: u64,
     next_record: u64,
     is_sealed: bool,
     /// How many of the last records in a row were short.
@@ -191,7 +192,15 @@ impl Appender {
     pub(super) fn new(journal: Journal, position: &JournalPosition) -> Self {
         let current = FilledSegment { segment: position.open[0], filled: 0 };
         let next_record = position.next_record;
-        Self { journal, current, previous: None, at: 0, next_record, is_sealed: true, short_run: 0 }
+        Self {
+            journal,
+            current,
+            previous: None,
+            write_offset: 0,
+            next_record,
+            is_sealed: true,
+            short_run: 0,
+        }
     }
 
     pub(super) fn next_record(&self) -> u64 {
@@ -200,36 +209,37 @@ impl Appender {
 
     /// Whether the current segment has no record yet.
     pub(super) fn is_empty(&self) -> bool {
-        self.at == 0
+        self.write_offset == 0
     }
 
     /// Whether the current segment has room for a record of so many bytes, and for its seal.
     pub(super) fn fits(&self, bytes: usize) -> bool {
-        self.at + (bytes + PAGE) as u64 <= self.journal.segment_bytes
+        self.write_offset + (bytes + PAGE) as u64 <= self.journal.segment_bytes
     }
 
     /// Goes on at the beginning of another segment.
     pub(super) fn switch(&mut self, segment: SegmentNumber) {
-        let again = self.previous.replace(self.current).filter(|it| it.segment == segment);
-        self.current = again.unwrap_or(FilledSegment { segment, filled: 0 });
-        (self.at, self.is_sealed) = (0, true);
+        let reused =
+            self.previous.replace(self.current).filter(|previous| previous.segment == segment);
+        self.current = reused.unwrap_or(FilledSegment { segment, filled: 0 });
+        (self.write_offset, self.is_sealed) = (0, true);
     }
 
     /// Makes a commit durable that [fits](Self::fits). Its changes point to their payloads afterwards.
     pub(super) fn append(&mut self, changes: &mut Changes) -> io::Result<()> {
-        let offset = self.journal.start_of(self.current.segment) + self.at;
+        let offset = self.journal.start_of(self.current.segment) + self.write_offset;
         let mut bytes = record::encode(&self.journal.id, self.next_record, changes, offset);
-        let end = self.at + bytes.len() as u64;
+        let end = self.write_offset + bytes.len() as u64;
         let is_short = bytes.len() <= SHORT_BYTES_MAX;
         self.short_run = if is_short { self.short_run.saturating_add(1) } else { 0 };
-        if end >= self.current.filled && self.short_run >= SHORT_RUN {
+        if end >= self.current.filled && self.short_run >= SHORT_RUN_MIN {
             self.current.filled = (end + FILL_BYTES).min(self.journal.segment_bytes);
-            bytes.resize((self.current.filled - self.at) as usize, 0);
+            bytes.resize((self.current.filled - self.write_offset) as usize, 0);
         }
         self.current.filled = self.current.filled.max(end);
         self.journal.file.write(offset, &bytes)?;
         self.journal.file.sync()?;
-        (self.at, self.next_record, self.is_sealed) = (end, self.next_record + 1, false);
+        (self.write_offset, self.next_record, self.is_sealed) = (end, self.next_record + 1, false);
         Ok(())
     }
 
@@ -239,7 +249,7 @@ impl Appender {
         if std::mem::replace(&mut self.is_sealed, true) {
             return Ok(());
         }
-        let offset = self.journal.start_of(self.current.segment) + self.at;
+        let offset = self.journal.start_of(self.current.segment) + self.write_offset;
         let seal = record::encode(&self.journal.id, self.next_record, &mut Changes::new(), offset);
         self.journal.file.write(offset, &seal)
     }

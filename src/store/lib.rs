@@ -9,7 +9,7 @@
 //!
 //! A resolved [`Ticket`] means that its rows are durable, along with everything submitted earlier. A submission is
 //! stored completely or not at all, and a read never returns a value other than the one written. Every page of the
-//! tables is verified, so damage never makes a row look absent unless [`OpenStore::has_lost`] says so. The store does
+//! tables is verified, so damage never makes a row look absent unless [`OpenStore::has_data_loss`] says so. The store does
 //! not detect a page that is stale together with its checksum (a disk that lost acknowledged writes). After an error,
 //! it is unknown whether the last batch was stored.
 #![forbid(unsafe_code)]
@@ -24,8 +24,8 @@ mod journal;
 mod memtable;
 mod mirror;
 mod online_rebuild;
+mod open;
 mod open_error;
-mod opening;
 mod page_checksum;
 mod page_map;
 mod paged_file;
@@ -40,17 +40,17 @@ mod space;
 mod testing;
 mod writer;
 
-pub use ballast::is_lack_of_room;
+pub use ballast::is_out_of_space;
 pub use codec::Row;
-pub use disk::{FileDisk, LockedOrIo};
-pub use online_rebuild::{CacheCheck, Survey};
+pub use disk::{DiskOpenError, FileDisk};
+pub use online_rebuild::{CacheCheck, LossReport};
 pub use open_error::OpenError;
 pub use queue::{Flush, Ticket};
 pub use rebuild::LostRange;
 pub use settings::StoreSettings;
-pub use space::{Admission, NoRoom, WriteClass};
+pub use space::{Admission, NoSpace, WriteClass};
 #[cfg(any(test, feature = "checks"))]
-pub use testing::{scratch, scratch_at, small};
+pub use testing::{scratch, scratch_at, small_settings};
 
 use checkpoint::Checkpointer;
 use database::Rows;
@@ -62,7 +62,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tertulia_base::seams::{Disk, Spawn};
+use tertulia_base::env::{Disk, Spawn};
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 use writer::{StoreState, Submission, SweepStep, Writer, WriterCommand};
@@ -85,11 +85,11 @@ pub enum Table {
     /// Delivery attempts.
     Attempts,
     /// Messages that a reader of a topic is not done with.
-    Open,
+    Pending,
     /// Times and groups of messages.
-    Marks,
+    DeliveryMeta,
     /// Keyed messages that are remembered.
-    Identities,
+    DedupKeys,
     /// Promises and acceptances of this node as an acceptor of records.
     Acceptors,
 }
@@ -103,9 +103,9 @@ impl Table {
         Self::Sizes,
         Self::Grants,
         Self::Attempts,
-        Self::Open,
-        Self::Marks,
-        Self::Identities,
+        Self::Pending,
+        Self::DeliveryMeta,
+        Self::DedupKeys,
         Self::Acceptors,
     ];
 
@@ -124,9 +124,9 @@ impl Table {
             Self::Sizes => "sizes",
             Self::Grants => "grants",
             Self::Attempts => "attempts",
-            Self::Open => "open",
-            Self::Marks => "marks",
-            Self::Identities => "identities",
+            Self::Pending => "open",
+            Self::DeliveryMeta => "marks",
+            Self::DedupKeys => "identities",
             Self::Acceptors => "acceptors",
         }
     }
@@ -166,9 +166,9 @@ impl RowOp {
     }
 }
 
-/// The write after which the store counts as complete again: [`OpenStore::has_lost`] is false.
+/// The write after which the store counts as complete again: [`OpenStore::has_data_loss`] is false.
 #[must_use]
-pub fn complete() -> RowOp {
+pub fn clear_data_loss() -> RowOp {
     RowOp::Delete { table: Table::Node, key: schema::LOST_KEY.to_vec() }
 }
 
@@ -188,7 +188,7 @@ pub struct StoreOptions {
 /// absence.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("a row of table {} is corrupt", table.name())]
-pub struct Corrupt {
+pub struct CorruptRow {
     /// Its table.
     pub table: Table,
     /// Its key.
@@ -200,14 +200,14 @@ pub struct Corrupt {
 pub enum ReadError {
     /// The row is corrupt.
     #[error(transparent)]
-    Corrupt(#[from] Corrupt),
+    Corrupt(#[from] CorruptRow),
     /// A page of the table is damaged or unreadable.
-    #[error("table {} is damaged: {why}", table.name())]
-    Damaged {
+    #[error("table {} is damaged: {reason}", table.name())]
+    CorruptPage {
         /// The table being read.
         table: Table,
         /// What was seen.
-        why: String,
+        reason: String,
     },
     /// The disk failed to read a payload.
     #[error("the disk failed to read: {0}")]
@@ -223,7 +223,7 @@ pub enum ReadError {
 pub struct StoreClosed;
 
 /// A key and its row, or that it is corrupt.
-pub type ScannedRow = (Vec<u8>, Result<Row, Corrupt>);
+pub type ScannedRow = (Vec<u8>, Result<Row, CorruptRow>);
 
 /// A key and how many bytes its row has, if it is sound.
 pub type ScannedKey = (Vec<u8>, Option<usize>);
@@ -258,11 +258,11 @@ impl OpenStore {
         self.rows.scan(table, (from, to), limit)
     }
 
-    /// Whether something was lost that the store had called durable, since it was last [`complete`].
+    /// Whether something was lost that the store had called durable, since it was last [`clear_data_loss`].
     ///
     /// # Errors
     /// As [`Store::get`].
-    pub fn has_lost(&self) -> Result<bool, ReadError> {
+    pub fn has_data_loss(&self) -> Result<bool, ReadError> {
         Ok(self.get(Table::Node, schema::LOST_KEY)?.is_some())
     }
 
@@ -287,11 +287,12 @@ impl OpenStore {
                 options.reserve_bytes,
             )),
             last_commit: AtomicU64::new(last_commit),
-            last_word: AtomicU64::new(last_commit),
+            last_external_commit: AtomicU64::new(last_commit),
             failed: watch::Sender::new(false),
         });
-        let (queue, ended) = Writer::start(spawn, shared.clone(), self.checkpointer, options.stamp);
-        Store { shared, queue, ended }
+        let (queue, stopped) =
+            Writer::start(spawn, shared.clone(), self.checkpointer, options.stamp);
+        Store { shared, queue, stopped }
     }
 }
 
@@ -301,7 +302,7 @@ impl OpenStore {
 pub struct Store {
     shared: Arc<StoreState>,
     queue: QueueSender,
-    ended: watch::Receiver<()>,
+    stopped: watch::Receiver<()>,
 }
 
 impl Store {
@@ -311,7 +312,7 @@ impl Store {
     /// # Errors
     /// See [`OpenError`].
     pub fn open(disk: Arc<dyn Disk>, settings: &StoreSettings) -> Result<OpenStore, OpenError> {
-        let (rows, checkpointer) = opening::open(&*disk, settings)?;
+        let (rows, checkpointer) = open::open(&*disk, settings)?;
         Ok(OpenStore { rows, checkpointer })
     }
 
@@ -320,10 +321,10 @@ impl Store {
     /// # Errors
     /// See [`OpenError`].
     pub fn compact(disk: &dyn Disk, settings: &StoreSettings) -> Result<(), OpenError> {
-        let (rows, checkpointer) = opening::open(disk, settings)?;
+        let (rows, checkpointer) = open::open(disk, settings)?;
         // Also the open segments: the tables lack nothing of them.
-        rows.journal.trim(checkpointer.closed())?;
-        rows.compact().and_then(|()| rows.close()).map_err(OpenError::Damaged)?;
+        rows.journal.trim(checkpointer.closed_segments())?;
+        rows.compact().and_then(|()| rows.close()).map_err(OpenError::Corrupt)?;
         rows.journal.file.ballast.refill(0);
         Ok(())
     }
@@ -331,8 +332,8 @@ impl Store {
     /// Reserves room for ops of so many bytes ([`RowOp::bytes`]), before they are submitted. Never waits.
     ///
     /// # Errors
-    /// [`NoRoom`], and then nothing was done.
-    pub fn admit(&self, class: WriteClass, bytes: usize) -> Result<Admission, NoRoom> {
+    /// [`NoSpace`], and then nothing was done.
+    pub fn admit(&self, class: WriteClass, bytes: usize) -> Result<Admission, NoSpace> {
         self.shared.space.admit(class, bytes)
     }
 
@@ -351,9 +352,9 @@ impl Store {
     /// Whether a damaged page, or a damaged row about users, names or the node itself, was found since the store was
     /// opened.
     #[must_use]
-    pub fn had_damaged_metadata(&self) -> bool {
+    pub fn had_corrupt_metadata(&self) -> bool {
         let rows = &self.shared.rows;
-        rows.had_damaged_metadata.load(Ordering::Relaxed) || rows.file.needs_rebuild()
+        rows.had_corrupt_metadata.load(Ordering::Relaxed) || rows.file.needs_rebuild()
     }
 
     /// Queues ops that become durable together. Never waits; the order of calls is the order of
@@ -362,8 +363,8 @@ impl Store {
         self.send(Some(admission), ops, false)
     }
 
-    /// Like [`Store::submit`], for rows on which no answer depends: [`Store::last_word`] does not change.
-    pub fn note(&self, admission: Admission, ops: Vec<RowOp>) -> Ticket {
+    /// Like [`Store::submit`], for rows on which no answer depends: [`Store::last_external_commit`] does not change.
+    pub fn submit_internal(&self, admission: Admission, ops: Vec<RowOp>) -> Ticket {
         self.send(Some(admission), ops, true)
     }
 
@@ -371,10 +372,10 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreClosed`].
-    pub async fn durable(&self, ticket: Ticket, flush: Flush) -> Result<u64, StoreClosed> {
+    pub async fn wait_durable(&self, ticket: Ticket, flush: Flush) -> Result<u64, StoreClosed> {
         match flush {
             Flush::Now => ticket.await,
-            Flush::Within(time) => self.queue.wake_within(time, ticket).await,
+            Flush::Within(max_delay) => self.queue.wake_within(max_delay, ticket).await,
         }
     }
 
@@ -400,22 +401,22 @@ impl Store {
         assert_ne!(table, Table::Node, "the node's own rows have a mirror");
         let mut from = Some(prefix.to_vec());
         while let Some(key) = from {
-            let (done, rest) = oneshot::channel();
-            let step = SweepStep { table, prefix: prefix.to_vec(), from: key, done };
+            let (reply_tx, next_key) = oneshot::channel();
+            let step = SweepStep { table, prefix: prefix.to_vec(), from: key, reply_tx };
             self.queue.send(WriterCommand::Sweep(step), Flush::Now)?;
-            from = rest.await.map_err(|_| StoreClosed)?;
-            if from.is_some() && !self.shared.space.is_tight() {
+            from = next_key.await.map_err(|_| StoreClosed)?;
+            if from.is_some() && !self.shared.space.is_nearly_full() {
                 tokio::time::sleep(pause).await;
             }
         }
         Ok(())
     }
 
-    fn send(&self, admission: Option<Admission>, ops: Vec<RowOp>, is_note: bool) -> Ticket {
-        let (done, ticket) = oneshot::channel();
+    fn send(&self, admission: Option<Admission>, ops: Vec<RowOp>, is_internal: bool) -> Ticket {
+        let (reply_tx, ticket) = oneshot::channel();
         let bytes = ops.iter().map(RowOp::bytes).sum();
         let flush = admission.as_ref().map_or(Flush::Now, |admission| admission.flush);
-        let submission = Submission { ops, bytes, admission, is_note, done };
+        let submission = Submission { ops, bytes, admission, is_internal, reply_tx };
         // A writer that stopped drops it, which resolves the ticket.
         let _ = self.queue.send(WriterCommand::Submit(submission), flush);
         Ticket(ticket)
@@ -456,7 +457,8 @@ impl Store {
         to: Bound<&[u8]>,
         limit: usize,
     ) -> Result<Vec<ScannedKey>, ReadError> {
-        let rows = self.shared.rows.scan_in((RowCopy::Table, table), (from, to), limit, |it| it)?;
+        let rows =
+            self.shared.rows.scan_in((RowCopy::Table, table), (from, to), limit, |size| size)?;
         Ok(rows.into_iter().map(|(key, size)| (key, size.ok())).collect())
     }
 
@@ -469,8 +471,8 @@ impl Store {
     /// The number of the last durable commit on which an answer may depend: one with more in it than
     /// [notes](Store::note).
     #[must_use]
-    pub fn last_word(&self) -> u64 {
-        self.shared.last_word.load(Ordering::Acquire)
+    pub fn last_external_commit(&self) -> u64 {
+        self.shared.last_external_commit.load(Ordering::Acquire)
     }
 
     /// True once a write or fsync failed: the process must end [R7].
@@ -484,7 +486,7 @@ impl Store {
     pub async fn close(mut self) {
         // An error means that it is closing already; its end is waited for all the same.
         let _ = self.queue.send(WriterCommand::Close, Flush::Now);
-        while self.ended.changed().await.is_ok() {}
+        while self.stopped.changed().await.is_ok() {}
     }
 }
 

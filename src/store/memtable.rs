@@ -1,7 +1,7 @@
 //! The rows that are durable in the journal and not yet in the tables. A read looks here first.
 
 use super::Table;
-use super::codec::{Extent, SoundValue};
+use super::codec::{Extent, VerifiedValue};
 use super::search::{KeyRange, is_below};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,16 +11,16 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RowValue {
     /// Its tag and bytes.
-    Here(u8, Vec<u8>),
+    Inline(u8, Vec<u8>),
     /// Only the values of [`Table::Messages`] stay in the journal.
     InJournal(Extent),
 }
 
 impl RowValue {
-    pub(super) fn as_sound(&self) -> SoundValue<'_> {
+    pub(super) fn as_verified(&self) -> VerifiedValue<'_> {
         match self {
-            Self::Here(tag, bytes) => SoundValue::Here(*tag, bytes),
-            Self::InJournal(extent) => SoundValue::InJournal(*extent),
+            Self::Inline(tag, bytes) => VerifiedValue::Inline(*tag, bytes),
+            Self::InJournal(extent) => VerifiedValue::InJournal(*extent),
         }
     }
 }
@@ -31,7 +31,7 @@ pub(super) type TableChanges = BTreeMap<Vec<u8>, Option<RowValue>>;
 pub(super) type Changes = BTreeMap<Table, TableChanges>;
 
 /// Adds later changes to earlier ones.
-pub(super) fn absorb(earlier: &mut Changes, later: Changes) {
+pub(super) fn merge_into(earlier: &mut Changes, later: Changes) {
     for (table, rows) in later {
         earlier.entry(table).or_default().extend(rows);
     }
@@ -49,7 +49,7 @@ pub(super) struct Memtable {
 impl Memtable {
     /// Adds a commit; returns how many rows the active segment has changed by now.
     pub(super) fn insert(&mut self, changes: Changes) -> usize {
-        absorb(&mut self.active, changes);
+        merge_into(&mut self.active, changes);
         self.active.values().map(BTreeMap::len).sum()
     }
 

@@ -53,13 +53,13 @@ pub(super) fn put_rows(
     rows: &TableChanges,
 ) -> Result<(), redb::Error> {
     for copy in [RowCopy::Table, RowCopy::Mirror] {
-        let mut open = transaction.open_table(copy.definition(Table::Node))?;
+        let mut target = transaction.open_table(copy.definition(Table::Node))?;
         for (key, row) in rows {
-            let Some(RowValue::Here(tag, bytes)) = row else {
-                open.remove(&key[..])?;
+            let Some(RowValue::Inline(tag, bytes)) = row else {
+                target.remove(&key[..])?;
                 continue;
             };
-            let mut stored = open.insert_reserve(&key[..], HEADER_BYTES + bytes.len())?;
+            let mut stored = target.insert_reserve(&key[..], HEADER_BYTES + bytes.len())?;
             codec::encode_into(stored.as_mut(), key, copy.tag(*tag), bytes);
         }
     }

@@ -1,10 +1,10 @@
 //! Rebuilds damaged tables while the store runs [R8].
 //!
-//! No lost ranges are recorded here. The caller first gets a [`Survey`] of what would be lost, makes durable that it
+//! No lost ranges are recorded here. The caller first gets a [`LossReport`] of what would be lost, makes durable that it
 //! does not rely on those rows, and only then asks for the rebuild.
 
-use super::database::{Rows, without_panic};
-use super::paged_file::BLOCK;
+use super::database::{Rows, catch_panic};
+use super::paged_file::BLOCK_BYTES;
 use super::queue::Flush;
 use super::rebuild::{self, LostRange};
 use super::writer::WriterCommand;
@@ -14,11 +14,11 @@ use tokio::sync::oneshot;
 
 /// What a rebuild would lose.
 #[derive(Debug)]
-pub struct Survey {
+pub struct LossReport {
     /// The ranges of keys in damaged pages.
     pub ranges: Vec<LostRange>,
     /// How many damaged pages were known before the survey. The ranges cover all of these.
-    damaged_pages: usize,
+    corrupt_pages: usize,
 }
 
 /// Pages that [`Store::verify_cached`] reads in one call.
@@ -37,26 +37,26 @@ pub enum CacheCheck {
     /// No page is left.
     Done,
     /// A page is damaged, and the next call skips it. The cache hides it from a rebuild until the store is opened again.
-    Damaged,
+    Corrupt,
 }
 
 /// A call of [`Store::rebuild`], for the thread of the checkpoints.
 pub(super) struct RebuildJob {
-    survey: Survey,
-    done: oneshot::Sender<bool>,
+    report: LossReport,
+    reply_tx: oneshot::Sender<bool>,
 }
 
 impl RebuildJob {
     /// After an error the store must fail.
     pub(super) fn run(self, rows: &Rows) -> Result<(), String> {
-        let is_current = || rows.file.damaged_pages() == self.survey.damaged_pages;
-        let is_damaged = |table: &Table| self.survey.ranges.iter().any(|it| it.is_in(*table));
+        let is_current = || rows.file.corrupt_pages() == self.report.corrupt_pages;
+        let is_corrupt = |table: &Table| self.report.ranges.iter().any(|range| range.is_in(*table));
         let mut is_outdated = !is_current();
         if !is_outdated {
-            let rebuilt = without_panic(|| {
+            let result = catch_panic(|| {
                 let snapshot = rows.snapshot()?;
                 rows.commit(|transaction| {
-                    for table in Table::ALL.into_iter().filter(is_damaged) {
+                    for table in Table::ALL.into_iter().filter(is_corrupt) {
                         rebuild::replace(&snapshot, transaction, table)?;
                     }
                     is_outdated = !is_current();
@@ -67,30 +67,30 @@ impl RebuildJob {
                 })
             });
             if !is_outdated {
-                rebuilt?;
-                rows.had_damaged_metadata.store(true, Ordering::Relaxed);
+                result?;
+                rows.had_corrupt_metadata.store(true, Ordering::Relaxed);
                 rows.file.set_needs_rebuild(false).map_err(|error| error.to_string())?;
             }
         }
-        let _ = self.done.send(!is_outdated);
+        let _ = self.reply_tx.send(!is_outdated);
         Ok(())
     }
 }
 
 impl OpenStore {
     /// Reads all tables, so that the next open rebuilds those that have damaged pages. Blocks for long.
-    pub fn find_damaged_pages(&self) {
+    pub fn find_corrupt_pages(&self) {
         // Whatever ends the walk early has been recorded, or fails the next open.
-        let _ = without_panic(|| rebuild::survey(&self.rows.snapshot()?));
+        let _ = catch_panic(|| rebuild::assess_loss(&self.rows.snapshot()?));
     }
 }
 
 impl Store {
     /// How many damaged pages this process has found; `None`: the tables need no rebuild.
     #[must_use]
-    pub fn pending_damage(&self) -> Option<usize> {
+    pub fn pending_corruption(&self) -> Option<usize> {
         let file = &self.shared.rows.file;
-        file.needs_rebuild().then(|| file.damaged_pages())
+        file.needs_rebuild().then(|| file.corrupt_pages())
     }
 
     /// Reads again the pages for which the disk returned errors. Returns how many still fail. Blocks.
@@ -110,22 +110,22 @@ impl Store {
                 Err(_) => {
                     // If this write fails, the next process finds the page again.
                     let _ = file.set_needs_rebuild(true);
-                    return CacheCheck::Damaged;
+                    return CacheCheck::Corrupt;
                 }
             }
         }
-        CacheCheck::More { bytes: blocks * BLOCK, next }
+        CacheCheck::More { bytes: blocks * BLOCK_BYTES, next }
     }
 
     /// Reads all tables to find what a rebuild would lose. Blocks for long.
     ///
     /// # Errors
     /// The reason, as a text for operators.
-    pub fn survey(&self) -> Result<Survey, String> {
+    pub fn assess_loss(&self) -> Result<LossReport, String> {
         let rows = &self.shared.rows;
-        let damaged_pages = rows.file.damaged_pages();
-        let ranges = without_panic(|| rebuild::survey(&rows.snapshot()?))?;
-        Ok(Survey { ranges, damaged_pages })
+        let corrupt_pages = rows.file.corrupt_pages();
+        let ranges = catch_panic(|| rebuild::assess_loss(&rows.snapshot()?))?;
+        Ok(LossReport { ranges, corrupt_pages })
     }
 
     /// Replaces the damaged tables, after which rows in the survey's ranges are simply absent. `false`: nothing was
@@ -136,10 +136,10 @@ impl Store {
     ///
     /// # Panics
     /// If a range is in [`Table::Node`], which only a start repairs.
-    pub async fn rebuild(&self, survey: Survey) -> Result<bool, StoreClosed> {
-        assert!(!survey.ranges.iter().any(|range| range.is_in(Table::Node)));
-        let (done, rebuilt) = oneshot::channel();
-        self.queue.send(WriterCommand::Rebuild(RebuildJob { survey, done }), Flush::Now)?;
-        rebuilt.await.map_err(|_| StoreClosed)
+    pub async fn rebuild(&self, report: LossReport) -> Result<bool, StoreClosed> {
+        assert!(!report.ranges.iter().any(|range| range.is_in(Table::Node)));
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.queue.send(WriterCommand::Rebuild(RebuildJob { report, reply_tx }), Flush::Now)?;
+        reply_rx.await.map_err(|_| StoreClosed)
     }
 }

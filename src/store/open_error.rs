@@ -7,12 +7,14 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// A later version of the program wrote it.
-    #[error("the store has schema {found}, newer than {known}; start the version that wrote it")]
+    #[error(
+        "the store has schema {found}, newer than {supported}; start the version that wrote it"
+    )]
     NewerSchema {
         /// The schema of the file.
         found: u32,
         /// The newest this program knows.
-        known: u32,
+        supported: u32,
     },
     /// A development build wrote it, in a format that no release reads.
     #[error(
@@ -29,7 +31,7 @@ pub enum OpenError {
     #[error(
         "the store is damaged ({0}); restore a copy, or move it away and start with an empty one"
     )]
-    Damaged(String),
+    Corrupt(String),
     /// The disk failed.
     #[error("the disk failed: {0}; read the kernel's log, and mount the file system anew")]
     Disk(#[from] io::Error),

@@ -15,20 +15,20 @@ const ZEROS: [u8; 64] = [0; 64];
 
 /// The checksum of the first `len` bytes of a page. A `len` of 0 matches nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Prefix {
+struct PrefixChecksum {
     len: u32,
     crc: u32,
 }
 
-impl Prefix {
-    fn of(offset: u64, page: &[u8], len: usize) -> Self {
+impl PrefixChecksum {
+    fn compute(offset: u64, page: &[u8], len: usize) -> Self {
         let address = (u128::from(offset) << 64 | page.len() as u128).to_le_bytes();
         Self { len: len as u32, crc: crc32c::crc32c_append(crc32c::crc32c(&address), &page[..len]) }
     }
 
     fn matches(self, offset: u64, page: &[u8]) -> bool {
         let len = self.len as usize;
-        (1..=page.len()).contains(&len) && Self::of(offset, page, len) == self
+        (1..=page.len()).contains(&len) && Self::compute(offset, page, len) == self
     }
 }
 
@@ -36,34 +36,35 @@ impl Prefix {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PageChecksum {
     /// All bytes that are in use.
-    used: Prefix,
+    used: PrefixChecksum,
     /// The bytes before the values, if the page is a leaf with rows.
-    keys: Prefix,
+    keys: PrefixChecksum,
 }
 
 impl PageChecksum {
     /// The checksum of a page that is written at `offset`.
-    pub(super) fn of(offset: u64, page: &[u8]) -> Self {
+    pub(super) fn compute(offset: u64, page: &[u8]) -> Self {
         // redb's own leaves, such as the directory of tables, have no value with a checksum.
-        let leaf = Leaf::parse(page).filter(|leaf| leaf.intact_rows().any(|is_intact| is_intact));
+        let leaf = Leaf::parse(page).filter(|leaf| leaf.verify_rows().any(|is_intact| is_intact));
         if let Some(Leaf { keys_end, values_end, .. }) = leaf {
-            let [used, keys] = [values_end, keys_end].map(|len| Prefix::of(offset, page, len));
+            let [used, keys] =
+                [values_end, keys_end].map(|len| PrefixChecksum::compute(offset, page, len));
             return Self { used, keys };
         }
         let unused = page.rchunks_exact(ZEROS.len()).take_while(|chunk| **chunk == ZEROS).count();
         let used = (page.len() - unused * ZEROS.len()).max(1);
-        Self { used: Prefix::of(offset, page, used), keys: Prefix::default() }
+        Self { used: PrefixChecksum::compute(offset, page, used), keys: PrefixChecksum::default() }
     }
 
     /// Whether redb may use a page that was read at `offset`: it is intact, or only values are damaged. If so, its
     /// unused end is zeroed, because no checksum covers it.
     pub(super) fn verify(self, offset: u64, page: &mut [u8]) -> bool {
         // An older version of a leaf may have the same keys. All of its rows are intact, which gives it away.
-        let has_damaged_row = |leaf: Leaf| leaf.intact_rows().any(|is_intact| !is_intact);
+        let has_corrupt_row = |leaf: Leaf| leaf.verify_rows().any(|is_intact| !is_intact);
         let is_usable = self.used.matches(offset, page)
             || (self.keys.matches(offset, page)
                 && Leaf::parse(page).is_some_and(|leaf| {
-                    leaf.values_end == self.used.len as usize && has_damaged_row(leaf)
+                    leaf.values_end == self.used.len as usize && has_corrupt_row(leaf)
                 }));
         if is_usable {
             page[self.used.len as usize..].fill(0);
@@ -74,12 +75,13 @@ impl PageChecksum {
     /// The stored form: length and CRC-32C of the used bytes, then of the keys, each in four bytes, little endian.
     pub(super) fn to_bytes(self) -> [u8; CHECKSUM_BYTES] {
         let fields = [self.keys.crc, self.keys.len, self.used.crc, self.used.len];
-        fields.into_iter().fold(0, |all, field| all << 32 | u128::from(field)).to_le_bytes()
+        fields.into_iter().fold(0, |packed, field| packed << 32 | u128::from(field)).to_le_bytes()
     }
 
     pub(super) fn from_bytes(bytes: [u8; CHECKSUM_BYTES]) -> Self {
         let field = |index: u32| (u128::from_le_bytes(bytes) >> (32 * index)) as u32;
-        let [used, keys] = [0, 2].map(|at| Prefix { len: field(at), crc: field(at + 1) });
+        let [used, keys] =
+            [0, 2].map(|index| PrefixChecksum { len: field(index), crc: field(index + 1) });
         Self { used, keys }
     }
 }
@@ -120,7 +122,7 @@ impl<'a> Leaf<'a> {
     }
 
     /// For each row, whether its own checksum holds.
-    fn intact_rows(self) -> impl Iterator<Item = bool> {
+    fn verify_rows(self) -> impl Iterator<Item = bool> {
         let parse = move |row| codec::parse(self.item(row)?, self.item(self.count + row)?);
         (0..self.count).map(move |row| parse(row).is_some())
     }
@@ -142,9 +144,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_flip_before_the_values_costs_the_page() {
+    fn only_flips_before_the_values_invalidate_the_page() {
         let page = leaf(b"value");
-        let checksum = PageChecksum::from_bytes(PageChecksum::of(OFFSET, &page).to_bytes());
+        let checksum = PageChecksum::from_bytes(PageChecksum::compute(OFFSET, &page).to_bytes());
         for bit in 0..page.len() * 8 {
             let mut flipped = page.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -154,7 +156,7 @@ mod tests {
 
     #[test]
     fn zeroed_moved_and_outdated_pages_are_rejected() {
-        let checksum = PageChecksum::of(OFFSET, &leaf(b"newer"));
+        let checksum = PageChecksum::compute(OFFSET, &leaf(b"newer"));
         assert!(!checksum.verify(OFFSET, &mut [0; 128]));
         assert!(!checksum.verify(2 * OFFSET, &mut leaf(b"newer")));
         assert!(!checksum.verify(OFFSET, &mut leaf(b"older")));
@@ -162,11 +164,11 @@ mod tests {
     }
 
     #[test]
-    fn golden_bytes_of_a_page_checksum() {
+    fn page_checksum_matches_golden_bytes() {
         let page = leaf(b"value");
         let address = [128, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0, 0, 0, 0, 0];
         let crc = |len: usize| crc32c::crc32c(&[&address, &page[..len]].concat()).to_le_bytes();
         let golden = [[25, 0, 0, 0], crc(25), [15, 0, 0, 0], crc(15)].concat();
-        assert_eq!(PageChecksum::of(OFFSET, &page).to_bytes()[..], golden);
+        assert_eq!(PageChecksum::compute(OFFSET, &page).to_bytes()[..], golden);
     }
 }

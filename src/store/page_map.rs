@@ -6,9 +6,9 @@ use std::ops::Range;
 enum Block {
     Unknown,
     /// The first block of a page.
-    First,
+    Start,
     /// A further block of the same page.
-    Next,
+    Continuation,
 }
 
 /// Pages as ranges of block numbers. Takes one byte for each block of the file.
@@ -23,8 +23,8 @@ impl PageMap {
         }
         let overlapped = self.start_of(page.start)..self.end_of(page.end - 1);
         self.0[overlapped].fill(Block::Unknown);
-        self.0[page.clone()].fill(Block::Next);
-        self.0[page.start] = Block::First;
+        self.0[page.clone()].fill(Block::Continuation);
+        self.0[page.start] = Block::Start;
     }
 
     /// Removes the pages that do not fit into a file of so many blocks.
@@ -36,16 +36,16 @@ impl PageMap {
 
     /// The first page that starts at `from` or later.
     pub(super) fn next(&self, from: usize) -> Option<Range<usize>> {
-        let start = from + self.0.get(from..)?.iter().position(|it| *it == Block::First)?;
+        let start = from + self.0.get(from..)?.iter().position(|it| *it == Block::Start)?;
         Some(start..self.end_of(start))
     }
 
     fn start_of(&self, block: usize) -> usize {
-        self.0[..=block].iter().rposition(|it| *it != Block::Next).unwrap_or(0)
+        self.0[..=block].iter().rposition(|it| *it != Block::Continuation).unwrap_or(0)
     }
 
     fn end_of(&self, block: usize) -> usize {
-        block + 1 + self.0[block + 1..].iter().take_while(|it| **it == Block::Next).count()
+        block + 1 + self.0[block + 1..].iter().take_while(|it| **it == Block::Continuation).count()
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_replaces_those_that_it_overlaps() {
+    fn insert_replaces_overlapping_pages() {
         let mut map = PageMap::default();
         [1..2, 2..6, 6..8, 9..10, 10..12].into_iter().for_each(|page| map.insert(page));
         map.insert(5..7);

@@ -7,7 +7,7 @@
 //! pages before the header that refers to them. Their checksums are written before that sync. A header shares one
 //! sector with its checksum.
 //!
-//! A damaged page is reported by unwinding with a [`DamagedPage`], which callers of redb catch as they catch its
+//! A damaged page is reported by unwinding with a [`CorruptPage`], which callers of redb catch as they catch its
 //! panics. An I/O error would make redb fail every later operation, including reads of intact pages.
 
 use super::OpenError;
@@ -20,13 +20,13 @@ use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use thiserror::Error;
 
-pub(super) const BLOCK: u64 = 4_096;
+pub(super) const BLOCK_BYTES: u64 = 4_096;
 /// Copies of the header, and of each block of checksums.
 const COPIES: u64 = 2;
 /// Bytes of the file before the first group.
-pub(super) const HEADERS_BYTES: u64 = COPIES * BLOCK;
+pub(super) const HEADERS_BYTES: u64 = COPIES * BLOCK_BYTES;
 /// Blocks of redb in a group.
-const GROUP_BLOCKS: u64 = BLOCK / CHECKSUM_BYTES as u64;
+const GROUP_BLOCKS: u64 = BLOCK_BYTES / CHECKSUM_BYTES as u64;
 /// The most bytes that redb's header may have. It has 320.
 const REDB_HEADER_BYTES: usize = 496;
 /// Bytes of an encoded [`Header`]: one sector.
@@ -37,7 +37,7 @@ const READ_ATTEMPTS: usize = 3;
 /// The payload with which a read of a damaged page unwinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the page at byte {} of tables.redb is damaged or unreadable", position(*.0))]
-pub(super) struct DamagedPage(u64);
+pub(super) struct CorruptPage(u64);
 
 /// The first sector of the file.
 #[derive(Debug)]
@@ -59,9 +59,9 @@ impl Header {
 
     fn read(file: &GuardedFile, copy: u64) -> io::Result<Option<Self>> {
         let mut sector = [0; HEADER_BYTES];
-        match file.read(copy * BLOCK, &mut sector) {
+        match file.read(copy * BLOCK_BYTES, &mut sector) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
-            read => read.map(|()| Self::decode(&sector)),
+            result => result.map(|()| Self::decode(&sector)),
         }
     }
 
@@ -81,11 +81,11 @@ struct Pages {
     /// Checksums that the next sync writes: about one for each page of a transaction.
     unwritten: BTreeMap<u64, PageChecksum>,
     /// Pages that are not read again, because a failing disk can take seconds for each attempt.
-    damaged: BTreeSet<u64>,
+    corrupt: BTreeSet<u64>,
     /// The lengths of those damaged pages for which the disk returned an error, which may be transient.
     unreadable: BTreeMap<u64, usize>,
-    /// How many pages were ever added to `damaged`.
-    found: usize,
+    /// How many pages were ever added to `corrupt_page`.
+    corrupt_count: usize,
 }
 
 /// redb's storage backend. Clones are the same file.
@@ -105,34 +105,37 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Where the group of one of redb's offsets starts in the file, and which of its blocks the offset is in.
 fn locate(offset: u64) -> (u64, u64) {
     // redb's first block is its header.
-    let block = (offset / BLOCK).saturating_sub(1);
-    (HEADERS_BYTES + block / GROUP_BLOCKS * (COPIES + GROUP_BLOCKS) * BLOCK, block % GROUP_BLOCKS)
+    let block = (offset / BLOCK_BYTES).saturating_sub(1);
+    (
+        HEADERS_BYTES + block / GROUP_BLOCKS * (COPIES + GROUP_BLOCKS) * BLOCK_BYTES,
+        block % GROUP_BLOCKS,
+    )
 }
 
 /// Where a block of redb is in the file.
 fn position(offset: u64) -> u64 {
     let (group, block) = locate(offset);
-    group + (COPIES + block) * BLOCK
+    group + (COPIES + block) * BLOCK_BYTES
 }
 
 /// Where a copy of a page's checksum is in the file.
 fn checksum_position(offset: u64, copy: u64) -> u64 {
     let (group, block) = locate(offset);
-    group + copy * BLOCK + block * CHECKSUM_BYTES as u64
+    group + copy * BLOCK_BYTES + block * CHECKSUM_BYTES as u64
 }
 
 /// The length of the file for a length that redb sees.
 fn file_len(len: u64) -> u64 {
-    if len <= BLOCK { HEADERS_BYTES } else { position(len - 1) + BLOCK }
+    if len <= BLOCK_BYTES { HEADERS_BYTES } else { position(len - 1) + BLOCK_BYTES }
 }
 
 /// The parts of a page, each with its position in the file. Only a page larger than a group has several.
-fn parts(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
-    let mut done = 0;
+fn split_page(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
+    let mut consumed = 0;
     std::iter::from_fn(move || {
-        let (start, at) = (done, offset + done as u64);
-        done = len.min(start + ((GROUP_BLOCKS - locate(at).1) * BLOCK) as usize);
-        (start < len).then(|| (position(at), start..done))
+        let (start, part_offset) = (consumed, offset + consumed as u64);
+        consumed = len.min(start + ((GROUP_BLOCKS - locate(part_offset).1) * BLOCK_BYTES) as usize);
+        (start < len).then(|| (position(part_offset), start..consumed))
     })
 }
 
@@ -143,8 +146,8 @@ fn is_disk_error(error: &io::Error) -> bool {
 
 /// The numbers of a page's blocks.
 fn blocks(offset: u64, len: usize) -> Range<usize> {
-    let first = (offset / BLOCK) as usize;
-    first..first + len.div_ceil(BLOCK as usize).max(1)
+    let first = (offset / BLOCK_BYTES) as usize;
+    first..first + len.div_ceil(BLOCK_BYTES as usize).max(1)
 }
 
 impl PagedFile {
@@ -158,8 +161,8 @@ impl PagedFile {
                 first => {
                     let second = Header::read(&file, 1)?;
                     let second = if second.is_some() { second } else { first? };
-                    let why = "tables.redb has no valid header: it is damaged, or from an older build or another program";
-                    let second = second.ok_or_else(|| OpenError::NotAStore(why.to_owned()))?;
+                    let reason = "tables.redb has no valid header: it is damaged, or from an older build or another program";
+                    let second = second.ok_or_else(|| OpenError::NotAStore(reason.to_owned()))?;
                     tracing::warn!("the header of tables.redb is damaged; using its second copy");
                     second
                 }
@@ -183,8 +186,8 @@ impl PagedFile {
     }
 
     /// How many damaged pages this process has found.
-    pub(super) fn damaged_pages(&self) -> usize {
-        lock(&self.pages).found
+    pub(super) fn corrupt_pages(&self) -> usize {
+        lock(&self.pages).corrupt_count
     }
 
     /// Records durably whether the tables need a rebuild.
@@ -192,19 +195,20 @@ impl PagedFile {
         if self.needs_rebuild() == needs_rebuild {
             return Ok(());
         }
-        self.change_header(|header| header.needs_rebuild = needs_rebuild)?;
+        self.update_header(|header| header.needs_rebuild = needs_rebuild)?;
         self.file.sync()
     }
 
-    fn change_header(&self, change: impl FnOnce(&mut Header)) -> io::Result<()> {
+    fn update_header(&self, update: impl FnOnce(&mut Header)) -> io::Result<()> {
         let mut header = lock(&self.header);
-        change(&mut header);
+        update(&mut header);
         let sector = header.encode();
-        (0..COPIES).try_for_each(|copy| self.file.write(copy * BLOCK, &sector))
+        (0..COPIES).try_for_each(|copy| self.file.write(copy * BLOCK_BYTES, &sector))
     }
 
     fn read_verified(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
-        parts(offset, page.len()).try_for_each(|(at, part)| self.file.read(at, &mut page[part]))?;
+        split_page(offset, page.len())
+            .try_for_each(|(file_offset, part)| self.file.read(file_offset, &mut page[part]))?;
         let mismatch = || io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch");
         let unwritten = lock(&self.pages).unwritten.get(&offset).copied();
         if let Some(checksum) = unwritten {
@@ -225,34 +229,34 @@ impl PagedFile {
     }
 
     /// Reads the next page from block `from` on that redb may have cached. Returns its blocks; `None`: none is left.
-    pub(super) fn verify_cached(&self, from: usize) -> Result<Option<Range<usize>>, DamagedPage> {
+    pub(super) fn verify_cached(&self, from: usize) -> Result<Option<Range<usize>>, CorruptPage> {
         let cached = lock(&self.cached);
         let Some(blocks) = cached.next(from) else { return Ok(None) };
-        let offset = blocks.start as u64 * BLOCK;
+        let offset = blocks.start as u64 * BLOCK_BYTES;
         // redb has read this page again, and its table is rebuilt without it.
-        if !lock(&self.pages).damaged.contains(&offset) {
-            self.read_page(offset, &mut vec![0; blocks.len() * BLOCK as usize])?;
+        if !lock(&self.pages).corrupt.contains(&offset) {
+            self.read_page(offset, &mut vec![0; blocks.len() * BLOCK_BYTES as usize])?;
         }
         Ok(Some(blocks))
     }
 
-    fn read_page(&self, offset: u64, page: &mut [u8]) -> Result<(), DamagedPage> {
-        let damaged = DamagedPage(offset);
-        if lock(&self.pages).damaged.contains(&offset) {
-            return Err(damaged);
+    fn read_page(&self, offset: u64, page: &mut [u8]) -> Result<(), CorruptPage> {
+        let corrupt_page = CorruptPage(offset);
+        if lock(&self.pages).corrupt.contains(&offset) {
+            return Err(corrupt_page);
         }
         let mut result = self.read_verified(offset, page);
         for _ in 1..READ_ATTEMPTS {
             result = result.or_else(|_| self.read_verified(offset, page));
         }
         let Err(error) = result else { return Ok(()) };
-        tracing::error!(%error, "{damaged}");
+        tracing::error!(%error, "{corrupt_page}");
         let mut pages = lock(&self.pages);
-        pages.found += usize::from(pages.damaged.insert(offset));
+        pages.corrupt_count += usize::from(pages.corrupt.insert(offset));
         if is_disk_error(&error) {
             pages.unreadable.insert(offset, page.len());
         }
-        Err(damaged)
+        Err(corrupt_page)
     }
 
     /// Reads the unreadable pages again. Those that are intact no longer count as damaged. Returns how many still fail.
@@ -262,7 +266,7 @@ impl PagedFile {
             let result = self.read_verified(offset, &mut vec![0; len]);
             let mut pages = lock(&self.pages);
             if result.is_ok() {
-                pages.damaged.remove(&offset);
+                pages.corrupt.remove(&offset);
             }
             if !result.is_err_and(|error| is_disk_error(&error)) {
                 pages.unreadable.remove(&offset);
@@ -276,16 +280,17 @@ impl PagedFile {
         let mut pages = lock(&self.pages);
         let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
         for (offset, checksum) in &pages.unwritten {
-            let at = checksum_position(*offset, 0);
+            let file_offset = checksum_position(*offset, 0);
             match runs.last_mut() {
-                Some((start, run)) if *start + run.len() as u64 == at => {
+                Some((start, run)) if *start + run.len() as u64 == file_offset => {
                     run.extend_from_slice(&checksum.to_bytes());
                 }
-                _ => runs.push((at, checksum.to_bytes().to_vec())),
+                _ => runs.push((file_offset, checksum.to_bytes().to_vec())),
             }
         }
-        for (at, run) in runs {
-            (0..COPIES).try_for_each(|copy| self.file.write(at + copy * BLOCK, &run))?;
+        for (file_offset, run) in runs {
+            (0..COPIES)
+                .try_for_each(|copy| self.file.write(file_offset + copy * BLOCK_BYTES, &run))?;
         }
         pages.unwritten.clear();
         Ok(())
@@ -298,13 +303,13 @@ impl redb::StorageBackend for PagedFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        if offset < BLOCK {
+        if offset < BLOCK_BYTES {
             let (header, start) = (lock(&self.header), offset as usize);
             let bytes = header.redb.get(start..start + out.len());
             out.copy_from_slice(bytes.ok_or(io::ErrorKind::InvalidInput)?);
             return Ok(());
         }
-        let Err(damaged) = self.read_page(offset, out) else {
+        let Err(corrupt_page) = self.read_page(offset, out) else {
             lock(&self.cached).insert(blocks(offset, out.len()));
             return Ok(());
         };
@@ -312,13 +317,13 @@ impl redb::StorageBackend for PagedFile {
         let _ = self.set_needs_rebuild(true);
         // Unwinding a second time would abort the process.
         if std::thread::panicking() {
-            return Err(io::Error::other(damaged));
+            return Err(io::Error::other(corrupt_page));
         }
-        std::panic::resume_unwind(Box::new(damaged))
+        std::panic::resume_unwind(Box::new(corrupt_page))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        lock(&self.cached).truncate((len / BLOCK) as usize);
+        lock(&self.cached).truncate((len / BLOCK_BYTES) as usize);
         self.file.set_len(file_len(len))?;
         lock(&self.header).len = len;
         lock(&self.pages).unwritten.retain(|offset, _| *offset < len);
@@ -332,17 +337,18 @@ impl redb::StorageBackend for PagedFile {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         if offset == 0 && data.len() <= REDB_HEADER_BYTES {
-            return self.change_header(|header| header.redb[..data.len()].copy_from_slice(data));
+            return self.update_header(|header| header.redb[..data.len()].copy_from_slice(data));
         }
-        if offset == 0 || !offset.is_multiple_of(BLOCK) {
+        if offset == 0 || !offset.is_multiple_of(BLOCK_BYTES) {
             return Err(io::Error::other("redb wrote something other than its header or a page"));
         }
         let mut cached = lock(&self.cached);
-        parts(offset, data.len()).try_for_each(|(at, part)| self.file.write(at, &data[part]))?;
-        let checksum = PageChecksum::of(offset, data);
+        split_page(offset, data.len())
+            .try_for_each(|(file_offset, part)| self.file.write(file_offset, &data[part]))?;
+        let checksum = PageChecksum::compute(offset, data);
         let mut pages = lock(&self.pages);
         pages.unwritten.insert(offset, checksum);
-        pages.damaged.remove(&offset);
+        pages.corrupt.remove(&offset);
         pages.unreadable.remove(&offset);
         cached.insert(blocks(offset, data.len()));
         Ok(())
@@ -359,17 +365,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_positions_in_the_file() {
-        let blocks = [1, 256, 257].map(|block| position(block * BLOCK) / BLOCK);
+    fn positions_match_golden_values() {
+        let blocks = [1, 256, 257].map(|block| position(block * BLOCK_BYTES) / BLOCK_BYTES);
         assert_eq!(blocks, [4, 259, 262]);
-        assert_eq!([0, 1].map(|copy| checksum_position(2 * BLOCK, copy)), [8_208, 12_304]);
-        assert_eq!(file_len(257 * BLOCK), 260 * BLOCK);
-        let parts: Vec<_> = parts(BLOCK, 2 << 20).collect();
-        assert_eq!(parts, [(4 * BLOCK, 0..1 << 20), (262 * BLOCK, 1 << 20..2 << 20)]);
+        assert_eq!([0, 1].map(|copy| checksum_position(2 * BLOCK_BYTES, copy)), [8_208, 12_304]);
+        assert_eq!(file_len(257 * BLOCK_BYTES), 260 * BLOCK_BYTES);
+        let parts: Vec<_> = split_page(BLOCK_BYTES, 2 << 20).collect();
+        assert_eq!(parts, [(4 * BLOCK_BYTES, 0..1 << 20), (262 * BLOCK_BYTES, 1 << 20..2 << 20)]);
     }
 
     #[test]
-    fn golden_bytes_of_the_header() {
+    fn header_matches_golden_bytes() {
         let sector =
             Header { redb: [7; REDB_HEADER_BYTES], len: 258, needs_rebuild: true }.encode();
         assert_eq!(sector[495..508], [7, 2, 1, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0]);

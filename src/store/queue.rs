@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 pub enum Flush {
     /// As soon as the disk is free.
     Now,
-    /// With the next commit, which [`super::Store::durable`] brings about after this time at the latest.
+    /// With the next commit, which [`super::Store::wait_durable`] brings about after this time at the latest.
     Within(Duration),
 }
 
@@ -40,20 +40,23 @@ impl Future for Ticket {
 #[derive(Clone)]
 pub(super) struct QueueSender {
     commands: mpsc::UnboundedSender<WriterCommand>,
-    bell: mpsc::Sender<()>,
+    wakeup: mpsc::Sender<()>,
 }
 
 /// The writer's end.
 pub(super) struct QueueReceiver {
     commands: mpsc::UnboundedReceiver<WriterCommand>,
-    bell: mpsc::Receiver<()>,
+    wakeup: mpsc::Receiver<()>,
     /// The next command, if [`Self::wait`] had to take it out.
-    first: Option<WriterCommand>,
+    peeked: Option<WriterCommand>,
 }
 
 pub(super) fn queue() -> (QueueSender, QueueReceiver) {
-    let ((sender, commands), (ringer, bell)) = (mpsc::unbounded_channel(), mpsc::channel(1));
-    (QueueSender { commands: sender, bell: ringer }, QueueReceiver { commands, bell, first: None })
+    let ((sender, commands), (wakeup_tx, wakeup)) = (mpsc::unbounded_channel(), mpsc::channel(1));
+    (
+        QueueSender { commands: sender, wakeup: wakeup_tx },
+        QueueReceiver { commands, wakeup, peeked: None },
+    )
 }
 
 impl QueueSender {
@@ -67,17 +70,17 @@ impl QueueSender {
 
     fn wake(&self) {
         // An error means that the bell has rung already, or that the closing writer takes all commands anyway.
-        let _ = self.bell.try_send(());
+        let _ = self.wakeup.try_send(());
     }
 
     /// Awaits a commit, and wakes the writer for it when the time is over or the caller leaves.
     pub(super) async fn wake_within<F: Future + Unpin>(
         &self,
-        time: Duration,
+        max_delay: Duration,
         mut commit: F,
     ) -> F::Output {
         let mut guard = WakeOnDrop(Some(self));
-        if let Ok(outcome) = tokio::time::timeout(time, &mut commit).await {
+        if let Ok(outcome) = tokio::time::timeout(max_delay, &mut commit).await {
             guard.0 = None;
             return outcome;
         }
@@ -100,27 +103,27 @@ impl QueueReceiver {
     /// Waits until the writer is woken; it then has to [take](Self::take) all commands before it waits again.
     /// `None`: the queue is closed and empty.
     pub(super) async fn wait(&mut self) -> Option<()> {
-        if self.bell.recv().await.is_none() {
+        if self.wakeup.recv().await.is_none() {
             // This also waits for a command that is being sent at this moment.
-            self.first = Some(self.commands.recv().await?);
+            self.peeked = Some(self.commands.recv().await?);
         }
         Some(())
     }
 
     /// The next command.
     pub(super) fn take(&mut self) -> Option<WriterCommand> {
-        self.first.take().or_else(|| self.commands.try_recv().ok())
+        self.peeked.take().or_else(|| self.commands.try_recv().ok())
     }
 
     /// Whether no command waits for which the writer was woken.
     pub(super) fn is_idle(&self) -> bool {
-        self.bell.is_empty() || self.commands.is_empty()
+        self.wakeup.is_empty() || self.commands.is_empty()
     }
 
     /// Refuses further commands. Those sent before still come.
     pub(super) fn close(&mut self) {
         self.commands.close();
-        self.bell.close();
+        self.wakeup.close();
     }
 
     /// Drops all commands, also the ones being sent at this moment: no ticket waits for ever.

@@ -8,7 +8,7 @@ use super::Table;
 use super::database::{begin_durable, definition};
 use super::memtable::{RowValue, TableChanges};
 use super::mirror;
-use super::paged_file::DamagedPage;
+use super::paged_file::CorruptPage;
 use super::schema::{LOST_KEY, own_row};
 use super::search::Snapshot;
 use redb::{
@@ -84,9 +84,9 @@ pub(super) fn set_aside(
     Ok(transaction.rename_table(table, Definition::new(&name))?)
 }
 
-/// Reads all tables, and replaces those that have damaged pages. `own` are the rows of [`Table::Node`], which is
+/// Reads all tables, and replaces those that have damaged pages. `own_rows` are the rows of [`Table::Node`], which is
 /// repaired from its mirror instead.
-pub(super) fn rebuild(database: &Database, own: &TableChanges) -> Result<(), redb::Error> {
+pub(super) fn rebuild(database: &Database, own_rows: &TableChanges) -> Result<(), redb::Error> {
     tracing::warn!("a damaged page was found: the store verifies all its tables");
     let (snapshot, transaction) = (database.begin_read()?, begin_durable(database)?);
     let mut lost = Vec::new();
@@ -95,9 +95,9 @@ pub(super) fn rebuild(database: &Database, own: &TableChanges) -> Result<(), red
             lost.extend(replace(&snapshot, &transaction, table)?);
         }
     }
-    let earlier = match own.get(LOST_KEY) {
+    let earlier = match own_rows.get(LOST_KEY) {
         None => Some(Vec::new()),
-        Some(Some(RowValue::Here(_, bytes))) => decode_ranges(bytes),
+        Some(Some(RowValue::Inline(_, bytes))) => decode_ranges(bytes),
         Some(_) => None,
     };
     if let Some(earlier) = earlier.filter(|_| !lost.is_empty()) {
@@ -116,9 +116,9 @@ pub(super) fn replace(
     table: Table,
 ) -> Result<Vec<LostRange>, redb::Error> {
     set_aside(transaction, definition(table))?;
-    let mut new = transaction.open_table(definition(table))?;
+    let mut new_table = transaction.open_table(definition(table))?;
     let gaps = walk(snapshot, definition(table), |key, stored| {
-        new.insert(key, stored)?;
+        new_table.insert(key, stored)?;
         Ok(())
     })?;
     let (name, ranges) = (table.name(), gaps.len());
@@ -127,7 +127,7 @@ pub(super) fn replace(
 }
 
 /// The ranges that replacing all damaged tables would lose.
-pub(super) fn survey(snapshot: &ReadTransaction) -> Result<Vec<LostRange>, redb::Error> {
+pub(super) fn assess_loss(snapshot: &ReadTransaction) -> Result<Vec<LostRange>, redb::Error> {
     let mut ranges = Vec::new();
     for table in Table::ALL {
         let gaps = walk(snapshot, definition(table), |_, _| Ok(()))?;
@@ -136,20 +136,20 @@ pub(super) fn survey(snapshot: &ReadTransaction) -> Result<Vec<LostRange>, redb:
     Ok(ranges)
 }
 
-fn catch_damage<T>(read: impl FnOnce() -> T) -> Result<T, DamagedPage> {
-    catch_unwind(AssertUnwindSafe(read)).map_err(|panic| match panic.downcast::<DamagedPage>() {
+fn catch_corruption<T>(read: impl FnOnce() -> T) -> Result<T, CorruptPage> {
+    catch_unwind(AssertUnwindSafe(read)).map_err(|panic| match panic.downcast::<CorruptPage>() {
         Ok(page) => *page,
         Err(other) => resume_unwind(other),
     })
 }
 
-/// Calls `each` with the key and the stored value of every readable row, and returns the gaps between them.
+/// Calls `visit` with the key and the stored value of every readable row, and returns the gaps between them.
 fn walk(
     snapshot: &ReadTransaction,
     table: Definition,
-    mut each: impl FnMut(&[u8], &[u8]) -> Result<(), redb::Error>,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), redb::Error>,
 ) -> Result<Vec<Gap>, redb::Error> {
-    let Ok(rows) = catch_damage(|| snapshot.open_table(table)) else {
+    let Ok(rows) = catch_corruption(|| snapshot.open_table(table)) else {
         return Ok(vec![Gap::default()]);
     };
     let rows = rows?;
@@ -157,20 +157,21 @@ fn walk(
     let (mut from, mut last) = (Some(Vec::new()), None::<Vec<u8>>);
     while let Some(start) = from.take() {
         let mut range = rows.range::<&[u8]>(&start[..]..)?;
-        let damaged = loop {
-            let (key, stored) = match catch_damage(|| range.next()) {
+        let corrupt_page = loop {
+            let (key, stored) = match catch_corruption(|| range.next()) {
                 Ok(Some(entry)) => entry?,
                 Ok(None) => break None,
                 Err(page) => break Some(page),
             };
             let key = key.value();
             gaps.extend(open_gap.take().map(|gap| Gap { before: Some(key.to_vec()), ..gap }));
-            each(key, stored.value())?;
+            visit(key, stored.value())?;
             key.clone_into(last.get_or_insert_default());
         };
-        if let Some(page) = damaged {
+        if let Some(page) = corrupt_page {
             open_gap.get_or_insert_with(|| Gap { after: last.clone(), before: None });
-            from = key_behind(&rows, last.as_deref().unwrap_or_default().max(&start[..]), page);
+            from =
+                first_key_after(&rows, last.as_deref().unwrap_or_default().max(&start[..]), page);
         }
     }
     gaps.extend(open_gap);
@@ -179,13 +180,13 @@ fn walk(
 
 /// The least key above `floor` from which a scan does not run into a damaged page; `None`: that page ends the table.
 /// The keys that lead into a page form a range, so this is a binary search, one bit at a time.
-fn key_behind(rows: &Snapshot, floor: &[u8], page: DamagedPage) -> Option<Vec<u8>> {
+fn first_key_after(rows: &Snapshot, floor: &[u8], page: CorruptPage) -> Option<Vec<u8>> {
     let scan = |key: &[u8]| drop(rows.range::<&[u8]>(key..).map(|mut range| range.next()));
     let mut key = vec![0_u8; PROBE_BYTES];
     for bit in 0..PROBE_BYTES * 8 {
         let mask = 0x80 >> (bit % 8);
         key[bit / 8] |= mask;
-        if key[..] > *floor && catch_damage(|| scan(&key)) != Err(page) {
+        if key[..] > *floor && catch_corruption(|| scan(&key)) != Err(page) {
             key[bit / 8] &= !mask;
         }
     }
@@ -201,11 +202,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_bytes_and_bounds_of_a_lost_range() {
+    fn lost_range_encoding_and_overlap() {
         let gap = Gap { after: Some(vec![2, 5]), before: Some(vec![4]) };
-        let ranges = vec![LostRange { table: Table::Open.number(), gap }];
+        let ranges = vec![LostRange { table: Table::Pending.number(), gap }];
         assert_eq!(encode(&ranges, 0), [1, 7, 1, 2, 2, 5, 1, 1, 4]);
-        assert_eq!([1, 2, 3, 4].map(|it| ranges[0].overlaps(&[it])), [false, true, true, false]);
+        assert_eq!(
+            [1, 2, 3, 4].map(|byte| ranges[0].overlaps(&[byte])),
+            [false, true, true, false]
+        );
         assert_eq!(decode_ranges(&[]), None);
     }
 }

@@ -26,22 +26,22 @@ pub(super) struct JournalRecord {
     /// its place.
     pub(super) changes: Changes,
     /// All of its payloads are sound too.
-    pub(super) is_whole: bool,
+    pub(super) is_intact: bool,
     /// What it takes of the journal.
     pub(super) bytes: usize,
 }
 
 /// Bytes of the header with the index, and of the payloads.
-fn parts(changes: &Changes) -> (usize, usize) {
+fn section_sizes(changes: &Changes) -> (usize, usize) {
     let (mut index, mut payloads) = (HEADER_BYTES, 0);
     for (table, rows) in changes {
         for (key, value) in rows {
             index += 2 + 4 + key.len();
             match value {
-                Some(RowValue::Here(_, bytes)) if *table == Table::Messages => {
+                Some(RowValue::Inline(_, bytes)) if *table == Table::Messages => {
                     (index, payloads) = (index + 4, payloads + codec::HEADER_BYTES + bytes.len());
                 }
-                Some(RowValue::Here(_, bytes)) => index += 1 + 4 + bytes.len(),
+                Some(RowValue::Inline(_, bytes)) => index += 1 + 4 + bytes.len(),
                 Some(RowValue::InJournal(_)) | None => {}
             }
         }
@@ -51,48 +51,54 @@ fn parts(changes: &Changes) -> (usize, usize) {
 
 /// Bytes that the record of a commit takes.
 pub(super) fn size(changes: &Changes) -> usize {
-    let (index, payloads) = parts(changes);
+    let (index, payloads) = section_sizes(changes);
     (index + payloads).next_multiple_of(PAGE)
 }
 
 /// The record of a commit that is to be written at `offset`. The payloads move out of `changes`, which point to
 /// them afterwards.
 pub(super) fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u64) -> Vec<u8> {
-    let (index_end, payload_bytes) = parts(changes);
+    let (index_end, payload_bytes) = section_sizes(changes);
     let mut record = vec![0; (index_end + payload_bytes).next_multiple_of(PAGE)];
-    let mut front = Vec::with_capacity(index_end);
-    let put_len = |front: &mut Vec<u8>, len: usize| front.extend((len as u32).to_le_bytes());
-    front.extend(id);
-    front.extend(number.to_le_bytes());
-    put_len(&mut front, index_end - HEADER_BYTES);
-    put_len(&mut front, payload_bytes);
-    let mut at = index_end;
+    let mut head = Vec::with_capacity(index_end);
+    let put_len = |head: &mut Vec<u8>, len: usize| head.extend((len as u32).to_le_bytes());
+    head.extend(id);
+    head.extend(number.to_le_bytes());
+    put_len(&mut head, index_end - HEADER_BYTES);
+    put_len(&mut head, payload_bytes);
+    let mut payload_offset = index_end;
     for (table, rows) in changes {
         for (key, value) in rows {
-            front.push(table.number());
-            put_len(&mut front, key.len());
-            front.extend(key);
+            head.push(table.number());
+            put_len(&mut head, key.len());
+            head.extend(key);
             match value {
-                Some(RowValue::Here(tag, bytes)) if *table == Table::Messages => {
+                Some(RowValue::Inline(tag, bytes)) if *table == Table::Messages => {
                     let len = codec::HEADER_BYTES + bytes.len();
-                    front.push(IN_PAYLOADS);
-                    put_len(&mut front, len);
-                    codec::encode_into(&mut record[at..at + len], key, *tag, bytes);
-                    let extent = Extent { offset: offset + at as u64, len: len as u32 };
-                    (*value, at) = (Some(RowValue::InJournal(extent)), at + len);
+                    head.push(IN_PAYLOADS);
+                    put_len(&mut head, len);
+                    codec::encode_into(
+                        &mut record[payload_offset..payload_offset + len],
+                        key,
+                        *tag,
+                        bytes,
+                    );
+                    let extent = Extent { offset: offset + payload_offset as u64, len: len as u32 };
+                    (*value, payload_offset) =
+                        (Some(RowValue::InJournal(extent)), payload_offset + len);
                 }
-                Some(RowValue::Here(tag, bytes)) => {
-                    front.extend([IN_INDEX, *tag]);
-                    put_len(&mut front, bytes.len());
-                    front.extend(&*bytes);
+                Some(RowValue::Inline(tag, bytes)) => {
+                    head.extend([IN_INDEX, *tag]);
+                    put_len(&mut head, bytes.len());
+                    head.extend(&*bytes);
                 }
                 Some(RowValue::InJournal(_)) => unreachable!("a commit is encoded once"),
-                None => front.push(REMOVED),
+                None => head.push(REMOVED),
             }
         }
     }
-    record[..4].copy_from_slice(&crc32c::crc32c(&front).to_le_bytes());
-    record[4..index_end].copy_from_slice(&front);
+    record[..4].copy_from_slice(&crc32c::crc32c(&head).to_le_bytes());
+    record[4..index_end].copy_from_slice(&head);
     record
 }
 
@@ -116,27 +122,33 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-/// The record with which `bytes` begin, if its number is `least` or more. `offset`: where they lie in the file.
-pub(super) fn parse(id: &StoreId, least: u64, bytes: &[u8], offset: u64) -> Option<JournalRecord> {
+/// The record with which `bytes` begin, if its number is `min_number` or more. `offset`: where they lie in the file.
+pub(super) fn parse(
+    id: &StoreId,
+    min_number: u64,
+    bytes: &[u8],
+    offset: u64,
+) -> Option<JournalRecord> {
     let mut header = FieldReader(bytes);
     let checksum = u32::from_le_bytes(header.array()?);
     header.array().filter(|found: &StoreId| found == id)?;
-    let number = Some(u64::from_le_bytes(header.array()?)).filter(|number| *number >= least)?;
+    let number =
+        Some(u64::from_le_bytes(header.array()?)).filter(|number| *number >= min_number)?;
     let (index_end, payload_bytes) = (HEADER_BYTES + header.length()?, header.length()?);
-    bytes.get(4..index_end).filter(|front| crc32c::crc32c(front) == checksum)?;
-    let (mut index, mut at) = (FieldReader(&bytes[HEADER_BYTES..index_end]), index_end);
-    let (mut changes, mut is_whole) = (Changes::new(), true);
+    bytes.get(4..index_end).filter(|head| crc32c::crc32c(head) == checksum)?;
+    let (mut index, mut payload_offset) = (FieldReader(&bytes[HEADER_BYTES..index_end]), index_end);
+    let (mut changes, mut is_intact) = (Changes::new(), true);
     while let Some([table]) = index.array() {
         let (table, key) = (*Table::ALL.get(usize::from(table))?, index.bytes()?);
         let value = match index.array()? {
             [REMOVED] => None,
-            [IN_INDEX] => Some(RowValue::Here(index.array::<1>()?[0], index.bytes()?.to_vec())),
+            [IN_INDEX] => Some(RowValue::Inline(index.array::<1>()?[0], index.bytes()?.to_vec())),
             [IN_PAYLOADS] if table == Table::Messages => {
                 let len = index.length()?;
-                let stored = bytes.get(at..at + len);
-                is_whole &= stored.is_some_and(|stored| codec::parse(key, stored).is_some());
-                let extent = Extent { offset: offset + at as u64, len: len as u32 };
-                at += len;
+                let stored = bytes.get(payload_offset..payload_offset + len);
+                is_intact &= stored.is_some_and(|stored| codec::parse(key, stored).is_some());
+                let extent = Extent { offset: offset + payload_offset as u64, len: len as u32 };
+                payload_offset += len;
                 Some(RowValue::InJournal(extent))
             }
             _ => return None,
@@ -144,7 +156,7 @@ pub(super) fn parse(id: &StoreId, least: u64, bytes: &[u8], offset: u64) -> Opti
         changes.entry(table).or_default().insert(key.to_vec(), value);
     }
     let bytes = (index_end + payload_bytes).next_multiple_of(PAGE);
-    Some(JournalRecord { number, changes, is_whole, bytes })
+    Some(JournalRecord { number, changes, is_intact, bytes })
 }
 
 #[cfg(test)]
@@ -155,14 +167,14 @@ mod tests {
     const ID: StoreId = [9; 16];
 
     fn commit(payload: Vec<u8>) -> Changes {
-        let value = |bytes| Some(RowValue::Here(7, bytes));
+        let value = |bytes| Some(RowValue::Inline(7, bytes));
         let messages = [(b"m".to_vec(), value(payload)), (b"gone".to_vec(), None)];
         let grants = [(b"g".to_vec(), value(vec![6]))];
         Changes::from([(Table::Messages, messages.into()), (Table::Grants, grants.into())])
     }
 
     #[test]
-    fn golden_bytes_of_a_record() {
+    fn record_matches_golden_bytes() {
         let mut changes = commit(vec![5, 5]);
         assert_eq!(size(&changes), PAGE);
         let page = encode(&ID, 2, &mut changes, 8_192);
@@ -173,20 +185,20 @@ mod tests {
         assert_eq!((&page[4..20], &page[HEADER_BYTES..end]), (&ID[..], &index[..]));
         let extent = Extent { offset: 8_192 + end as u64, len: 7 };
         assert_eq!(changes[&Table::Messages][&b"m"[..]], Some(RowValue::InJournal(extent)));
-        let whole = JournalRecord { number: 2, changes, is_whole: true, bytes: PAGE };
-        assert_eq!(parse(&ID, 2, &page, 8_192), Some(whole));
+        let expected = JournalRecord { number: 2, changes, is_intact: true, bytes: PAGE };
+        assert_eq!(parse(&ID, 2, &page, 8_192), Some(expected));
         assert_eq!(Table::ALL.map(Table::number), [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
     }
 
     #[test]
-    fn a_flipped_bit_costs_the_record_or_one_payload() {
-        let (index_end, payload_bytes) = parts(&commit(vec![5; 40]));
+    fn bit_flip_invalidates_the_record_or_one_payload() {
+        let (index_end, payload_bytes) = section_sizes(&commit(vec![5; 40]));
         let page = encode(&ID, 2, &mut commit(vec![5; 40]), 0);
         for bit in 0..(index_end + payload_bytes) * 8 {
             let mut flipped = page.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            let is_whole = parse(&ID, 0, &flipped, 0).map(|record| record.is_whole);
-            assert_eq!(is_whole, (bit / 8 >= index_end).then_some(false), "bit {bit}");
+            let is_intact = parse(&ID, 0, &flipped, 0).map(|record| record.is_intact);
+            assert_eq!(is_intact, (bit / 8 >= index_end).then_some(false), "bit {bit}");
         }
         assert_eq!(parse(&[8; 16], 0, &page, 0), None, "it is of another store");
         assert_eq!(parse(&ID, 3, &page, 0), None, "it is of an earlier round");

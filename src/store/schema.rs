@@ -29,7 +29,7 @@ const TAG: u8 = 1;
 type OwnRow = (Vec<u8>, Option<RowValue>);
 
 pub(super) fn own_row(key: &[u8], bytes: Vec<u8>) -> OwnRow {
-    (key.to_vec(), Some(RowValue::Here(TAG, bytes)))
+    (key.to_vec(), Some(RowValue::Inline(TAG, bytes)))
 }
 
 pub(super) fn position_row(position: &JournalPosition) -> OwnRow {
@@ -38,52 +38,54 @@ pub(super) fn position_row(position: &JournalPosition) -> OwnRow {
 
 /// `live_bytes`: `None` removes the row.
 pub(super) fn segment_row(segment: SegmentNumber, live_bytes: Option<u64>) -> OwnRow {
-    let value = live_bytes.map(|bytes| RowValue::Here(TAG, bytes.to_le_bytes().to_vec()));
+    let value = live_bytes.map(|bytes| RowValue::Inline(TAG, bytes.to_le_bytes().to_vec()));
     ([SEGMENT_KEY, &segment.to_be_bytes()].concat(), value)
 }
 
-fn bytes_of(value: &Option<RowValue>) -> Option<&[u8]> {
+fn value_bytes(value: &Option<RowValue>) -> Option<&[u8]> {
     match value {
-        Some(RowValue::Here(TAG, bytes)) => Some(bytes),
+        Some(RowValue::Inline(TAG, bytes)) => Some(bytes),
         _ => None,
     }
 }
 
 /// What the node's own rows say of the journal: its position, and the bytes in use of each closed segment.
 pub(super) fn read_journal_rows(
-    own: &TableChanges,
+    own_rows: &TableChanges,
 ) -> Result<(JournalPosition, BTreeMap<SegmentNumber, u64>), OpenError> {
-    check_schema(own)?;
-    let unknown = || OpenError::Damaged("a row about its journal is of no known form".to_owned());
-    let position = own.get(JOURNAL_KEY).and_then(|it| postcard::from_bytes(bytes_of(it)?).ok());
-    let live = own.iter().filter_map(|(key, value)| Some((key.strip_prefix(SEGMENT_KEY)?, value)));
+    check_schema(own_rows)?;
+    let malformed = || OpenError::Corrupt("a row about its journal is of no known form".to_owned());
+    let position =
+        own_rows.get(JOURNAL_KEY).and_then(|row| postcard::from_bytes(value_bytes(row)?).ok());
+    let live =
+        own_rows.iter().filter_map(|(key, value)| Some((key.strip_prefix(SEGMENT_KEY)?, value)));
     let live = live.map(|(segment, value)| {
-        let bytes = u64::from_le_bytes(bytes_of(value)?.try_into().ok()?);
+        let bytes = u64::from_le_bytes(value_bytes(value)?.try_into().ok()?);
         Some((SegmentNumber::from_be_bytes(segment.try_into().ok()?), bytes))
     });
-    position.zip(live.collect()).ok_or_else(unknown)
+    position.zip(live.collect()).ok_or_else(malformed)
 }
 
-pub(super) fn check_schema(own: &TableChanges) -> Result<(), OpenError> {
-    let version = own.get(SCHEMA_KEY).and_then(|row| bytes_of(row)?.try_into().ok());
+pub(super) fn check_schema(own_rows: &TableChanges) -> Result<(), OpenError> {
+    let version = own_rows.get(SCHEMA_KEY).and_then(|row| value_bytes(row)?.try_into().ok());
     match version.map(u32::from_le_bytes) {
         Some(SCHEMA_VERSION) => Ok(()),
         None => Err(OpenError::NotAStore("it names no schema".to_owned())),
         Some(older) if older < SCHEMA_VERSION => Err(OpenError::OlderSchema(older)),
-        Some(found) => Err(OpenError::NewerSchema { found, known: SCHEMA_VERSION }),
+        Some(found) => Err(OpenError::NewerSchema { found, supported: SCHEMA_VERSION }),
     }
 }
 
 /// Until redb's first commit a file is no longer than this.
-const UNBORN_BYTES_MAX: u64 = 256 << 10;
+const UNINITIALIZED_BYTES_MAX: u64 = 256 << 10;
 /// redb writes only its header before the first commit, and the magic number at its start last.
 const MAGIC_BYTES: usize = 9;
 
 /// A power cut while redb made the file leaves one without its magic number, which redb refuses to open.
 /// Such a file holds no commit and begins anew; any other byte in it forbids that.
-pub(super) fn restart_unfinished_birth(file: &GuardedFile) -> Result<(), OpenError> {
+pub(super) fn reset_if_uninitialized(file: &GuardedFile) -> Result<(), OpenError> {
     let len = file.len()?;
-    if len == 0 || len > UNBORN_BYTES_MAX {
+    if len == 0 || len > UNINITIALIZED_BYTES_MAX {
         return Ok(());
     }
     let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
@@ -103,7 +105,7 @@ pub(super) fn restart_unfinished_birth(file: &GuardedFile) -> Result<(), OpenErr
 
 /// Makes all tables and the schema row in a new store; in an old one they must all be there, so
 /// that a damaged directory of tables is not taken for empty tables.
-pub(super) fn settle_tables(
+pub(super) fn ensure_tables(
     database: &Database,
     journal: &GuardedFile,
     segment_bytes: u64,
@@ -122,20 +124,20 @@ pub(super) fn settle_tables(
         Journal::create(journal, &id)?;
         let segment_bytes = segment_bytes.next_multiple_of(PAGE as u64);
         let position = JournalPosition { id, segment_bytes, next_record: 1, open: [0, 1] };
-        return make_tables(database, &position).map_err(open_error);
+        return create_tables(database, &position).map_err(open_error);
     }
-    let is_there = |table: &&Table| names.iter().any(|name| name == table.name());
-    match Table::ALL.iter().filter(is_there).count() {
+    let exists = |table: &&Table| names.iter().any(|name| name == table.name());
+    match Table::ALL.iter().filter(exists).count() {
         0 => Err(OpenError::NotAStore("it is a redb file of another program".to_owned())),
         n if n < Table::ALL.len() => {
-            Err(OpenError::Damaged(format!("{n} of {} tables are left", Table::ALL.len())))
+            Err(OpenError::Corrupt(format!("{n} of {} tables are left", Table::ALL.len())))
         }
         _ => Ok(()),
     }
 }
 
 /// In one transaction.
-fn make_tables(database: &Database, position: &JournalPosition) -> Result<(), redb::Error> {
+fn create_tables(database: &Database, position: &JournalPosition) -> Result<(), redb::Error> {
     let transaction = begin_durable(database)?;
     for table in Table::ALL {
         transaction.open_table(definition(table))?;

@@ -1,10 +1,10 @@
 //! Reads of one table. Keys are verified with their page, so a damaged row has the right key and only lacks its value.
 
-use super::codec::{self, Row, SoundValue};
+use super::codec::{self, Row, VerifiedValue};
 use super::database::read_error;
 use super::journal::Journal;
 use super::memtable::TableChanges;
-use super::{Corrupt, ReadError, Table};
+use super::{CorruptRow, ReadError, Table};
 use bytes::Bytes;
 use redb::ReadOnlyTable;
 use std::ops::Bound;
@@ -14,24 +14,24 @@ pub(super) type Snapshot = ReadOnlyTable<&'static [u8], &'static [u8]>;
 /// The lower and the upper bound of some keys.
 pub(super) type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// A key and what is wanted of its row, or that the row is corrupt.
-pub(super) type FoundRow<T> = (Vec<u8>, Result<T, Corrupt>);
+pub(super) type FoundRow<T> = (Vec<u8>, Result<T, CorruptRow>);
 
 /// What a search keeps of a row: all of it, or its size.
 pub(super) trait RowView: Sized {
     /// Whether a payload that the disk fails to read counts as corrupt. Otherwise the search fails.
     const TOLERATES_READ_ERRORS: bool;
-    fn of_bytes(tag: u8, bytes: &[u8]) -> Self;
-    fn of_row(row: Row) -> Self;
+    fn from_bytes(tag: u8, bytes: &[u8]) -> Self;
+    fn from_row(row: Row) -> Self;
 }
 
 impl RowView for Row {
     const TOLERATES_READ_ERRORS: bool = false;
 
-    fn of_bytes(tag: u8, bytes: &[u8]) -> Self {
+    fn from_bytes(tag: u8, bytes: &[u8]) -> Self {
         Self { tag, bytes: Bytes::copy_from_slice(bytes) }
     }
 
-    fn of_row(row: Row) -> Self {
+    fn from_row(row: Row) -> Self {
         row
     }
 }
@@ -40,11 +40,11 @@ impl RowView for usize {
     // Keys are listed in order to delete them, which a bad sector must not prevent.
     const TOLERATES_READ_ERRORS: bool = true;
 
-    fn of_bytes(_: u8, bytes: &[u8]) -> Self {
+    fn from_bytes(_: u8, bytes: &[u8]) -> Self {
         bytes.len()
     }
 
-    fn of_row(row: Row) -> Self {
+    fn from_row(row: Row) -> Self {
         row.bytes.len()
     }
 }
@@ -53,16 +53,16 @@ impl RowView for usize {
 pub(super) fn load<T: RowView>(
     journal: &Journal,
     (table, key): (Table, &[u8]),
-    value: SoundValue,
-) -> Result<Result<T, Corrupt>, ReadError> {
+    value: VerifiedValue,
+) -> Result<Result<T, CorruptRow>, ReadError> {
     Ok(match value {
-        SoundValue::Here(tag, bytes) => Ok(T::of_bytes(tag, bytes)),
-        SoundValue::InJournal(extent) => {
+        VerifiedValue::Inline(tag, bytes) => Ok(T::from_bytes(tag, bytes)),
+        VerifiedValue::InJournal(extent) => {
             let row = match journal.payload(extent) {
                 Err(_) if T::TOLERATES_READ_ERRORS => None,
                 stored => codec::decode(key, stored?.into()),
             };
-            row.map(T::of_row).ok_or_else(|| Corrupt { table, key: key.to_vec() })
+            row.map(T::from_row).ok_or_else(|| CorruptRow { table, key: key.to_vec() })
         }
     })
 }
@@ -75,10 +75,14 @@ pub(super) struct TableSearch<'a> {
 }
 
 impl TableSearch<'_> {
-    fn row<T: RowView>(&self, key: &[u8], stored: &[u8]) -> Result<Result<T, Corrupt>, ReadError> {
+    fn row<T: RowView>(
+        &self,
+        key: &[u8],
+        stored: &[u8],
+    ) -> Result<Result<T, CorruptRow>, ReadError> {
         match codec::parse(key, stored) {
             Some(value) => load(self.journal, (self.table, key), value),
-            None => Ok(Err(Corrupt { table: self.table, key: key.to_vec() })),
+            None => Ok(Err(CorruptRow { table: self.table, key: key.to_vec() })),
         }
     }
 
@@ -97,13 +101,13 @@ impl TableSearch<'_> {
         recent: &TableChanges,
     ) -> Result<Vec<FoundRow<T>>, ReadError> {
         let mut rows = self.rows.range::<&[u8]>(range).map_err(|e| read_error(self.table, e))?;
-        let (mut found, mut sound) = (Vec::new(), 0);
-        while sound < limit {
+        let (mut found, mut intact) = (Vec::new(), 0);
+        while intact < limit {
             let Some(entry) = rows.next() else { break };
             let (key, stored) = entry.map_err(|e| read_error(self.table, e))?;
             if !recent.contains_key(key.value()) {
                 let row = self.row(key.value(), stored.value())?;
-                sound += usize::from(row.is_ok());
+                intact += usize::from(row.is_ok());
                 found.push((key.value().to_vec(), row));
             }
         }
@@ -123,19 +127,18 @@ pub(super) fn merge<T: RowView>(
     }
     let mut scanned = scanned.into_iter().peekable();
     let mut recent = recent.into_iter().filter_map(|(key, value)| Some((key, value?))).peekable();
-    let (mut merged, mut taken) = (Vec::new(), 0);
-    while taken < limit {
-        let goes_first =
-            |(key, _): &FoundRow<T>| recent.peek().is_none_or(|(other, _)| key < other);
-        let (key, row) = match scanned.next_if(goes_first) {
+    let (mut merged, mut intact) = (Vec::new(), 0);
+    while intact < limit {
+        let is_next = |(key, _): &FoundRow<T>| recent.peek().is_none_or(|(other, _)| key < other);
+        let (key, row) = match scanned.next_if(is_next) {
             Some(row) => row,
             None => {
                 let Some((key, value)) = recent.next() else { break };
-                let row = load(journal, (table, &key), value.as_sound())?;
+                let row = load(journal, (table, &key), value.as_verified())?;
                 (key, row)
             }
         };
-        taken += usize::from(row.is_ok());
+        intact += usize::from(row.is_ok());
         merged.push((key, row));
     }
     Ok(merged)

@@ -9,22 +9,22 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tertulia_base::limits::{
-    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, DISK_LOW_RESERVES, MEMTABLE_ROWS_MAX,
-    STORE_WAITING_BYTES_MAX, STORE_WAITING_BYTES_RESERVE,
+    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, DISK_LOW_FACTOR, MEMTABLE_ROWS_MAX, STORE_WAITING_BYTES_MAX,
+    STORE_WAITING_BYTES_RESERVE,
 };
 use thiserror::Error;
 use tokio::time::Instant;
 
 /// Bytes that one checkpoint may add to the tables at worst: the values of a large commit, rounded up to pages of
 /// twice their size, and a rewritten page of 4 KiB for each row.
-pub(super) const BATCH_WORST_BYTES: u64 =
+pub(super) const CHECKPOINT_BYTES_MAX: u64 =
     2 * COMMIT_BYTES_MAX as u64 + (COMMIT_ROWS_MAX + MEMTABLE_ROWS_MAX) as u64 * 4096;
 /// The writer asks for the free bytes no more often than this.
 pub(super) const REFRESH_BUSY: Duration = Duration::from_millis(50);
 /// While nothing is written, callers ask no more often than this.
 const REFRESH_IDLE: Duration = Duration::from_secs(1);
 /// A disk that was full and has little room again counts as full for this long, in ms.
-const STAYS_FULL_MS: u64 = 10_000;
+const FULL_HOLD_MS: u64 = 10_000;
 
 /// What a write is for, which decides how far it may go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,10 +37,10 @@ pub enum WriteClass {
 
 /// Why a write was not admitted. Nothing of it was done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum NoRoom {
+pub enum NoSpace {
     /// Too many bytes wait for the disk.
     #[error("too many writes wait for the disk")]
-    Full,
+    QueueFull,
     /// The disk is nearly full.
     #[error("the disk is nearly full")]
     DiskFull,
@@ -48,7 +48,7 @@ pub enum NoRoom {
 
 /// Where a checkpoint finds room for payloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DiskRoom {
+pub(super) enum PayloadSpace {
     /// On the disk: payloads stay in the journal, and the tables may grow by the rest of sparse segments.
     OnDisk,
     /// The disk is nearly full, and removed messages have left room in the tables: payloads go there.
@@ -62,7 +62,7 @@ type FreeBytes = Box<dyn Fn() -> io::Result<u64> + Send + Sync>;
 
 /// Counts waiting and free bytes.
 pub(super) struct Space {
-    ask: FreeBytes,
+    query_free: FreeBytes,
     reserve_bytes: u64,
     /// Sum of all living admissions; never above `STORE_WAITING_BYTES_MAX`.
     waiting: AtomicUsize,
@@ -71,9 +71,9 @@ pub(super) struct Space {
     /// Bytes of messages that were removed from the tables since they were opened, and whose space is not in use
     /// again. Their file keeps its length, and new rows go there.
     reusable: AtomicU64,
-    /// Until when little room counts as none, in ms since `made_at`.
+    /// Until when little room counts as none, in ms since `created_at`.
     full_until_ms: AtomicU64,
-    made_at: Instant,
+    created_at: Instant,
     read_at: Mutex<Instant>,
 }
 
@@ -87,7 +87,7 @@ pub struct Admission {
 
 impl Admission {
     /// Sets when the write is synced; without this, at once.
-    pub fn with(mut self, flush: Flush) -> Self {
+    pub fn with_flush(mut self, flush: Flush) -> Self {
         self.flush = flush;
         self
     }
@@ -106,36 +106,45 @@ impl Drop for Admission {
 }
 
 impl Space {
-    pub(super) fn new(ask: FreeBytes, reserve_bytes: u64) -> Self {
-        let free = AtomicU64::new(read_free(&ask));
-        let made_at = Instant::now();
-        let read_at = Mutex::new(made_at);
+    pub(super) fn new(query_free: FreeBytes, reserve_bytes: u64) -> Self {
+        let free = AtomicU64::new(read_free(&query_free));
+        let created_at = Instant::now();
+        let read_at = Mutex::new(created_at);
         let (waiting, reusable) = (AtomicUsize::new(0), AtomicU64::new(0));
         let full_until_ms = AtomicU64::new(0);
-        Self { ask, reserve_bytes, waiting, free, reusable, full_until_ms, made_at, read_at }
+        Self {
+            query_free,
+            reserve_bytes,
+            waiting,
+            free,
+            reusable,
+            full_until_ms,
+            created_at,
+            read_at,
+        }
     }
 
     pub(super) fn admit(
         self: &Arc<Self>,
         class: WriteClass,
         bytes: usize,
-    ) -> Result<Admission, NoRoom> {
+    ) -> Result<Admission, NoSpace> {
         let max = match class {
             WriteClass::Growth => STORE_WAITING_BYTES_MAX - STORE_WAITING_BYTES_RESERVE,
             WriteClass::Reserve => STORE_WAITING_BYTES_MAX,
         };
-        let more = |waiting: usize| waiting.checked_add(bytes).filter(|sum| *sum <= max);
+        let try_add = |waiting: usize| waiting.checked_add(bytes).filter(|sum| *sum <= max);
         let before = self
             .waiting
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, more)
-            .map_err(|_| NoRoom::Full)?;
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, try_add)
+            .map_err(|_| NoSpace::QueueFull)?;
         let admission = Admission { space: self.clone(), bytes, flush: Flush::Now };
         if class == WriteClass::Growth {
             self.refresh(REFRESH_IDLE);
             // Waiting bytes are spoken for, and so is the batch that is being written now.
-            let spoken_for = (before + bytes) as u64 + BATCH_WORST_BYTES;
-            if self.free_bytes() < self.least_bytes().saturating_add(spoken_for) {
-                return Err(NoRoom::DiskFull);
+            let pending_bytes = (before + bytes) as u64 + CHECKPOINT_BYTES_MAX;
+            if self.free_bytes() < self.min_free_bytes().saturating_add(pending_bytes) {
+                return Err(NoSpace::DiskFull);
             }
         }
         Ok(admission)
@@ -144,7 +153,7 @@ impl Space {
     /// The part of the reserve that has to be free on the disk. Space that removed messages left in the
     /// file counts for the rest: half of it, as pages are shared and rounded up, and for no more than half
     /// of the reserve. If that is too much, acknowledgements still have the other half.
-    fn least_bytes(&self) -> u64 {
+    fn min_free_bytes(&self) -> u64 {
         let reusable = self.reusable.load(Ordering::Acquire) / 2;
         self.reserve_bytes - reusable.min(self.reserve_bytes / 2)
     }
@@ -153,14 +162,14 @@ impl Space {
     /// free again: other nodes go by this, and should not switch with each message.
     pub(super) fn is_full(&self) -> bool {
         self.refresh(REFRESH_IDLE);
-        let least = self.least_bytes().saturating_add(BATCH_WORST_BYTES);
+        let min_free = self.min_free_bytes().saturating_add(CHECKPOINT_BYTES_MAX);
         let free = self.free_bytes();
-        if free >= least.saturating_add(BATCH_WORST_BYTES) {
+        if free >= min_free.saturating_add(CHECKPOINT_BYTES_MAX) {
             return false;
         }
-        let now_ms = self.made_at.elapsed().as_millis() as u64;
-        if free < least {
-            self.full_until_ms.store(now_ms + STAYS_FULL_MS, Ordering::Release);
+        let now_ms = self.created_at.elapsed().as_millis() as u64;
+        if free < min_free {
+            self.full_until_ms.store(now_ms + FULL_HOLD_MS, Ordering::Release);
         }
         now_ms < self.full_until_ms.load(Ordering::Acquire)
     }
@@ -169,38 +178,43 @@ impl Space {
     pub(super) fn is_low(&self) -> bool {
         self.refresh(REFRESH_IDLE);
         self.free_bytes()
-            < self.reserve_bytes.saturating_mul(DISK_LOW_RESERVES).saturating_add(BATCH_WORST_BYTES)
+            < self
+                .reserve_bytes
+                .saturating_mul(DISK_LOW_FACTOR)
+                .saturating_add(CHECKPOINT_BYTES_MAX)
     }
 
     /// Whether the disk is full or nearly so: the room of removed messages is needed at once.
-    pub(super) fn is_tight(&self) -> bool {
-        self.free_bytes() < self.least_bytes().saturating_add(2 * BATCH_WORST_BYTES)
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.free_bytes() < self.min_free_bytes().saturating_add(2 * CHECKPOINT_BYTES_MAX)
     }
 
     /// Where the payloads of a segment of so many bytes find room.
-    pub(super) fn room_for(&self, segment_bytes: u64) -> DiskRoom {
-        if self.free_bytes() <= BATCH_WORST_BYTES {
-            DiskRoom::None
-        } else if self.is_tight() && self.reusable.load(Ordering::Acquire) >= 2 * segment_bytes {
-            DiskRoom::InTables
+    pub(super) fn payload_space(&self, segment_bytes: u64) -> PayloadSpace {
+        if self.free_bytes() <= CHECKPOINT_BYTES_MAX {
+            PayloadSpace::None
+        } else if self.is_nearly_full()
+            && self.reusable.load(Ordering::Acquire) >= 2 * segment_bytes
+        {
+            PayloadSpace::InTables
         } else {
-            DiskRoom::OnDisk
+            PayloadSpace::OnDisk
         }
     }
 
-    /// Reads the free bytes anew when the last reading is older than `age`.
-    pub(super) fn refresh(&self, age: Duration) {
+    /// Reads the free bytes anew when the last reading is older than `max_age`.
+    pub(super) fn refresh(&self, max_age: Duration) {
         // If the lock is taken, another caller is reading the disk: the last reading is good enough.
         let Ok(mut read_at) = self.read_at.try_lock() else { return };
         let now = Instant::now();
-        if now.duration_since(*read_at) >= age {
+        if now.duration_since(*read_at) >= max_age {
             *read_at = now;
-            self.free.store(read_free(&self.ask), Ordering::Release);
+            self.free.store(read_free(&self.query_free), Ordering::Release);
         }
     }
 
     /// Notes which bytes of messages a checkpoint removed and added. Only one runs at a time.
-    pub(super) fn note_messages(&self, removed_bytes: u64, added_bytes: u64) {
+    pub(super) fn record_turnover(&self, removed_bytes: u64, added_bytes: u64) {
         let reusable = self.reusable.load(Ordering::Acquire) + removed_bytes;
         self.reusable.store(reusable.saturating_sub(added_bytes), Ordering::Release);
     }
@@ -215,8 +229,8 @@ impl Space {
 }
 
 /// A disk that does not tell counts as full: growth stops, settling goes on.
-fn read_free(ask: &FreeBytes) -> u64 {
-    let free = ask().unwrap_or_else(|error| {
+fn read_free(query_free: &FreeBytes) -> u64 {
+    let free = query_free().unwrap_or_else(|error| {
         tracing::warn!(%error, "the disk does not tell its free bytes; sends are refused");
         0
     });
@@ -231,9 +245,9 @@ mod tests {
 
     /// The free bytes, and how often they were asked for.
     #[derive(Debug)]
-    struct Free(AtomicU64, AtomicUsize);
+    struct FakeDisk(AtomicU64, AtomicUsize);
 
-    impl Free {
+    impl FakeDisk {
         fn free_bytes(&self) -> io::Result<u64> {
             self.1.fetch_add(1, Ordering::Relaxed);
             match self.0.load(Ordering::Relaxed) {
@@ -243,69 +257,70 @@ mod tests {
         }
     }
 
-    fn space(free: u64, reserve: u64) -> (Arc<Free>, Arc<Space>) {
-        let file = Arc::new(Free(AtomicU64::new(free), AtomicUsize::new(0)));
-        (file.clone(), Arc::new(Space::new(Box::new(move || file.free_bytes()), reserve)))
+    fn space(free: u64, reserve: u64) -> (Arc<FakeDisk>, Arc<Space>) {
+        let disk = Arc::new(FakeDisk(AtomicU64::new(free), AtomicUsize::new(0)));
+        (disk.clone(), Arc::new(Space::new(Box::new(move || disk.free_bytes()), reserve)))
     }
 
     #[test]
-    fn growth_may_not_use_the_reserve_of_waiting_bytes() {
+    fn growth_cannot_use_the_queue_reserve() {
         let (_, space) = space(1 << 40, 0);
         let growth = STORE_WAITING_BYTES_MAX - STORE_WAITING_BYTES_RESERVE;
-        let all = space.admit(WriteClass::Growth, growth).unwrap();
-        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoRoom::Full);
-        let rest = space.admit(WriteClass::Reserve, STORE_WAITING_BYTES_RESERVE).unwrap();
-        assert_eq!(space.admit(WriteClass::Reserve, 1).unwrap_err(), NoRoom::Full);
-        assert_eq!(space.admit(WriteClass::Reserve, usize::MAX).unwrap_err(), NoRoom::Full);
-        drop((all, rest));
+        let growth_admission = space.admit(WriteClass::Growth, growth).unwrap();
+        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::QueueFull);
+        let reserve_admission =
+            space.admit(WriteClass::Reserve, STORE_WAITING_BYTES_RESERVE).unwrap();
+        assert_eq!(space.admit(WriteClass::Reserve, 1).unwrap_err(), NoSpace::QueueFull);
+        assert_eq!(space.admit(WriteClass::Reserve, usize::MAX).unwrap_err(), NoSpace::QueueFull);
+        drop((growth_admission, reserve_admission));
         assert_eq!(space.waiting_bytes(), 0);
-        let _again = space.admit(WriteClass::Growth, growth).unwrap();
+        let _readmitted = space.admit(WriteClass::Growth, growth).unwrap();
     }
 
     #[test]
-    fn r9_growth_stops_where_the_reserve_of_the_disk_begins() {
-        let (_, space) = space(BATCH_WORST_BYTES + 1000 + 10, 1000);
-        let ten = space.admit(WriteClass::Growth, 10).unwrap();
-        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoRoom::DiskFull);
-        let settles = space.admit(WriteClass::Reserve, 1 << 20).unwrap();
-        drop((ten, settles));
+    fn r9_growth_cannot_use_the_disk_reserve() {
+        let (_, space) = space(CHECKPOINT_BYTES_MAX + 1000 + 10, 1000);
+        let growth = space.admit(WriteClass::Growth, 10).unwrap();
+        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::DiskFull);
+        let settlement = space.admit(WriteClass::Reserve, 1 << 20).unwrap();
+        drop((growth, settlement));
         assert_eq!(space.waiting_bytes(), 0, "a refusal keeps nothing");
-        let _ten = space.admit(WriteClass::Growth, 10).unwrap();
+        let _growth = space.admit(WriteClass::Growth, 10).unwrap();
     }
 
     #[test]
-    fn r9_a_disk_that_does_not_answer_counts_as_full() {
+    fn r9_unknown_free_space_counts_as_full() {
         let (_, space) = space(u64::MAX, 0);
-        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoRoom::DiskFull);
-        let _settle = space.admit(WriteClass::Reserve, 1).unwrap();
+        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::DiskFull);
+        let _settlement = space.admit(WriteClass::Reserve, 1).unwrap();
     }
 
     #[test]
-    fn the_disk_is_asked_rarely() {
-        let (file, space) = space(1 << 40, 0);
+    fn free_space_is_cached() {
+        let (disk, space) = space(1 << 40, 0);
         (0..1000).for_each(|_| drop(space.admit(WriteClass::Growth, 1)));
         (0..1000).for_each(|_| space.refresh(REFRESH_BUSY));
-        assert!(file.1.load(Ordering::Relaxed) <= 3, "{file:?}");
-        file.0.store(5, Ordering::Relaxed);
+        assert!(disk.1.load(Ordering::Relaxed) <= 3, "{disk:?}");
+        disk.0.store(5, Ordering::Relaxed);
         space.refresh(Duration::ZERO);
         assert_eq!(space.free_bytes(), 5);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_disk_that_never_has_much_room_stops_being_full_after_a_while() {
-        let (file, space) = space(0, 1_000);
+    async fn full_state_clears_after_the_hold_time() {
+        let (disk, space) = space(0, 1_000);
         assert!(space.is_full());
-        file.0.store(BATCH_WORST_BYTES + 1_000, Ordering::Relaxed);
-        tokio::time::advance(Duration::from_millis(STAYS_FULL_MS - 1)).await;
+        disk.0.store(CHECKPOINT_BYTES_MAX + 1_000, Ordering::Relaxed);
+        tokio::time::advance(Duration::from_millis(FULL_HOLD_MS - 1)).await;
         assert!(space.is_full());
         tokio::time::advance(Duration::from_millis(1)).await;
         assert!(!space.is_full());
     }
 
     #[test]
-    fn a_disk_is_low_before_it_is_full() {
+    fn disk_is_low_before_it_is_full() {
         let state = |free| {
-            let (_, space) = space(BATCH_WORST_BYTES + free, 1_000);
+            let (_, space) = space(CHECKPOINT_BYTES_MAX + free, 1_000);
             (space.is_low(), space.is_full())
         };
         assert_eq!([4_000, 3_999, 999].map(state), [(false, false), (true, false), (true, true)]);

@@ -4,7 +4,7 @@ use super::{FileDisk, RowOp, Store, StoreOptions, StoreSettings, Table};
 use std::sync::Arc;
 
 /// Settings for tests: segments so small that a few rows reach the tables.
-pub fn small() -> StoreSettings {
+pub fn small_settings() -> StoreSettings {
     StoreSettings { cache_bytes: 1 << 20, segment_bytes: 256 << 10, reserve_bytes: 0 }
 }
 
@@ -16,9 +16,10 @@ pub fn scratch() -> Store {
 /// A running store for tests, in a folder that is empty or has a closed store.
 pub fn scratch_at(path: &std::path::Path) -> Store {
     let disk = FileDisk::open(path).expect("nobody else has it");
-    let open = Store::open(Arc::new(disk), &small()).expect("an empty folder becomes a store");
+    let open =
+        Store::open(Arc::new(disk), &small_settings()).expect("an empty folder becomes a store");
     let stamp =
         || RowOp::Put { table: Table::Node, key: b"stamp".to_vec(), tag: 1, bytes: vec![0] };
     let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(move |_| stamp()) };
-    open.start(&tertulia_base::seams::SystemSpawn, options, 0)
+    open.start(&tertulia_base::env::SystemSpawn, options, 0)
 }

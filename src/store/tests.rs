@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use tertulia_base::seams::SystemSpawn;
+use tertulia_base::env::SystemSpawn;
 
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
     RowOp::Put { table, key: key.to_vec(), tag: 7, bytes: bytes.to_vec() }
@@ -15,9 +15,9 @@ fn options() -> StoreOptions {
     StoreOptions { reserve_bytes: 0, stamp: Arc::new(stamp) }
 }
 
-struct Home(tempfile::TempDir);
+struct TestDir(tempfile::TempDir);
 
-impl Home {
+impl TestDir {
     fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -33,7 +33,7 @@ impl Home {
     }
 
     fn open(&self) -> Result<OpenStore, OpenError> {
-        Store::open(self.disk(), &small())
+        Store::open(self.disk(), &small_settings())
     }
 
     fn start(&self, last_commit: u64) -> Store {
@@ -55,15 +55,15 @@ fn keys(rows: Vec<ScannedRow>) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn rows_and_the_stamp_outlive_a_close() {
-    let home = Home::new();
-    let store = home.start(41);
-    let many = vec![put(Table::Messages, b"a", b"1"), put(Table::Streams, b"a", b"2")];
-    assert_eq!(submit(&store, many).await, Ok(42));
+async fn rows_and_stamp_survive_a_close() {
+    let dir = TestDir::new();
+    let store = dir.start(41);
+    let ops = vec![put(Table::Messages, b"a", b"1"), put(Table::Streams, b"a", b"2")];
+    assert_eq!(submit(&store, ops).await, Ok(42));
     assert_eq!(submit(&store, vec![delete(Table::Streams, b"a")]).await, Ok(43));
     assert_eq!(store.commit_number(), 43);
     store.close().await;
-    let open = home.open().unwrap();
+    let open = dir.open().unwrap();
     let stamp = open.get(Table::Node, b"stamp").unwrap().unwrap();
     assert_eq!(stamp.bytes[..], 43u64.to_le_bytes());
     let row = open.get(Table::Messages, b"a").unwrap().unwrap();
@@ -73,9 +73,9 @@ async fn rows_and_the_stamp_outlive_a_close() {
 }
 
 #[tokio::test]
-async fn of_two_ops_on_a_key_the_later_wins() {
-    let home = Home::new();
-    let store = home.start(0);
+async fn last_op_on_a_key_wins() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
     let (a, b, t) = (&b"a"[..], &b"b"[..], Table::Records);
     let first = submit(&store, vec![put(t, a, b"1"), delete(t, b), put(t, b, b"1")]);
     let second = submit(&store, vec![put(t, a, b"2"), delete(t, b)]);
@@ -85,9 +85,9 @@ async fn of_two_ops_on_a_key_the_later_wins() {
 }
 
 #[tokio::test]
-async fn a_barrier_waits_for_all_before_it_and_costs_no_commit() {
-    let home = Home::new();
-    let store = home.start(0);
+async fn barrier_waits_for_earlier_writes_without_a_commit() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
     assert_eq!(store.barrier().await, Ok(0));
     let write = submit(&store, vec![put(Table::Grants, b"k", b"v")]);
     assert_eq!(store.barrier().await, Ok(1));
@@ -97,27 +97,27 @@ async fn a_barrier_waits_for_all_before_it_and_costs_no_commit() {
 }
 
 /// Submits a row whose fsync may wait for so many seconds, and returns the wait for it.
-fn put_off(store: &Store, seconds: u64) -> impl Future<Output = Result<u64, StoreClosed>> {
+fn put_deferred(store: &Store, seconds: u64) -> impl Future<Output = Result<u64, StoreClosed>> {
     let flush = Flush::Within(std::time::Duration::from_secs(seconds));
-    let admission = store.admit(WriteClass::Growth, 100).unwrap().with(flush);
-    store.durable(store.submit(admission, vec![put(Table::Grants, b"k", b"late")]), flush)
+    let admission = store.admit(WriteClass::Growth, 100).unwrap().with_flush(flush);
+    store.wait_durable(store.submit(admission, vec![put(Table::Grants, b"k", b"late")]), flush)
 }
 
 #[tokio::test]
-async fn a_write_that_may_wait_is_committed_with_the_next_after_its_time_and_at_the_end() {
-    let home = Home::new();
-    let store = home.start(0);
-    let first = put_off(&store, 3_600);
+async fn deferred_write_commits_on_next_flush_timeout_or_close() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
+    let first = put_deferred(&store, 3_600);
     assert_eq!(store.barrier().await, Ok(1));
     assert_eq!(first.await, Ok(1));
-    assert_eq!(put_off(&store, 0).await, Ok(2));
-    let last = put_off(&store, 3_600);
+    assert_eq!(put_deferred(&store, 0).await, Ok(2));
+    let last = put_deferred(&store, 3_600);
     store.clone().close().await;
     assert_eq!(last.await, Ok(3));
 }
 
 #[test]
-fn the_writer_is_woken_for_a_write_that_may_wait_only_when_its_caller_leaves() {
+fn deferred_write_wakes_the_writer_when_cancelled() {
     use futures_util::FutureExt as _;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let _entered = runtime.enter();
@@ -130,9 +130,9 @@ fn the_writer_is_woken_for_a_write_that_may_wait_only_when_its_caller_leaves() {
 }
 
 #[tokio::test]
-async fn a_scan_keeps_to_its_bounds_and_its_limit() {
-    let home = Home::new();
-    let store = home.start(0);
+async fn scan_respects_bounds_and_limit() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
     let ops = (0..100u8).map(|n| put(Table::Messages, &[n], &[n; 300])).collect();
     submit(&store, ops).await.unwrap();
     let scan = |from, to, limit| keys(store.scan(Table::Messages, from, to, limit).unwrap());
@@ -148,9 +148,9 @@ async fn a_scan_keeps_to_its_bounds_and_its_limit() {
 }
 
 #[tokio::test]
-async fn close_commits_what_was_submitted_and_refuses_the_rest() {
-    let home = Home::new();
-    let store = home.start(0);
+async fn close_commits_pending_writes_and_rejects_new_ones() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
     let other = store.clone();
     let tickets: Vec<_> = (0..500u32)
         .map(|n| submit(&store, vec![put(Table::Messages, &n.to_be_bytes(), b"")]))
@@ -164,16 +164,16 @@ async fn close_commits_what_was_submitted_and_refuses_the_rest() {
     assert!(!*other.failed().borrow());
     assert_eq!(other.shared.space.waiting_bytes(), 0);
     other.close().await;
-    let open = home.open().unwrap();
+    let open = dir.open().unwrap();
     let rows = open.scan(Table::Messages, Bound::Unbounded, Bound::Unbounded, 1000).unwrap();
     assert_eq!(rows.len(), 500);
 }
 
 #[tokio::test]
-async fn r7_a_panic_in_a_commit_fails_the_store() {
-    let home = Home::new();
+async fn r7_panic_in_a_commit_fails_the_store() {
+    let dir = TestDir::new();
     let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(|_| panic!("on purpose")) };
-    let store = home.open().unwrap().start(&SystemSpawn, options, 0);
+    let store = dir.open().unwrap().start(&SystemSpawn, options, 0);
     assert_eq!(submit(&store, vec![put(Table::Grants, b"k", b"v")]).await, Err(StoreClosed));
     assert!(*store.failed().borrow());
     assert_eq!(store.barrier().await, Err(StoreClosed));
@@ -181,25 +181,25 @@ async fn r7_a_panic_in_a_commit_fails_the_store() {
 }
 
 #[tokio::test]
-async fn another_schema_is_refused_with_the_remedy() {
+async fn schema_mismatch_is_rejected_with_a_remedy() {
     for (schema, remedy) in
         [(9u32, "start the version that wrote it"), (6, "move or delete the data directory")]
     {
-        let home = Home::new();
-        let store = home.start(0);
+        let dir = TestDir::new();
+        let store = dir.start(0);
         let (key, bytes) = (schema::SCHEMA_KEY.to_vec(), schema.to_le_bytes().to_vec());
         submit(&store, vec![RowOp::Put { table: Table::Node, key, tag: 1, bytes }]).await.unwrap();
         store.close().await;
-        let error = home.open().err().unwrap().to_string();
+        let error = dir.open().err().unwrap().to_string();
         assert!(error.contains(&format!("schema {schema}")) && error.contains(remedy), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_table_that_should_be_there_is_not_made_anew() {
-    let home = Home::new();
-    home.start(0).close().await;
-    let [tables, journal] = disk::GuardedFile::both(&*home.disk(), 0);
+async fn missing_table_is_reported_as_corruption() {
+    let dir = TestDir::new();
+    dir.start(0).close().await;
+    let [tables, journal] = disk::GuardedFile::pair(&*dir.disk(), 0);
     drop(journal);
     let tables = paged_file::PagedFile::open(tables).unwrap();
     let file = redb::Database::builder().create_with_backend(tables).unwrap();
@@ -208,50 +208,51 @@ async fn a_table_that_should_be_there_is_not_made_anew() {
     assert!(write.delete_table(table).unwrap());
     write.commit().unwrap();
     drop(file);
-    assert!(matches!(home.open(), Err(OpenError::Damaged(_))));
+    assert!(matches!(dir.open(), Err(OpenError::Corrupt(_))));
 }
 
 /// Damages each byte of the key and of the value, in each place where the file has the row. The second round
 /// shows that the first one was mended: it damages the other copy.
 #[tokio::test]
-async fn r8_a_damaged_row_of_the_node_is_mended_from_its_other_copy() {
+async fn r8_corrupt_node_row_is_repaired_from_its_other_copy() {
     const KEY: &[u8] = b"identity";
-    let (home, bytes) = (Home::new(), b"node 7");
-    let store = home.start(0);
+    let (dir, bytes) = (TestDir::new(), b"node 7");
+    let store = dir.start(0);
     submit(&store, vec![put(Table::Node, KEY, bytes)]).await.unwrap();
     store.close().await;
-    let [path, _] = home.files();
-    let flip = |tag: u8, at: usize| {
+    let [path, _] = dir.files();
+    let flip = |tag: u8, offset: usize| {
         let mut stored = vec![0; codec::HEADER_BYTES + bytes.len()];
         codec::encode_into(&mut stored, KEY, tag, bytes);
         let mut file = std::fs::read(&path).unwrap();
         let mut flipped = 0;
         for page in file.chunks_mut(4_096) {
-            let find = |part: &[u8]| page.windows(part.len()).position(|it| it == part);
+            let find = |part: &[u8]| page.windows(part.len()).position(|window| window == part);
             let (Some(key), Some(value)) = (find(KEY), find(&stored)) else { continue };
-            page[at.checked_sub(KEY.len()).map_or(key + at, |at| value + at)] ^= 0x10;
+            page[offset.checked_sub(KEY.len()).map_or(key + offset, |offset| value + offset)] ^=
+                0x10;
             flipped += 1;
         }
         assert!(flipped > 0, "the row with the tag {tag} is whole");
         std::fs::write(&path, file).unwrap();
     };
-    for at in 0..KEY.len() + codec::HEADER_BYTES + bytes.len() {
+    for offset in 0..KEY.len() + codec::HEADER_BYTES + bytes.len() {
         for tag in [7, !7] {
-            flip(tag, at);
-            let open = home.open().unwrap();
+            flip(tag, offset);
+            let open = dir.open().unwrap();
             let row = open.get(Table::Node, KEY).unwrap().unwrap();
-            assert_eq!((row.tag, &row.bytes[..]), (7, &bytes[..]), "byte {at}");
+            assert_eq!((row.tag, &row.bytes[..]), (7, &bytes[..]), "byte {offset}");
         }
     }
 }
 
 #[test]
-fn what_is_no_store_is_refused_and_left_alone() {
-    let home = Home::new();
-    let [path, _] = home.files();
+fn foreign_file_is_rejected_and_left_unchanged() {
+    let dir = TestDir::new();
+    let [path, _] = dir.files();
     for content in [&b"some text"[..], &[0; 100], &[1; 100_000]] {
         std::io::Write::write_all(&mut std::fs::File::create(&path).unwrap(), content).unwrap();
-        match home.open() {
+        match dir.open() {
             // A power cut can leave zeros in a file that never held anything.
             Ok(_) => assert_eq!(content, [0; 100]),
             Err(error) => {
@@ -266,14 +267,14 @@ fn what_is_no_store_is_refused_and_left_alone() {
     write.open_table(redb::TableDefinition::<u64, u64>::new("theirs")).unwrap();
     write.commit().unwrap();
     drop(other);
-    assert!(matches!(home.open(), Err(OpenError::NotAStore(_))));
+    assert!(matches!(dir.open(), Err(OpenError::NotAStore(_))));
 }
 
 /// Checkpoints run meanwhile, and take the rows out of the memtable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_ticket_tells_is_there_to_read() {
-    let home = Home::new();
-    let store = home.start(0);
+async fn row_is_readable_once_its_ticket_resolves() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
     for n in 0_u32..2_000 {
         let key = n.to_be_bytes();
         submit(&store, vec![put(Table::Grants, &key, b"granted")]).await.unwrap();
@@ -282,38 +283,38 @@ async fn what_a_ticket_tells_is_there_to_read() {
 }
 
 #[tokio::test]
-async fn neither_file_opens_without_the_other_or_with_that_of_another_store() {
-    let (home, other) = (Home::new(), Home::new());
-    for home in [&home, &other] {
-        let store = home.start(0);
+async fn missing_or_mismatched_file_is_rejected() {
+    let (dir, other) = (TestDir::new(), TestDir::new());
+    for dir in [&dir, &other] {
+        let store = dir.start(0);
         submit(&store, vec![put(Table::Grants, b"k", b"v")]).await.unwrap();
         store.close().await;
     }
-    Store::compact(&*home.disk(), &small()).unwrap();
-    for (own, foreign) in home.files().iter().zip(other.files()) {
-        let whole = std::fs::read(own).unwrap();
-        for wrong in [Vec::new(), std::fs::read(foreign).unwrap()] {
-            std::fs::write(own, wrong).unwrap();
-            assert!(matches!(home.open(), Err(OpenError::Incomplete(_))), "{own:?}");
+    Store::compact(&*dir.disk(), &small_settings()).unwrap();
+    for (own_file, foreign) in dir.files().iter().zip(other.files()) {
+        let original = std::fs::read(own_file).unwrap();
+        for replacement in [Vec::new(), std::fs::read(foreign).unwrap()] {
+            std::fs::write(own_file, replacement).unwrap();
+            assert!(matches!(dir.open(), Err(OpenError::Incomplete(_))), "{own_file:?}");
         }
-        std::fs::write(own, whole).unwrap();
-        assert!(home.open().unwrap().get(Table::Grants, b"k").unwrap().is_some());
+        std::fs::write(own_file, original).unwrap();
+        assert!(dir.open().unwrap().get(Table::Grants, b"k").unwrap().is_some());
     }
 }
 
 #[tokio::test]
-async fn compacting_gives_back_the_room_of_removed_rows() {
-    let home = Home::new();
-    let store = home.start(0);
+async fn compaction_frees_the_space_of_removed_rows() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
     // Too large for a segment, so the tables get them.
     for n in 0..20 {
         submit(&store, vec![put(Table::Messages, &[n], &vec![7; 500_000])]).await.unwrap();
     }
     submit(&store, (0..19).map(|n| delete(Table::Messages, &[n])).collect()).await.unwrap();
     store.close().await;
-    let taken = || FileDisk::taken_bytes(&home.0.path().join("store")).unwrap();
-    let before = taken();
-    Store::compact(&*home.disk(), &small()).unwrap();
-    assert!(taken() < before / 2, "{before}");
-    assert_eq!(value(&home.start(21), Table::Messages, &[19]).unwrap().len(), 500_000);
+    let allocated = || FileDisk::allocated_bytes(&dir.0.path().join("store")).unwrap();
+    let before = allocated();
+    Store::compact(&*dir.disk(), &small_settings()).unwrap();
+    assert!(allocated() < before / 2, "{before}");
+    assert_eq!(value(&dir.start(21), Table::Messages, &[19]).unwrap().len(), 500_000);
 }

@@ -6,7 +6,7 @@
 //! segment is full before the checkpoint has ended. After any error it stops for good [R7].
 
 use super::checkpoint::{Checkpoint, Checkpointer};
-use super::database::{Rows, without_panic};
+use super::database::{Rows, catch_panic};
 use super::journal::Appender;
 use super::memtable::{Changes, RowValue};
 use super::online_rebuild::RebuildJob;
@@ -18,8 +18,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tertulia_base::limits::{COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, SEGMENT_TIME};
-use tertulia_base::seams::Spawn;
+use tertulia_base::env::Spawn;
+use tertulia_base::limits::{
+    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, SEGMENT_AGE_MAX,
+};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -29,9 +31,9 @@ pub(super) struct Submission {
     pub(super) bytes: usize,
     /// Given back when this is dropped: once its batch is done with.
     pub(super) admission: Option<Admission>,
-    /// It is for this node alone: see [`super::Store::note`].
-    pub(super) is_note: bool,
-    pub(super) done: oneshot::Sender<u64>,
+    /// It is for this node alone: see [`super::Store::submit_internal`].
+    pub(super) is_internal: bool,
+    pub(super) reply_tx: oneshot::Sender<u64>,
 }
 
 /// One transaction of [`super::Store::sweep`].
@@ -40,7 +42,7 @@ pub(super) struct SweepStep {
     pub(super) prefix: Vec<u8>,
     pub(super) from: Vec<u8>,
     /// Gets the key at which the next step begins, if one is needed.
-    pub(super) done: oneshot::Sender<Option<Vec<u8>>>,
+    pub(super) reply_tx: oneshot::Sender<Option<Vec<u8>>>,
 }
 
 /// A message to the writer.
@@ -59,7 +61,7 @@ pub(super) struct StoreState {
     /// The number of the last commit that is durable.
     pub(super) last_commit: AtomicU64,
     /// The number of the last durable commit with more in it than notes.
-    pub(super) last_word: AtomicU64,
+    pub(super) last_external_commit: AtomicU64,
     /// Set before any ticket of a failed batch resolves.
     pub(super) failed: watch::Sender<bool>,
 }
@@ -67,11 +69,11 @@ pub(super) struct StoreState {
 impl StoreState {
     /// Stops for good. It is unknown what is durable, and a second fsync could claim what the first one lost:
     /// nothing is tried again, the process must end [R7].
-    fn fail(&self, why: &str) {
+    fn fail(&self, reason: &str) {
         self.rows.journal.file.fail();
         // The reason is logged first: the process may end as soon as the failure is told.
         if !*self.failed.borrow() {
-            tracing::error!(why, "the store failed to write; this process must end");
+            tracing::error!(reason, "the store failed to write; this process must end");
         }
         self.failed.send_replace(true);
     }
@@ -79,29 +81,33 @@ impl StoreState {
     /// Runs a checkpoint; `None`: it has failed, and the store with it.
     fn checkpoint(
         &self,
-        mut by: Checkpointer,
+        mut checkpointer: Checkpointer,
         changes: &Changes,
         kind: Checkpoint,
     ) -> Option<Checkpointer> {
-        let began = Instant::now();
-        let ran = without_panic(|| by.run(&self.rows, changes, kind));
-        let turnover = ran.inspect_err(|why| self.fail(why)).ok()?;
+        let started = Instant::now();
+        let result = catch_panic(|| checkpointer.run(&self.rows, changes, kind));
+        let turnover = result.inspect_err(|reason| self.fail(reason)).ok()?;
         self.rows.journal.file.ballast.refill(0);
-        self.space.note_messages(turnover.removed_bytes, turnover.added_bytes);
+        self.space.record_turnover(turnover.removed_bytes, turnover.added_bytes);
         self.space.refresh(Duration::ZERO);
-        metrics::histogram!("tertulia_checkpoint_seconds").record(began.elapsed().as_secs_f64());
-        Some(by)
+        metrics::histogram!("tertulia_checkpoint_seconds").record(started.elapsed().as_secs_f64());
+        Some(checkpointer)
     }
 
     /// Removes as many rows as a checkpoint may change; `None`: that has failed, and the store with it.
-    fn sweep(&self, mut by: Checkpointer, step: SweepStep) -> Option<Checkpointer> {
-        let SweepStep { table, prefix, from, done } = step;
-        let (removals, rest) = self.rows.removals(table, &prefix, &from);
+    fn sweep(&self, mut checkpointer: Checkpointer, step: SweepStep) -> Option<Checkpointer> {
+        let SweepStep { table, prefix, from, reply_tx } = step;
+        let (removals, next_key) = self.rows.plan_removals(table, &prefix, &from);
         if !removals.is_empty() {
-            by = self.checkpoint(by, &Changes::from([(table, removals)]), Checkpoint::Direct)?;
+            checkpointer = self.checkpoint(
+                checkpointer,
+                &Changes::from([(table, removals)]),
+                Checkpoint::Direct,
+            )?;
         }
-        let _ = done.send(rest);
-        Some(by)
+        let _ = reply_tx.send(next_key);
+        Some(checkpointer)
     }
 }
 
@@ -110,22 +116,22 @@ type CheckpointJob = Box<dyn FnOnce() + Send>;
 
 /// What decides when the segment that is being written ends.
 struct ActiveSegment {
-    began: Instant,
+    started: Instant,
     /// How many rows its commits have changed.
     rows: usize,
     /// It removes a message, whose room comes back with the checkpoint.
-    frees_room: bool,
+    frees_space: bool,
 }
 
 impl ActiveSegment {
     fn new() -> Self {
-        Self { began: Instant::now(), rows: 0, frees_room: false }
+        Self { started: Instant::now(), rows: 0, frees_space: false }
     }
 
     fn is_due(&self, space: &Space) -> bool {
         self.rows >= MEMTABLE_ROWS_MAX
-            || self.began.elapsed() >= SEGMENT_TIME
-            || (self.frees_room && space.is_tight())
+            || self.started.elapsed() >= SEGMENT_AGE_MAX
+            || (self.frees_space && space.is_nearly_full())
     }
 }
 
@@ -139,12 +145,12 @@ pub(super) struct Writer {
     checkpointer: oneshot::Receiver<Option<Checkpointer>>,
     jobs: mpsc::UnboundedSender<CheckpointJob>,
     /// The next submission, when it did not fit into the batch before it.
-    held: Option<Submission>,
+    deferred: Option<Submission>,
     /// The last batch had more than one submission: there may be more that wait for a core.
-    is_crowded: bool,
-    meters: WriterMetrics,
+    is_contended: bool,
+    metrics: WriterMetrics,
     /// Dropped with the writer: how `close` learns of its end.
-    _ended: watch::Sender<()>,
+    _stopped: watch::Sender<()>,
 }
 
 fn idle(checkpointer: Checkpointer) -> oneshot::Receiver<Option<Checkpointer>> {
@@ -173,15 +179,15 @@ impl WriterMetrics {
         }
     }
 
-    fn read_space(&self, space: &Space) {
+    fn record_queue(&self, space: &Space) {
         self.waiting.set(space.waiting_bytes() as f64);
     }
 
-    fn count(&self, rows: usize, bytes: usize, took: Duration) {
+    fn record_commit(&self, rows: usize, bytes: usize, duration: Duration) {
         self.commits.increment(1);
         self.rows.record(rows as f64);
         self.bytes.record(bytes as f64);
-        self.sync.record(took.as_secs_f64());
+        self.sync.record(duration.as_secs_f64());
     }
 }
 
@@ -192,12 +198,12 @@ struct Batch {
     rows: usize,
     bytes: usize,
     /// There is more in it than notes.
-    is_word: bool,
+    is_external: bool,
 }
 
 impl Batch {
     /// Whether it may take this one; the first always fits, so that none waits for ever.
-    fn has_room_for(&self, next: &Submission, bytes_max: usize) -> bool {
+    fn fits(&self, next: &Submission, bytes_max: usize) -> bool {
         self.submissions.is_empty()
             || (self.rows + next.ops.len() <= COMMIT_ROWS_MAX
                 && self.bytes + next.bytes <= bytes_max)
@@ -206,16 +212,16 @@ impl Batch {
     fn push(&mut self, next: Submission) {
         self.rows += next.ops.len();
         self.bytes += next.bytes;
-        self.is_word |= !next.is_note && !next.ops.is_empty();
+        self.is_external |= !next.is_internal && !next.ops.is_empty();
         self.submissions.push(next);
     }
 
     /// Resolves the tickets.
-    fn is_durable(&mut self, number: u64) {
-        for Submission { done, admission, .. } in self.submissions.drain(..) {
+    fn resolve(&mut self, number: u64) {
+        for Submission { reply_tx, admission, .. } in self.submissions.drain(..) {
             drop(admission);
             // An error means that the ticket was dropped: its caller does not wait.
-            let _ = done.send(number);
+            let _ = reply_tx.send(number);
         }
     }
 
@@ -226,7 +232,7 @@ impl Batch {
         for op in ops.chain([stamp]) {
             let (table, key, row) = match op {
                 RowOp::Put { table, key, tag, bytes } => {
-                    (table, key, Some(RowValue::Here(tag, bytes)))
+                    (table, key, Some(RowValue::Inline(tag, bytes)))
                 }
                 RowOp::Delete { table, key } => (table, key, None),
             };
@@ -244,44 +250,44 @@ impl Writer {
         checkpointer: Checkpointer,
         stamp: Stamper,
     ) -> (QueueSender, watch::Receiver<()>) {
-        let ((commands, queue), (jobs, mut waiting)) =
+        let ((commands, queue), (jobs, mut job_rx)) =
             (queue(), mpsc::unbounded_channel::<CheckpointJob>());
-        let (_ended, ended) = watch::channel(());
+        let (_stopped, stopped) = watch::channel(());
         let writer = Self {
             appender: Appender::new(shared.rows.journal.clone(), &checkpointer.position),
             segment: ActiveSegment::new(),
             checkpointer: idle(checkpointer),
-            held: None,
-            is_crowded: false,
-            meters: WriterMetrics::new(),
+            deferred: None,
+            is_contended: false,
+            metrics: WriterMetrics::new(),
             shared,
             queue,
             stamp,
             jobs,
-            _ended,
+            _stopped,
         };
         spawn.dedicated("store-writer", Box::pin(writer.run()));
         let checkpoints = async move {
-            while let Some(job) = waiting.recv().await {
+            while let Some(job) = job_rx.recv().await {
                 job();
             }
         };
         spawn.dedicated("store-tables", Box::pin(checkpoints));
-        (commands, ended)
+        (commands, stopped)
     }
 
     /// Writes until the store is closed, dropped, or broken.
     async fn run(mut self) {
-        self.meters.read_space(&self.shared.space);
+        self.metrics.record_queue(&self.shared.space);
         while let Some(mut batch) = self.next_batch().await {
             self.shared.space.refresh(REFRESH_BUSY);
-            self.meters.read_space(&self.shared.space);
-            if let Err(why) = self.write(&mut batch).await {
-                return self.fail(&why, batch).await;
+            self.metrics.record_queue(&self.shared.space);
+            if let Err(reason) = self.write(&mut batch).await {
+                return self.fail(&reason, batch).await;
             }
-            self.meters.read_space(&self.shared.space);
+            self.metrics.record_queue(&self.shared.space);
         }
-        if let Err(error) = self.empty_journal().await.and_then(|_| self.shared.rows.close()) {
+        if let Err(error) = self.drain_journal().await.and_then(|_| self.shared.rows.close()) {
             // All commits are durable; the next opening only takes longer.
             tracing::warn!(error, "the store did not close cleanly");
         }
@@ -290,39 +296,42 @@ impl Writer {
     /// Waits to be woken, and takes the queued submissions, which may be none; `None` when no more will come.
     async fn next_batch(&mut self) -> Option<Batch> {
         let mut batch = Batch::default();
-        match self.held.take() {
-            Some(held) => batch.push(held),
+        match self.deferred.take() {
+            Some(deferred) => batch.push(deferred),
             None => self.queue.wait().await?,
         }
-        if self.is_crowded {
+        if self.is_contended {
             // Threads that wait for a core go first: what they submit is in this commit and not in one of
             // its own. A single submitter is not to wait for threads that submit nothing.
             std::thread::yield_now();
         }
         // Several commits fill a segment well, and only a single submission can be too large for one.
         let bytes_max = COMMIT_BYTES_MAX.min(self.shared.rows.journal.segment_bytes as usize / 4);
-        while let Some(message) = self.queue.take() {
-            let Some(next) = self.open_message(message) else { continue };
-            if !batch.has_room_for(&next, bytes_max) {
-                self.held = Some(next);
+        while let Some(command) = self.queue.take() {
+            let Some(next) = self.handle_command(command) else { continue };
+            if !batch.fits(&next, bytes_max) {
+                self.deferred = Some(next);
                 break;
             }
             batch.push(next);
         }
-        self.is_crowded = batch.submissions.len() > 1;
+        self.is_contended = batch.submissions.len() > 1;
         Some(batch)
     }
 
-    fn open_message(&mut self, message: WriterCommand) -> Option<Submission> {
-        match message {
+    fn handle_command(&mut self, command: WriterCommand) -> Option<Submission> {
+        match command {
             WriterCommand::Submit(submission) => Some(submission),
             WriterCommand::Sweep(step) => {
-                self.after_last_job(move |shared, by| shared.sweep(by, step));
+                self.enqueue_job(move |shared, checkpointer| shared.sweep(checkpointer, step));
                 None
             }
             WriterCommand::Rebuild(job) => {
-                self.after_last_job(move |shared, by| {
-                    job.run(&shared.rows).inspect_err(|why| shared.fail(why)).ok().map(|()| by)
+                self.enqueue_job(move |shared, checkpointer| {
+                    job.run(&shared.rows)
+                        .inspect_err(|reason| shared.fail(reason))
+                        .ok()
+                        .map(|()| checkpointer)
                 });
                 None
             }
@@ -340,21 +349,21 @@ impl Writer {
         if batch.rows > 0 {
             number += 1;
             let changes =
-                without_panic(|| Ok::<_, Infallible>(batch.take_changes((self.stamp)(number))))?;
-            let began = Instant::now();
+                catch_panic(|| Ok::<_, Infallible>(batch.take_changes((self.stamp)(number))))?;
+            let started = Instant::now();
             self.commit(changes).await?;
-            self.meters.count(batch.rows, batch.bytes, began.elapsed());
+            self.metrics.record_commit(batch.rows, batch.bytes, started.elapsed());
             self.shared.last_commit.store(number, Ordering::Release);
-            if batch.is_word {
-                self.shared.last_word.store(number, Ordering::Release);
+            if batch.is_external {
+                self.shared.last_external_commit.store(number, Ordering::Release);
             }
         }
-        if self.held.is_none() && self.queue.is_idle() {
+        if self.deferred.is_none() && self.queue.is_idle() {
             self.appender.seal().map_err(|error| error.to_string())?;
         }
-        batch.is_durable(number);
+        batch.resolve(number);
         if self.segment.is_due(&self.shared.space) {
-            self.end_segment().await?;
+            self.rotate_segment().await?;
         }
         Ok(())
     }
@@ -363,74 +372,77 @@ impl Writer {
     async fn commit(&mut self, mut changes: Changes) -> Result<(), String> {
         let bytes = record::size(&changes);
         if !self.appender.fits(bytes) {
-            self.end_segment().await?;
+            self.rotate_segment().await?;
         }
         if !self.appender.fits(bytes) {
-            let by = self.empty_journal().await?;
-            let by = self.shared.checkpoint(by, &changes, Checkpoint::Direct);
-            self.checkpointer = idle(by.ok_or(CHECKPOINT_FAILED)?);
+            let checkpointer = self.drain_journal().await?;
+            let checkpointer = self.shared.checkpoint(checkpointer, &changes, Checkpoint::Direct);
+            self.checkpointer = idle(checkpointer.ok_or(CHECKPOINT_FAILED)?);
             return Ok(());
         }
-        without_panic(|| self.appender.append(&mut changes))?;
+        catch_panic(|| self.appender.append(&mut changes))?;
         let mut messages = changes.get(&Table::Messages).into_iter().flatten();
-        self.segment.frees_room |= messages.any(|(_, value)| value.is_none());
+        self.segment.frees_space |= messages.any(|(_, value)| value.is_none());
         self.segment.rows = self.shared.rows.insert(changes);
         Ok(())
     }
 
     /// Waits for the end of the last checkpoint, and takes the checkpointer.
     async fn take_checkpointer(&mut self) -> Result<Checkpointer, String> {
-        let taken = std::mem::replace(&mut self.checkpointer, oneshot::channel().1);
-        Ok(taken.await.ok().flatten().ok_or(CHECKPOINT_FAILED)?)
+        let receiver = std::mem::replace(&mut self.checkpointer, oneshot::channel().1);
+        Ok(receiver.await.ok().flatten().ok_or(CHECKPOINT_FAILED)?)
     }
 
     /// Goes on in the next segment, and begins the checkpoint of this one, if it has a record.
-    async fn end_segment(&mut self) -> Result<(), String> {
+    async fn rotate_segment(&mut self) -> Result<(), String> {
         self.segment = ActiveSegment::new();
         if self.appender.is_empty() {
             return Ok(());
         }
         // Only the last checkpoint has durably named the next segment, and ended the reads of its old payloads.
-        let by = self.take_checkpointer().await?;
-        self.appender.switch(by.position.open[1]);
+        let checkpointer = self.take_checkpointer().await?;
+        self.appender.switch(checkpointer.position.open[1]);
         let kind = Checkpoint::SegmentEnd {
             next_record: self.appender.next_record(),
-            room: self.shared.space.room_for(self.shared.rows.journal.segment_bytes),
+            space: self.shared.space.payload_space(self.shared.rows.journal.segment_bytes),
         };
         let changes = self.shared.rows.freeze();
-        self.checkpointer = idle(by);
-        self.after_last_job(move |shared, by| shared.checkpoint(by, &changes, kind));
+        self.checkpointer = idle(checkpointer);
+        self.enqueue_job(move |shared, checkpointer| {
+            shared.checkpoint(checkpointer, &changes, kind)
+        });
         Ok(())
     }
 
     /// Has the thread of the checkpoints run a job. If an earlier job has failed, it is dropped.
-    fn after_last_job(
+    fn enqueue_job(
         &mut self,
         job: impl FnOnce(&StoreState, Checkpointer) -> Option<Checkpointer> + Send + 'static,
     ) {
-        let (shared, (done, next)) = (self.shared.clone(), oneshot::channel());
+        let (shared, (reply_tx, next)) = (self.shared.clone(), oneshot::channel());
         let mut last = std::mem::replace(&mut self.checkpointer, next);
-        // If the thread is gone, so is `done`, and the next checkpoint fails.
+        // If the thread is gone, so is `reply_tx`, and the next checkpoint fails.
         let _ = self.jobs.send(Box::new(move || {
             // Jobs run one after the other, so the last one has ended.
-            let by = last.try_recv().ok().flatten().and_then(|by| job(&shared, by));
+            let checkpointer =
+                last.try_recv().ok().flatten().and_then(|checkpointer| job(&shared, checkpointer));
             // The files have to be unlocked by the time a closing writer ends.
             drop(shared);
-            let _ = done.send(by);
+            let _ = reply_tx.send(checkpointer);
         }));
     }
 
     /// Waits until the tables lack nothing of the journal, and takes the checkpointer.
-    async fn empty_journal(&mut self) -> Result<Checkpointer, String> {
-        self.end_segment().await?;
+    async fn drain_journal(&mut self) -> Result<Checkpointer, String> {
+        self.rotate_segment().await?;
         self.take_checkpointer().await
     }
 
     /// Ends the store: all tickets fail.
-    async fn fail(&mut self, why: &str, batch: Batch) {
-        self.shared.fail(why);
+    async fn fail(&mut self, reason: &str, batch: Batch) {
+        self.shared.fail(reason);
         drop(batch);
-        self.held = None;
+        self.deferred = None;
         self.queue.discard().await;
         let _ = self.take_checkpointer().await;
     }

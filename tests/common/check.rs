@@ -1,9 +1,9 @@
 //! Checkers: pure functions over a history of invocations and answers. They do not rely on anything that the
 //! product reports about itself.
 
-pub mod laws;
+pub mod invariants;
 pub mod names;
-pub mod rights;
+pub mod permissions;
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,17 +34,17 @@ pub struct History {
     events: Mutex<Vec<Event>>,
     /// All ids under which each message appeared.
     ids: Mutex<BTreeMap<String, BTreeSet<String>>>,
-    grown: tokio::sync::Notify,
+    appended: tokio::sync::Notify,
 }
 
 impl History {
-    pub fn note(&self, event: Event) {
+    pub fn record(&self, event: Event) {
         self.events.lock().unwrap().push(event);
-        self.grown.notify_waiters();
+        self.appended.notify_waiters();
     }
 
     /// Notes the id under which a message appeared in an answer.
-    pub fn note_id(&self, message: String, id: &str) {
+    pub fn record_id(&self, message: String, id: &str) {
         self.ids.lock().unwrap().entry(message).or_default().insert(id.to_owned());
     }
 
@@ -53,27 +53,27 @@ impl History {
     }
 
     /// Returns once `events` more events have happened; panics when that takes a minute.
-    pub async fn grows_by(&self, events: usize) {
-        let wanted = self.len() + events;
-        let growth = async {
+    pub async fn wait_for_events(&self, count: usize) {
+        let target_len = self.len() + count;
+        let wait = async {
             loop {
-                let mut grown = std::pin::pin!(self.grown.notified());
-                grown.as_mut().enable();
-                if self.len() >= wanted {
+                let mut notified = std::pin::pin!(self.appended.notified());
+                notified.as_mut().enable();
+                if self.len() >= target_len {
                     return;
                 }
-                grown.await;
+                notified.await;
             }
         };
-        let minute = std::time::Duration::from_secs(60);
-        tokio::time::timeout(minute, growth).await.expect("the load stands still");
+        let timeout = std::time::Duration::from_secs(60);
+        tokio::time::timeout(timeout, wait).await.expect("the load stands still");
     }
 
     /// Judges the history after a round trip through the file format, so that this is tested too.
-    pub fn verdict(&self) -> Verdict {
-        let mut verdict = check(&read(&write(&self.events.lock().unwrap())).unwrap());
-        verdict.renamed = renamed(&self.ids.lock().unwrap());
-        verdict
+    pub fn check(&self) -> CheckResult {
+        let mut result = check(&read(&write(&self.events.lock().unwrap())).unwrap());
+        result.multiple_ids = find_multiple_ids(&self.ids.lock().unwrap());
+        result
     }
 }
 
@@ -110,7 +110,7 @@ pub struct Line {
 
 impl Line {
     /// An operation without an answer yet.
-    pub fn open(op: Op, process: u64, invoked_ns: u64, message: &str) -> Self {
+    pub fn pending(op: Op, process: u64, invoked_ns: u64, message: &str) -> Self {
         Self {
             op,
             process,
@@ -159,77 +159,85 @@ pub enum Outcome {
 /// When an event occurs. At one instant beginnings come first: events that cannot be ordered count as
 /// overlapping, which breaks no law.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Moment {
-    Begins,
-    Ends,
+enum Boundary {
+    Start,
+    End,
 }
 
 /// Reads a history file: its lines, in any order, become events ordered by time.
 pub fn read(text: &str) -> Result<Vec<Event>, String> {
-    let mut seen: Vec<(u64, Moment, Event)> = Vec::new();
+    let mut events: Vec<(u64, Boundary, Event)> = Vec::new();
     // Deliveries: when they were answered, and when their receive began.
     let mut receives: Vec<(u64, u64, Event)> = Vec::new();
-    for (at, line) in text.lines().enumerate() {
-        let fails = |why: String| format!("line {}: {why}", at + 1);
-        let line: Line = serde_json::from_str(line).map_err(|error| fails(error.to_string()))?;
+    for (index, line) in text.lines().enumerate() {
+        let line_error = |message: String| format!("line {}: {message}", index + 1);
+        let line: Line =
+            serde_json::from_str(line).map_err(|error| line_error(error.to_string()))?;
         let Line { op, invoked_ns, returned_ns, message: body, outcome, fence, .. } = line;
-        let begins = match op {
+        let start_event = match op {
             Op::Send => Some(Event::Sending { body: body.clone() }),
             Op::Ack => Some(Event::Acking { body: body.clone() }),
             Op::Receive => None,
             Op::Extend | Op::Release | Op::Purge | Op::Drain | Op::Take => continue,
         };
-        seen.extend(begins.map(|event| (invoked_ns, Moment::Begins, event)));
-        let ends = match (op, outcome, fence) {
+        events.extend(start_event.map(|event| (invoked_ns, Boundary::Start, event)));
+        let end_event = match (op, outcome, fence) {
             (Op::Send, Outcome::Stored, None) => Event::Sent { body },
             (Op::Send, Outcome::NotStored, None) => Event::NotSent { body },
             (Op::Ack, Outcome::Done, None) => Event::Acked { body },
             (Op::Ack, Outcome::Lost, None) => Event::AckLost { body },
             (Op::Send | Op::Ack, Outcome::Unknown, None) => continue,
             (Op::Receive, Outcome::Delivered, Some(fence)) => {
-                let returned_ns = returned_ns.ok_or_else(|| fails("never returned".to_owned()))?;
+                let returned_ns =
+                    returned_ns.ok_or_else(|| line_error("never returned".to_owned()))?;
                 let event = Event::Delivered { body, fence, invoked: 0 };
                 receives.push((returned_ns, invoked_ns, event));
                 continue;
             }
-            other => return Err(fails(format!("{other:?} do not go together"))),
+            other => return Err(line_error(format!("{other:?} do not go together"))),
         };
-        let returned_ns = returned_ns.ok_or_else(|| fails("an outcome without an end".into()))?;
+        let returned_ns =
+            returned_ns.ok_or_else(|| line_error("an outcome without an end".into()))?;
         if returned_ns < invoked_ns {
-            return Err(fails("it ended before it began".to_owned()));
+            return Err(line_error("it ended before it began".to_owned()));
         }
-        seen.push((returned_ns, Moment::Ends, ends));
+        events.push((returned_ns, Boundary::End, end_event));
     }
-    Ok(in_order(seen, receives))
+    Ok(merge_events(events, receives))
 }
 
 /// Merges all events into one history, and enters where in it each receive began.
-fn in_order(seen: Vec<(u64, Moment, Event)>, receives: Vec<(u64, u64, Event)>) -> Vec<Event> {
-    let mut timed: Vec<(u64, Moment, Option<u64>, Event)> =
-        seen.into_iter().map(|(ns, moment, event)| (ns, moment, None, event)).collect();
+fn merge_events(
+    events: Vec<(u64, Boundary, Event)>,
+    receives: Vec<(u64, u64, Event)>,
+) -> Vec<Event> {
+    let mut timed: Vec<(u64, Boundary, Option<u64>, Event)> =
+        events.into_iter().map(|(ns, boundary, event)| (ns, boundary, None, event)).collect();
     let delivered = receives.into_iter();
-    timed.extend(delivered.map(|(ns, began, event)| (ns, Moment::Ends, Some(began), event)));
+    timed.extend(delivered.map(|(ns, start_ns, event)| (ns, Boundary::End, Some(start_ns), event)));
     // The sort is stable: events of one instant stay in the order of the file.
-    timed.sort_by_key(|(ns, moment, ..)| (*ns, *moment));
-    let times: Vec<(u64, Moment)> = timed.iter().map(|(ns, moment, ..)| (*ns, *moment)).collect();
-    let place = |began: u64| times.partition_point(|time| *time < (began, Moment::Ends));
-    let entered = timed.into_iter().map(|(_, _, began, event)| match (event, began) {
-        (Event::Delivered { body, fence, .. }, Some(began)) => {
-            Event::Delivered { body, fence, invoked: place(began) }
+    timed.sort_by_key(|(ns, boundary, ..)| (*ns, *boundary));
+    let times: Vec<(u64, Boundary)> =
+        timed.iter().map(|(ns, boundary, ..)| (*ns, *boundary)).collect();
+    let position_of =
+        |start_ns: u64| times.partition_point(|time| *time < (start_ns, Boundary::End));
+    let merged = timed.into_iter().map(|(_, _, start_ns, event)| match (event, start_ns) {
+        (Event::Delivered { body, fence, .. }, Some(start_ns)) => {
+            Event::Delivered { body, fence, invoked: position_of(start_ns) }
         }
         (event, _) => event,
     });
-    entered.collect()
+    merged.collect()
 }
 
 /// Writes a history as the text of a file. Its clock counts events, and every client has the number 0.
 pub fn write(history: &[Event]) -> String {
     let mut lines: Vec<Line> = Vec::new();
     // The last unanswered operation on each message, by kind.
-    let mut open: BTreeMap<(bool, &str), usize> = BTreeMap::new();
-    for (at, event) in history.iter().enumerate() {
+    let mut pending: BTreeMap<(bool, &str), usize> = BTreeMap::new();
+    for (index, event) in history.iter().enumerate() {
         // Odd times for events, so that a receive can begin between two of them.
-        let now = 2 * at as u64 + 1;
+        let now = 2 * index as u64 + 1;
         let (op, body, outcome) = match event {
             Event::Sending { body } => (Op::Send, body, None),
             Event::Sent { body } => (Op::Send, body, Some(Outcome::Stored)),
@@ -239,7 +247,7 @@ pub fn write(history: &[Event]) -> String {
             Event::Acked { body } => (Op::Ack, body, Some(Outcome::Done)),
             Event::AckLost { body } => (Op::Ack, body, Some(Outcome::Lost)),
         };
-        let mut line = Line::open(op, 0, now, body);
+        let mut line = Line::pending(op, 0, now, body);
         line.returned_ns = outcome.is_some().then_some(now);
         line.outcome = outcome.unwrap_or(Outcome::Unknown);
         if let Event::Delivered { fence, invoked, .. } = event {
@@ -249,42 +257,42 @@ pub fn write(history: &[Event]) -> String {
             continue;
         }
         let key = (op == Op::Send, body.as_str());
-        match (outcome, open.get(&key)) {
-            (Some(outcome), Some(&began)) => {
-                lines[began].outcome = outcome;
-                lines[began].returned_ns = Some(now);
-                open.remove(&key);
+        match (outcome, pending.get(&key)) {
+            (Some(outcome), Some(&index)) => {
+                lines[index].outcome = outcome;
+                lines[index].returned_ns = Some(now);
+                pending.remove(&key);
             }
             (Some(_), None) => lines.push(line),
             (None, _) => {
-                open.insert(key, lines.len());
+                pending.insert(key, lines.len());
                 lines.push(line);
             }
         }
     }
-    let text = |line: &Line| serde_json::to_string(line).unwrap() + "\n";
-    lines.iter().map(text).collect()
+    let to_json_line = |line: &Line| serde_json::to_string(line).unwrap() + "\n";
+    lines.iter().map(to_json_line).collect()
 }
 
 /// What a history proves. All but the counts must be empty.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct CheckResult {
     /// Acknowledged to the sender, never delivered, and no acknowledgement of it was tried.
     pub lost: BTreeSet<String>,
     /// Delivered and never sent.
     pub unexpected: BTreeSet<String>,
     /// Delivered although its send was refused for certain (C-FAIL).
-    pub refused_but_came: BTreeSet<String>,
+    pub delivered_after_rejection: BTreeSet<String>,
     /// Delivered by a receive invoked after its acknowledgement was answered (C-ACK).
-    pub back_after_ack: BTreeSet<String>,
+    pub delivered_after_ack: BTreeSet<String>,
     /// Delivered with the fence of another delivery, or by a receive invoked after a delivery
     /// whose fence was higher (C-ATTEMPT).
-    pub fence_fell: BTreeSet<String>,
+    pub fence_regressed: BTreeSet<String>,
     /// Acknowledged to the sender, but at the end no client has tried to acknowledge or to delete it
     /// (C-CONS).
-    pub left: BTreeSet<String>,
+    pub unsettled: BTreeSet<String>,
     /// Appeared under two ids in one queue or topic: two messages [G8, G15].
-    pub renamed: BTreeSet<String>,
+    pub multiple_ids: BTreeSet<String>,
     /// Acknowledged sends.
     pub sent: usize,
     /// Deliveries.
@@ -295,19 +303,19 @@ pub struct Verdict {
     pub recovered: usize,
 }
 
-impl Verdict {
+impl CheckResult {
     /// Panics with everything that is wrong.
     pub fn assert_clean(&self, run: &str) {
-        let wrong = [
+        let violations = [
             &self.lost,
             &self.unexpected,
-            &self.refused_but_came,
-            &self.back_after_ack,
-            &self.fence_fell,
-            &self.left,
-            &self.renamed,
+            &self.delivered_after_rejection,
+            &self.delivered_after_ack,
+            &self.fence_regressed,
+            &self.unsettled,
+            &self.multiple_ids,
         ];
-        assert!(wrong.iter().all(|set| set.is_empty()), "{run}: {self:?}");
+        assert!(violations.iter().all(|set| set.is_empty()), "{run}: {self:?}");
     }
 
     pub fn add(&mut self, other: &Self) {
@@ -319,14 +327,14 @@ impl Verdict {
 }
 
 /// Judges a history that ends with the queue drained.
-pub fn check(history: &[Event]) -> Verdict {
-    let mut verdict = Verdict::default();
-    let (mut sending, mut sent, mut refused) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+pub fn check(history: &[Event]) -> CheckResult {
+    let mut result = CheckResult::default();
+    let (mut sending, mut sent, mut rejected) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let (mut delivered, mut acking) = (BTreeSet::new(), BTreeSet::new());
     let mut acked: BTreeMap<&str, usize> = BTreeMap::new();
     // For each message, when its deliveries were answered, and with which fence.
     let mut fences: BTreeMap<&str, Vec<(usize, i64)>> = BTreeMap::new();
-    for (at, event) in history.iter().enumerate() {
+    for (index, event) in history.iter().enumerate() {
         match event {
             Event::Sending { body } => {
                 sending.insert(body.as_str());
@@ -335,48 +343,48 @@ pub fn check(history: &[Event]) -> Verdict {
                 sent.insert(body.as_str());
             }
             Event::NotSent { body } => {
-                refused.insert(body.as_str());
+                rejected.insert(body.as_str());
             }
             Event::Delivered { body, fence, invoked } => {
-                verdict.delivered += 1;
+                result.delivered += 1;
                 delivered.insert(body.as_str());
                 if !sending.contains(body.as_str()) {
-                    verdict.unexpected.insert(body.clone());
+                    result.unexpected.insert(body.clone());
                 }
                 if acked.get(body.as_str()).is_some_and(|acked| invoked > acked) {
-                    verdict.back_after_ack.insert(body.clone());
+                    result.delivered_after_ack.insert(body.clone());
                 }
                 let earlier = fences.entry(body).or_default();
                 // Answers of receives that overlapped may come in either order.
-                let falls = |(answered, other): &(usize, i64)| {
-                    other == fence || (answered < invoked && other > fence)
+                let is_regression = |(returned, other): &(usize, i64)| {
+                    other == fence || (returned < invoked && other > fence)
                 };
-                if earlier.iter().any(falls) {
-                    verdict.fence_fell.insert(body.clone());
+                if earlier.iter().any(is_regression) {
+                    result.fence_regressed.insert(body.clone());
                 }
-                earlier.push((at, *fence));
+                earlier.push((index, *fence));
             }
             Event::Acking { body } | Event::AckLost { body } => {
                 acking.insert(body.as_str());
             }
             Event::Acked { body } => {
                 acking.insert(body.as_str());
-                acked.entry(body).or_insert(at);
+                acked.entry(body).or_insert(index);
             }
         }
     }
-    let ended: BTreeSet<&str> = delivered.union(&acking).copied().collect();
-    verdict.lost = sent.difference(&ended).map(|body| (*body).to_owned()).collect();
-    verdict.left = sent.difference(&acking).map(|body| (*body).to_owned()).collect();
-    verdict.refused_but_came =
-        refused.intersection(&delivered).map(|body| (*body).to_owned()).collect();
-    verdict.sent = sent.len();
-    verdict.acked = acked.len();
-    verdict.recovered = delivered.difference(&sent).count();
-    verdict
+    let consumed: BTreeSet<&str> = delivered.union(&acking).copied().collect();
+    result.lost = sent.difference(&consumed).map(|body| (*body).to_owned()).collect();
+    result.unsettled = sent.difference(&acking).map(|body| (*body).to_owned()).collect();
+    result.delivered_after_rejection =
+        rejected.intersection(&delivered).map(|body| (*body).to_owned()).collect();
+    result.sent = sent.len();
+    result.acked = acked.len();
+    result.recovered = delivered.difference(&sent).count();
+    result
 }
 
 /// Messages that appeared under more than one id.
-fn renamed(ids: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
+fn find_multiple_ids(ids: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
     ids.iter().filter(|(_, ids)| ids.len() > 1).map(|(message, _)| message.clone()).collect()
 }

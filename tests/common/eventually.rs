@@ -2,16 +2,20 @@
 
 use std::time::Duration;
 
-/// Polls until `seen` holds.
+/// Polls until `condition` holds.
 ///
 /// # Panics
 /// When it does not hold in time.
-pub async fn eventually(what: &str, within: Duration, mut seen: impl AsyncFnMut() -> bool) {
-    let seeing = async {
-        while !seen().await {
+pub async fn eventually(
+    description: &str,
+    timeout: Duration,
+    mut condition: impl AsyncFnMut() -> bool,
+) {
+    let poll = async {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let is_seen = tokio::time::timeout(within, seeing).await.is_ok();
-    assert!(is_seen, "not within {within:?}: {what}");
+    let is_met = tokio::time::timeout(timeout, poll).await.is_ok();
+    assert!(is_met, "not within {timeout:?}: {description}");
 }

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use tertulia_base::seams::{BallastFile, BlockFile, Disk};
+use tertulia_base::env::{BallastFile, BlockFile, Disk};
 use tertulia_store::StoreSettings;
 
 const SECTOR: usize = 512;
@@ -37,12 +37,12 @@ pub fn image_of([tables, journal]: [&[u8]; 2]) -> Vec<u8> {
 
 /// The files of the tables and of the journal in an image.
 pub fn files_of(image: &[u8]) -> [&[u8]; 2] {
-    let (len, both) = image.split_first_chunk().unwrap();
-    both.split_at(usize::from_le_bytes(*len)).into()
+    let (len, files) = image.split_first_chunk().unwrap();
+    files.split_at(usize::from_le_bytes(*len)).into()
 }
 
 #[derive(Debug)]
-enum Pending {
+enum PendingOp {
     Write(u64, Vec<u8>),
     Len(u64),
 }
@@ -67,15 +67,15 @@ struct FaultFile(FaultDisk, usize);
 #[derive(Debug, Default)]
 struct FileState {
     /// What a reader sees.
-    now: Vec<u8>,
+    cached: Vec<u8>,
     /// What the last sync made durable.
     durable: Vec<u8>,
     /// Writes since the last sync, in order.
-    pending: Vec<Pending>,
+    pending: Vec<PendingOp>,
     /// Blocks of `now` that were written to.
-    taken: Vec<bool>,
+    allocated: Vec<bool>,
     /// `now` shows writes that a failed sync has forgotten.
-    shows_lost: bool,
+    has_lost_writes: bool,
     /// Offsets that cannot be read until they are written or discarded. They outlast restarts and power losses.
     bad_sectors: BTreeSet<u64>,
 }
@@ -91,7 +91,7 @@ pub struct FailedReads {
 struct State {
     /// The tables and the journal.
     files: [FileState; 2],
-    power_is_off: bool,
+    is_power_off: bool,
     fail_sync: bool,
     fail_writes: bool,
     fail_journal_reads: bool,
@@ -104,8 +104,8 @@ struct State {
     ballast_bytes: u64,
     has_had_ballast: bool,
     /// Writes that were refused for lack of room, and whether the last write was one.
-    refused_writes: u64,
-    is_out_of_room: bool,
+    rejected_writes: u64,
+    is_out_of_space: bool,
     /// How many more writes, length changes and syncs there are until the power fails by itself.
     operations_left: Option<u64>,
     operations: u64,
@@ -124,11 +124,11 @@ impl FaultDisk {
     pub fn with_image(image: Vec<u8>) -> Self {
         let disk = Self::new();
         disk.lock().files = files_of(&image).map(|file| FileState {
-            now: file.to_vec(),
+            cached: file.to_vec(),
             durable: file.to_vec(),
             pending: Vec::new(),
-            taken: file.chunks(BLOCK).map(|block| block != [0; BLOCK]).collect(),
-            shows_lost: false,
+            allocated: file.chunks(BLOCK).map(|block| block != [0; BLOCK]).collect(),
+            has_lost_writes: false,
             bad_sectors: BTreeSet::new(),
         });
         disk
@@ -144,32 +144,32 @@ impl FaultDisk {
     pub fn power_loss(&self, seed: u64) -> Self {
         self.cut_power();
         let state = self.lock();
-        let mut random = Xorshift::new(seed);
-        let kept_percent = [33, 66, 95, 100][random.below(4) as usize];
+        let mut rng = Xorshift::new(seed);
+        let survival_percent = [33, 66, 95, 100][rng.below(4) as usize];
         let [tables, journal] =
-            state.files.each_ref().map(|file| file.after_power_loss(&mut random, kept_percent));
+            state.files.each_ref().map(|file| file.after_power_loss(&mut rng, survival_percent));
         let next = Self::with_image(image_of([&tables, &journal]));
         next.lock().ballast_bytes = state.ballast_bytes;
-        for (new, old) in next.lock().files.iter_mut().zip(&state.files) {
-            new.bad_sectors.clone_from(&old.bad_sectors);
+        for (new_file, old) in next.lock().files.iter_mut().zip(&state.files) {
+            new_file.bad_sectors.clone_from(&old.bad_sectors);
         }
         next
     }
 
     /// The disk as the next process finds it when this one was killed: it has all writes, but those that were
     /// not synced may still be lost later. The old one fails from now on.
-    pub fn outlive(&self) -> Self {
+    pub fn after_crash(&self) -> Self {
         self.cut_power();
         let mut state = self.lock();
         let disk = Self::new();
         {
             let mut next = disk.lock();
             next.files = state.files.each_mut().map(|file| FileState {
-                now: file.now.clone(),
+                cached: file.cached.clone(),
                 durable: file.durable.clone(),
                 pending: std::mem::take(&mut file.pending),
-                taken: file.taken.clone(),
-                shows_lost: file.shows_lost,
+                allocated: file.allocated.clone(),
+                has_lost_writes: file.has_lost_writes,
                 bad_sectors: file.bad_sectors.clone(),
             });
             (next.cap, next.ballast_bytes) = (state.cap, state.ballast_bytes);
@@ -185,7 +185,7 @@ impl FaultDisk {
 
     /// From now on every write and sync fails, held syncs too.
     pub fn cut_power(&self) {
-        self.lock().power_is_off = true;
+        self.lock().is_power_off = true;
         self.shared.changed.notify_all();
     }
 
@@ -194,8 +194,8 @@ impl FaultDisk {
         self.lock().operations_left = Some(n);
     }
 
-    pub fn power_is_off(&self) -> bool {
-        self.lock().power_is_off
+    pub fn is_power_off(&self) -> bool {
+        self.lock().is_power_off
     }
 
     /// Whether syncs fail with EIO.
@@ -248,23 +248,23 @@ impl FaultDisk {
     /// Another program takes every byte that is free now.
     pub fn fill_up(&self) {
         let mut state = self.lock();
-        state.cap = Some(state.taken_bytes());
+        state.cap = Some(state.allocated_bytes());
     }
 
     /// How many writes were refused for lack of room.
-    pub fn refused_writes(&self) -> u64 {
-        self.lock().refused_writes
+    pub fn rejected_writes(&self) -> u64 {
+        self.lock().rejected_writes
     }
 
     /// Whether the last write found no room, although the store has had a ballast.
-    pub fn has_failed_for_room(&self) -> bool {
+    pub fn has_failed_for_space(&self) -> bool {
         let state = self.lock();
-        state.is_out_of_room && state.has_had_ballast
+        state.is_out_of_space && state.has_had_ballast
     }
 
     /// Whether readers see writes that a failed sync has forgotten.
-    pub fn shows_lost_writes(&self) -> bool {
-        self.lock().files.iter().any(|file| file.shows_lost && file.now != file.uncached())
+    pub fn has_lost_writes(&self) -> bool {
+        self.lock().files.iter().any(|file| file.has_lost_writes && file.cached != file.uncached())
     }
 
     /// Syncs do not return until `release_sync` (or the power goes).
@@ -297,13 +297,13 @@ impl FaultDisk {
     }
 
     /// Bytes of blocks that were written to, and of the ballast.
-    pub fn taken_bytes(&self) -> u64 {
-        self.lock().taken_bytes()
+    pub fn allocated_bytes(&self) -> u64 {
+        self.lock().allocated_bytes()
     }
 
     /// Bytes of the journal's blocks that were written to.
     pub fn journal_bytes(&self) -> u64 {
-        self.lock().files[1].taken_bytes()
+        self.lock().files[1].allocated_bytes()
     }
 
     /// The most bytes of the journal that one call has given back to the disk.
@@ -313,14 +313,14 @@ impl FaultDisk {
 
     /// The image as a reader sees it.
     pub fn image(&self) -> Vec<u8> {
-        image_of(self.lock().files.each_ref().map(|file| &file.now[..]))
+        image_of(self.lock().files.each_ref().map(|file| &file.cached[..]))
     }
 
     /// Flips bits of one byte of the image, without a write that the store would know of.
     pub fn flip(&self, offset: usize, mask: u8) {
         let mut state = self.lock();
         let (file, offset) = state.locate(offset);
-        file.now[offset] ^= mask;
+        file.cached[offset] ^= mask;
         if let Some(byte) = file.durable.get_mut(offset) {
             *byte ^= mask;
         }
@@ -330,7 +330,7 @@ impl FaultDisk {
     pub fn zero_block(&self, offset: usize) {
         let mut state = self.lock();
         let (file, offset) = state.locate(offset);
-        for bytes in [&mut file.now, &mut file.durable] {
+        for bytes in [&mut file.cached, &mut file.durable] {
             if let Some(block) = bytes.chunks_mut(BLOCK).nth(offset / BLOCK) {
                 block.fill(0);
             }
@@ -338,7 +338,7 @@ impl FaultDisk {
     }
 }
 
-impl Pending {
+impl PendingOp {
     fn apply(&self, image: &mut Vec<u8>) {
         match self {
             Self::Len(len) => image.resize(*len as usize, 0),
@@ -357,54 +357,54 @@ impl Pending {
 impl State {
     /// The file that has an offset of the image, and the offset in that file.
     fn locate(&mut self, offset: usize) -> (&mut FileState, usize) {
-        let (offset, tables) = (offset - size_of::<usize>(), self.files[0].now.len());
+        let (offset, tables) = (offset - size_of::<usize>(), self.files[0].cached.len());
         let (file, offset) = if offset < tables { (0, offset) } else { (1, offset - tables) };
         (&mut self.files[file], offset)
     }
 
-    fn taken_bytes(&self) -> u64 {
-        self.ballast_bytes + self.files.iter().map(FileState::taken_bytes).sum::<u64>()
+    fn allocated_bytes(&self) -> u64 {
+        self.ballast_bytes + self.files.iter().map(FileState::allocated_bytes).sum::<u64>()
     }
 
     /// Runs a change that may give blocks back to the disk.
     fn release(&mut self, file: usize, change: impl FnOnce(&mut FileState)) {
-        let before = self.files[file].taken_bytes();
+        let before = self.files[file].allocated_bytes();
         change(&mut self.files[file]);
-        let released = before.saturating_sub(self.files[file].taken_bytes());
+        let released = before.saturating_sub(self.files[file].allocated_bytes());
         self.largest_release_bytes[file] = self.largest_release_bytes[file].max(released);
     }
 
     /// Counts an operation. The power may fail during it: then the write is pending, and fails.
-    fn operate(&mut self) -> io::Result<bool> {
-        if self.power_is_off {
+    fn count_operation(&mut self) -> io::Result<bool> {
+        if self.is_power_off {
             return Err(io::Error::other("the power is off"));
         }
         self.operations += 1;
-        if let Some(left) = &mut self.operations_left {
-            *left = left.saturating_sub(1);
-            self.power_is_off = *left == 0;
+        if let Some(remaining) = &mut self.operations_left {
+            *remaining = remaining.saturating_sub(1);
+            self.is_power_off = *remaining == 0;
         }
-        Ok(self.power_is_off)
+        Ok(self.is_power_off)
     }
 }
 
 impl FileState {
-    fn taken_bytes(&self) -> u64 {
-        (self.taken.iter().filter(|taken| **taken).count() * BLOCK) as u64
+    fn allocated_bytes(&self) -> u64 {
+        (self.allocated.iter().filter(|allocated| **allocated).count() * BLOCK) as u64
     }
 
-    fn after_power_loss(&self, random: &mut Xorshift, kept_percent: u64) -> Vec<u8> {
+    fn after_power_loss(&self, rng: &mut Xorshift, survival_percent: u64) -> Vec<u8> {
         let mut image = self.durable.clone();
         for pending in &self.pending {
-            let fate = if random.below(100) < kept_percent { 1 } else { 2 * random.below(2) };
-            match (fate, pending) {
+            let outcome = if rng.below(100) < survival_percent { 1 } else { 2 * rng.below(2) };
+            match (outcome, pending) {
                 (0, _) => {}
-                (1, _) | (_, Pending::Len(_)) => pending.apply(&mut image),
-                (_, Pending::Write(offset, bytes)) => {
+                (1, _) | (_, PendingOp::Len(_)) => pending.apply(&mut image),
+                (_, PendingOp::Write(offset, bytes)) => {
                     for (sector, torn) in bytes.chunks(SECTOR).enumerate() {
-                        if random.next().is_multiple_of(2) {
+                        if rng.next().is_multiple_of(2) {
                             let offset = offset + (sector * SECTOR) as u64;
-                            Pending::Write(offset, torn.to_vec()).apply(&mut image);
+                            PendingOp::Write(offset, torn.to_vec()).apply(&mut image);
                         }
                     }
                 }
@@ -423,29 +423,30 @@ impl FileState {
     /// Of the pending writes some reach the disk, and the others never will. The file's length is not lost.
     fn fail_sync(&mut self, seed: u64) {
         self.durable = self.after_power_loss(&mut Xorshift::new(seed), 33);
-        (self.pending, self.shows_lost) = (vec![Pending::Len(self.now.len() as u64)], true);
+        (self.pending, self.has_lost_writes) =
+            (vec![PendingOp::Len(self.cached.len() as u64)], true);
     }
 
     /// Blocks of a write that take up space for the first time.
     fn new_blocks(&self, offset: u64, len: usize) -> Vec<usize> {
         let (first, end) = (offset as usize / BLOCK, (offset as usize + len).div_ceil(BLOCK));
-        (first..end).filter(|block| !self.taken.get(*block).copied().unwrap_or(false)).collect()
+        (first..end).filter(|block| !self.allocated.get(*block).copied().unwrap_or(false)).collect()
     }
 
-    fn put(&mut self, pending: Pending) {
+    fn put(&mut self, pending: PendingOp) {
         let replaced = match &pending {
-            Pending::Write(offset, bytes) => *offset..offset + bytes.len() as u64,
-            Pending::Len(len) => *len..u64::MAX,
+            PendingOp::Write(offset, bytes) => *offset..offset + bytes.len() as u64,
+            PendingOp::Len(len) => *len..u64::MAX,
         };
-        self.bad_sectors.retain(|at| !replaced.contains(at));
-        pending.apply(&mut self.now);
-        self.taken.resize(self.now.len().div_ceil(BLOCK), false);
+        self.bad_sectors.retain(|offset| !replaced.contains(offset));
+        pending.apply(&mut self.cached);
+        self.allocated.resize(self.cached.len().div_ceil(BLOCK), false);
         self.pending.push(pending);
     }
 }
 
-fn cut(off: bool) -> io::Result<()> {
-    if off { Err(io::Error::other("the power went")) } else { Ok(()) }
+fn check_power(is_power_off: bool) -> io::Result<()> {
+    if is_power_off { Err(io::Error::other("the power went")) } else { Ok(()) }
 }
 
 impl Disk for FaultDisk {
@@ -469,8 +470,8 @@ impl BallastFile for FaultDisk {
 
     fn resize(&self, bytes: u64) -> io::Result<()> {
         let mut state = self.lock();
-        let more = bytes.saturating_sub(state.ballast_bytes);
-        if more > 0 && state.cap.is_some_and(|cap| state.taken_bytes() + more > cap) {
+        let growth = bytes.saturating_sub(state.ballast_bytes);
+        if growth > 0 && state.cap.is_some_and(|cap| state.allocated_bytes() + growth > cap) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         state.ballast_bytes = bytes;
@@ -481,7 +482,7 @@ impl BallastFile for FaultDisk {
 
 impl BlockFile for FaultFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.lock().files[self.1].now.len() as u64)
+        Ok(self.0.lock().files[self.1].cached.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -497,64 +498,64 @@ impl BlockFile for FaultFile {
         }
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let end = offset.saturating_add(out.len());
-        let bytes = state.files[self.1].now.get(offset..end);
+        let bytes = state.files[self.1].cached.get(offset..end);
         out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.0.lock();
-        let off = state.operate()?;
+        let is_power_off = state.count_operation()?;
         if state.fail_writes {
             return Err(io::Error::other("EIO on write"));
         }
-        let new = state.files[self.1].new_blocks(offset, bytes.len());
-        let needed = (new.len() * BLOCK) as u64;
-        state.is_out_of_room =
-            state.cap.is_some_and(|cap| needed > 0 && state.taken_bytes() + needed > cap);
-        if state.is_out_of_room {
-            state.refused_writes += 1;
+        let blocks = state.files[self.1].new_blocks(offset, bytes.len());
+        let needed = (blocks.len() * BLOCK) as u64;
+        state.is_out_of_space =
+            state.cap.is_some_and(|cap| needed > 0 && state.allocated_bytes() + needed > cap);
+        if state.is_out_of_space {
+            state.rejected_writes += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
-        state.files[self.1].put(Pending::Write(offset, bytes.to_vec()));
-        new.into_iter().for_each(|block| state.files[self.1].taken[block] = true);
-        cut(off)
+        state.files[self.1].put(PendingOp::Write(offset, bytes.to_vec()));
+        blocks.into_iter().for_each(|block| state.files[self.1].allocated[block] = true);
+        check_power(is_power_off)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.0.lock();
-        let off = state.operate()?;
-        state.release(self.1, |file| file.put(Pending::Len(len)));
-        cut(off)
+        let is_power_off = state.count_operation()?;
+        state.release(self.1, |file| file.put(PendingOp::Len(len)));
+        check_power(is_power_off)
     }
 
     fn discard(&self, offset: u64, len: u64) -> io::Result<()> {
         let mut state = self.0.lock();
-        let off = state.operate()?;
+        let is_power_off = state.count_operation()?;
         state.release(self.1, |file| {
-            let (first, end) = (offset as usize, file.now.len().min((offset + len) as usize));
+            let (first, end) = (offset as usize, file.cached.len().min((offset + len) as usize));
             if first < end {
-                file.put(Pending::Write(offset, vec![0; end - first]));
-                file.taken[first.div_ceil(BLOCK)..end / BLOCK].fill(false);
+                file.put(PendingOp::Write(offset, vec![0; end - first]));
+                file.allocated[first.div_ceil(BLOCK)..end / BLOCK].fill(false);
             }
         });
-        cut(off)
+        check_power(is_power_off)
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.0.lock();
-        cut(state.operate()?)?;
+        check_power(state.count_operation()?)?;
         // What is written while the sync runs is not covered by it.
         let covered = state.files[self.1].pending.len();
         state.syncs_held += 1;
         if state.hold_sync {
             self.0.shared.changed.notify_all();
         }
-        while state.hold_sync && !state.power_is_off {
+        while state.hold_sync && !state.is_power_off {
             state = self.0.shared.changed.wait(state).unwrap();
         }
         state.syncs_held -= 1;
-        cut(state.power_is_off)?;
+        check_power(state.is_power_off)?;
         if state.fail_sync {
             let seed = state.operations;
             state.files[self.1].fail_sync(seed);
@@ -566,19 +567,20 @@ impl BlockFile for FaultFile {
         Ok(())
     }
 
-    fn forget_cache(&self, range: Range<u64>) -> io::Result<()> {
+    fn drop_cache(&self, range: Range<u64>) -> io::Result<()> {
         let file = &mut self.0.lock().files[self.1];
-        if file.shows_lost {
-            let [start, end] = [range.start, range.end].map(|at| file.now.len().min(at as usize));
+        if file.has_lost_writes {
+            let [start, end] =
+                [range.start, range.end].map(|offset| file.cached.len().min(offset as usize));
             let uncached = file.uncached();
-            file.now[start..end].copy_from_slice(&uncached[start..end]);
+            file.cached[start..end].copy_from_slice(&uncached[start..end]);
         }
         Ok(())
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
         let state = self.0.lock();
-        Ok(state.cap.map_or(1 << 50, |cap| cap.saturating_sub(state.taken_bytes())))
+        Ok(state.cap.map_or(1 << 50, |cap| cap.saturating_sub(state.allocated_bytes())))
     }
 }
 

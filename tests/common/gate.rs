@@ -3,40 +3,43 @@
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tertulia_base::rules::{Rule, WITHOUT};
+use tertulia_base::rules::{DISABLED_RULE_VAR, Rule};
 
 /// A rule, and the test of this binary that must fail without it.
 pub type Mutant = (Rule, &'static str);
 
 /// Runs a test in a process of its own; its output if it fails.
-fn failure(test: &str, without: Option<Rule>) -> Option<String> {
+fn run_test(test: &str, disabled_rule: Option<Rule>) -> Option<String> {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", test]).stderr(Stdio::null());
-    if let Some(rule) = without {
-        command.env(WITHOUT, rule.mark());
+    if let Some(rule) = disabled_rule {
+        command.env(DISABLED_RULE_VAR, rule.id());
     }
-    let run = command.output().unwrap();
-    let told = String::from_utf8_lossy(&run.stdout);
-    let has = |result: &str| told.contains(&format!("test result: {result}"));
+    let result = command.output().unwrap();
+    let stdout = String::from_utf8_lossy(&result.stdout);
+    let has_result = |summary: &str| stdout.contains(&format!("test result: {summary}"));
     // Neither is printed when no test has that name.
-    assert!(has("ok. 1 passed") || has("FAILED. 0 passed; 1 failed"), "{test}: {told}");
-    (!run.status.success()).then(|| told.into_owned())
+    assert!(
+        has_result("ok. 1 passed") || has_result("FAILED. 0 passed; 1 failed"),
+        "{test}: {stdout}"
+    );
+    (!result.status.success()).then(|| stdout.into_owned())
 }
 
-/// Checks that each test of a module passes with its rule and fails without it, `at_once` at a time. Returns
+/// Checks that each test of a module passes with its rule and fails without it, `concurrency` at a time. Returns
 /// how many rules were checked.
-pub fn catch(module: &str, mutants: &[Mutant], at_once: usize) -> usize {
+pub fn assert_caught(module: &str, mutants: &[Mutant], concurrency: usize) -> usize {
     let (next, caught) = (AtomicUsize::new(0), AtomicUsize::new(0));
     std::thread::scope(|scope| {
-        for _ in 0..at_once {
+        for _ in 0..concurrency {
             scope.spawn(|| {
                 while let Some((rule, test)) = mutants.get(next.fetch_add(1, Ordering::SeqCst)) {
                     let test = &format!("{module}::{test}");
-                    if let Some(output) = failure(test, None) {
+                    if let Some(output) = run_test(test, None) {
                         panic!("{test} fails with {rule:?} in place:\n{output}");
                     }
                     assert!(
-                        failure(test, Some(*rule)).is_some(),
+                        run_test(test, Some(*rule)).is_some(),
                         "{test} does not see that {rule:?} is gone"
                     );
                     caught.fetch_add(1, Ordering::SeqCst);
@@ -48,13 +51,13 @@ pub fn catch(module: &str, mutants: &[Mutant], at_once: usize) -> usize {
 }
 
 /// Checks that each mutant has a row in `docs/testing.md`, and each rule a mutant.
-pub fn are_told(mutants: &[Mutant], rules: &[Rule]) {
+pub fn assert_documented(mutants: &[Mutant], rules: &[Rule]) {
     let table = include_str!("../../docs/testing.md");
     for (rule, test) in mutants {
         let name = test.rsplit("::").next().unwrap();
         let is_row =
-            |row: &str| row.starts_with(&format!("| {} |", rule.mark())) && row.contains(name);
+            |row: &str| row.starts_with(&format!("| {} |", rule.id())) && row.contains(name);
         assert!(table.lines().any(is_row), "no row for {rule:?}, {name}");
     }
-    assert!(rules.iter().all(|rule| mutants.iter().any(|(of, _)| of == rule)));
+    assert!(rules.iter().all(|rule| mutants.iter().any(|(mutated, _)| mutated == rule)));
 }

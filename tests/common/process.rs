@@ -9,14 +9,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// How long a node has to be ready: long enough for a loaded machine.
-const START_TIME: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tertulia");
 
 /// A serving node; killed when dropped.
 pub struct Process {
     child: Child,
-    folder: PathBuf,
+    dir: PathBuf,
     port: u16,
 }
 
@@ -29,33 +29,33 @@ impl Drop for Process {
 impl Process {
     /// Starts a node with its data and log in this folder, at a port that the system chooses, and waits until
     /// it prints where it serves.
-    pub async fn start(folder: &Path, settings: &[(&str, &str)]) -> Self {
-        Self::start_by(Command::new(BINARY), folder, settings).await
+    pub async fn start(dir: &Path, settings: &[(&str, &str)]) -> Self {
+        Self::start_command(Command::new(BINARY), dir, settings).await
     }
 
     /// Starts a node in a network namespace, and waits until it serves.
-    pub async fn start_in(namespace: &str, folder: &Path, settings: &[(&str, &str)]) -> Self {
+    pub async fn start_in(namespace: &str, dir: &Path, settings: &[(&str, &str)]) -> Self {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", namespace, BINARY]);
-        Self::start_by(command, folder, settings).await
+        Self::start_command(command, dir, settings).await
     }
 
     /// Starts a node, and does not wait until it serves.
-    pub fn begin(folder: &Path, settings: &[(&str, &str)]) -> Self {
-        Self::begin_by(Command::new(BINARY), folder, settings, Stdio::null())
+    pub fn spawn(dir: &Path, settings: &[(&str, &str)]) -> Self {
+        Self::spawn_command(Command::new(BINARY), dir, settings, Stdio::null())
     }
 
-    fn begin_by(
+    fn spawn_command(
         mut command: Command,
-        folder: &Path,
+        dir: &Path,
         settings: &[(&str, &str)],
         stdout: Stdio,
     ) -> Self {
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-        let log = File::options().create(true).append(true).open(folder.join("log")).unwrap();
+        let log = File::options().create(true).append(true).open(dir.join("log")).unwrap();
         let child = command
             .arg("serve")
-            .env("TERTULIA_DATA_DIR", folder.join("data"))
+            .env("TERTULIA_DATA_DIR", dir.join("data"))
             .env("TERTULIA_HTTP__LISTEN", "127.0.0.1:0")
             .env("TERTULIA_LOG__LEVEL", "warn")
             .envs(settings.iter().copied())
@@ -63,20 +63,20 @@ impl Process {
             .stderr(log)
             .spawn()
             .unwrap();
-        Self { child, folder: folder.to_owned(), port: 0 }
+        Self { child, dir: dir.to_owned(), port: 0 }
     }
 
-    async fn start_by(command: Command, folder: &Path, settings: &[(&str, &str)]) -> Self {
-        let mut process = Self::begin_by(command, folder, settings, Stdio::piped());
-        let (tell, told) = tokio::sync::oneshot::channel();
+    async fn start_command(command: Command, dir: &Path, settings: &[(&str, &str)]) -> Self {
+        let mut process = Self::spawn_command(command, dir, settings, Stdio::piped());
+        let (port_tx, port_rx) = tokio::sync::oneshot::channel();
         let mut lines = BufReader::new(process.child.stdout.take().unwrap()).lines();
         std::thread::spawn(move || {
-            let port = lines.find_map(|line| port_of(&line.ok()?));
-            let _ = tell.send(port);
+            let port = lines.find_map(|line| parse_port(&line.ok()?));
+            let _ = port_tx.send(port);
             // Read to its end, so that the node never writes into a closed pipe.
             lines.for_each(drop);
         });
-        match tokio::time::timeout(START_TIME, told).await {
+        match tokio::time::timeout(START_TIMEOUT, port_rx).await {
             Ok(Ok(Some(port))) => process.port = port,
             _ => panic!("the node is not ready: {}", process.log()),
         }
@@ -95,12 +95,12 @@ impl Process {
 
     /// The CA file that its clients trust.
     pub fn ca(&self) -> PathBuf {
-        self.folder.join("data/ca.pem")
+        self.dir.join("data/ca.pem")
     }
 
     /// The whole log in its folder, of earlier processes too.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
     }
 
     /// A client that trusts the node, and calls from `address` if given.
@@ -122,12 +122,12 @@ impl Process {
     }
 
     /// Whether it still runs.
-    pub fn runs(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()
     }
 
     /// Waits until it ends; whether it succeeded.
-    pub fn ended(&mut self) -> bool {
+    pub fn wait_for_exit(&mut self) -> bool {
         self.child.wait().unwrap().success()
     }
 
@@ -155,38 +155,41 @@ impl Process {
 /// Runs the binary over `data` in this folder until it ends by itself. Returns its output, or its error
 /// output if it fails.
 pub async fn run(
-    folder: &Path,
+    dir: &Path,
     settings: &[(&str, &str)],
     arguments: &[&str],
 ) -> Result<String, String> {
     let mut command = tokio::process::Command::new(BINARY);
-    command.args(arguments).env("TERTULIA_DATA_DIR", folder.join("data"));
+    command.args(arguments).env("TERTULIA_DATA_DIR", dir.join("data"));
     command.envs(settings.iter().copied()).kill_on_drop(true);
-    let ended = tokio::time::timeout(START_TIME, command.output()).await;
-    let ended = ended.expect("it ends in time").unwrap();
+    let output = tokio::time::timeout(START_TIMEOUT, command.output()).await;
+    let output = output.expect("it ends in time").unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    if ended.status.success() { Ok(text(&ended.stdout)) } else { Err(text(&ended.stderr)) }
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
 /// Ports reserved for one test until this is dropped, also while the node that uses them is down. They are
 /// below those that the kernel gives to outgoing connections.
 pub struct Ports {
     first: u16,
-    _claim: TcpListener,
+    _guard: TcpListener,
 }
 
 impl Ports {
     /// How many ports are reserved.
     const COUNT: u16 = 30;
 
-    pub fn claim() -> Self {
+    pub fn reserve() -> Self {
         let bind = |port: u16| TcpListener::bind(("127.0.0.1", port)).ok();
-        let free = |first: u16| {
-            let (claim, rest) = (bind(first + Self::COUNT - 1)?, first..first + Self::COUNT - 1);
-            let is_free = rest.into_iter().all(|port| bind(port).is_some());
-            is_free.then_some(Self { first, _claim: claim })
+        let try_reserve = |first: u16| {
+            let (guard, others) = (bind(first + Self::COUNT - 1)?, first..first + Self::COUNT - 1);
+            let is_free = others.into_iter().all(|port| bind(port).is_some());
+            is_free.then_some(Self { first, _guard: guard })
         };
-        (21_200..32_000).step_by(usize::from(Self::COUNT)).find_map(free).expect("free ports")
+        (21_200..32_000)
+            .step_by(usize::from(Self::COUNT))
+            .find_map(try_reserve)
+            .expect("free ports")
     }
 
     /// The loopback address with the reserved port of that index.
@@ -202,7 +205,7 @@ impl Ports {
 }
 
 /// The port in the line that says where the API is. The node prints it when it is ready.
-fn port_of(line: &str) -> Option<u16> {
+fn parse_port(line: &str) -> Option<u16> {
     let url = line.trim().strip_prefix("API")?.trim();
     url.strip_suffix("/v1")?.rsplit(':').next()?.parse().ok()
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 /// The result of a request.
 #[derive(Debug)]
 pub enum Reply {
-    Answer(u16, Value),
+    Response(u16, Value),
     /// The request was never sent.
     NotSent,
     /// No answer came: the outcome is unknown.
@@ -18,41 +18,43 @@ impl Reply {
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::NotSent => Outcome::NotStored,
-            Self::Answer(503, problem) if problem["outcome"] == "not_stored" => Outcome::NotStored,
-            Self::Answer(400..500, _) => Outcome::NotStored,
+            Self::Response(503, problem) if problem["outcome"] == "not_stored" => {
+                Outcome::NotStored
+            }
+            Self::Response(400..500, _) => Outcome::NotStored,
             _ => Outcome::Unknown,
         }
     }
 
     /// The outcome of a settlement.
-    pub fn settled(&self) -> Outcome {
+    pub fn settle_outcome(&self) -> Outcome {
         match self {
-            Self::Answer(200 | 204, _) => Outcome::Done,
-            Self::Answer(400..500, _) | Self::NotSent => Outcome::Lost,
+            Self::Response(200 | 204, _) => Outcome::Done,
+            Self::Response(400..500, _) | Self::NotSent => Outcome::Lost,
             _ => Outcome::Unknown,
         }
     }
 }
 
 /// The outcome of each message of one send.
-pub fn outcomes(reply: &Reply, count: usize) -> Vec<Outcome> {
-    if let Reply::Answer(201, answer) = reply {
-        let results = answer["results"].as_array().unwrap();
+pub fn send_outcomes(reply: &Reply, count: usize) -> Vec<Outcome> {
+    if let Reply::Response(201, body) = reply {
+        let results = body["results"].as_array().unwrap();
         assert_eq!(results.len(), count);
-        let outcome = |result: &Value| match result["status"].as_str().unwrap() {
+        let to_outcome = |result: &Value| match result["status"].as_str().unwrap() {
             "stored" | "duplicate" => Outcome::Stored,
             "failed" => Outcome::NotStored,
             _ => Outcome::Unknown,
         };
-        return results.iter().map(outcome).collect();
+        return results.iter().map(to_outcome).collect();
     }
     // A problem names the outcome of the first item that failed, not of each.
-    let is_503 = matches!(reply, Reply::Answer(503, _));
+    let is_503 = matches!(reply, Reply::Response(503, _));
     vec![if count > 1 && is_503 { Outcome::Unknown } else { reply.outcome() }; count]
 }
 
 /// Whether a queue's stats count no message in any state.
 pub fn is_empty(stats: &Value) -> bool {
-    let counts = ["ready", "leased", "delayed", "dead"];
-    counts.iter().all(|state| stats[state].as_i64().unwrap() == 0)
+    let states = ["ready", "leased", "delayed", "dead"];
+    states.iter().all(|state| stats[state].as_i64().unwrap() == 0)
 }

@@ -5,16 +5,16 @@
 #[path = "../common/mod.rs"]
 mod common;
 
-use common::check::{Event, History, Verdict};
+use common::check::{CheckResult, Event, History};
 use common::fault_disk::FaultDisk;
-use common::one::{Dice, HERE, HandClock, PASSWORD, start};
+use common::single_node::{LOCALHOST, ManualClock, PASSWORD, SeededRng, start};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tertulia_base::ids::Boot;
+use tertulia_base::ids::Incarnation;
 use tertulia_broker::{
     Action, Body, Broker, Caller, Credential, Durability, OutgoingMessage, QueueChange,
-    ReceiveRequest, ReceivedMessage, ReleaseOutcome, SendStatus, Settlement, Source,
-    SubscriptionChange, TopicChange, Verdict as SettleVerdict,
+    ReceiveRequest, ReceivedMessage, ReleaseOutcome, SendStatus, SettleStatus as Status,
+    Settlement, Source, SubscriptionChange, TopicChange,
 };
 
 const SEEDS: u64 = 300;
@@ -29,21 +29,21 @@ fn text(body: &Body) -> String {
 }
 
 /// Keyed sends: their keys and bodies. They are repeated at any time, also after a restart.
-type Keyed = Arc<Mutex<Vec<(String, String)>>>;
+type KeyedSends = Arc<Mutex<Vec<(String, String)>>>;
 
 struct Load {
     broker: Arc<Broker>,
     caller: Caller,
     history: Arc<History>,
-    keyed: Keyed,
+    keyed: KeyedSends,
 }
 
 impl Load {
     async fn send(&self, bodies: Vec<String>) {
-        let message = |body: &String| OutgoingMessage::of(Body::Text(body.clone()));
+        let message = |body: &String| OutgoingMessage::from_body(Body::Text(body.clone()));
         let messages = bodies.iter().map(message).collect();
         for body in &bodies {
-            self.history.note(Event::Sending { body: body.clone() });
+            self.history.record(Event::Sending { body: body.clone() });
         }
         let sent = self
             .broker
@@ -54,8 +54,8 @@ impl Load {
         let statuses: Vec<SendStatus> = results.unwrap_or_default();
         for (body, status) in bodies.into_iter().zip(statuses) {
             match status {
-                SendStatus::Stored { .. } => self.history.note(Event::Sent { body }),
-                SendStatus::Failed(_) => self.history.note(Event::NotSent { body }),
+                SendStatus::Stored { .. } => self.history.record(Event::Sent { body }),
+                SendStatus::Failed(_) => self.history.record(Event::NotSent { body }),
                 SendStatus::Unknown(_) => {}
             }
         }
@@ -63,39 +63,40 @@ impl Load {
 
     /// Sends under a new key, or repeats an earlier keyed send: it stays one message [G8]. The checkers would
     /// see a second delivery after the ack of the first.
-    async fn send_keyed(&self, dice: &mut Dice, fresh: String) {
+    async fn send_keyed(&self, rng: &mut SeededRng, new_body: String) {
         let (key, body) = {
             let mut keyed = self.keyed.lock().unwrap();
-            if keyed.is_empty() || dice.roll(2) == 0 {
-                keyed.push((format!("key-{fresh}"), fresh.clone()));
-                self.history.note(Event::Sending { body: fresh });
+            if keyed.is_empty() || rng.below(2) == 0 {
+                keyed.push((format!("key-{new_body}"), new_body.clone()));
+                self.history.record(Event::Sending { body: new_body });
                 keyed.last().cloned().unwrap()
             } else {
-                let at = usize::try_from(dice.roll(keyed.len() as u64)).unwrap();
-                keyed[at].clone()
+                let index = usize::try_from(rng.below(keyed.len() as u64)).unwrap();
+                keyed[index].clone()
             }
         };
-        let message = vec![OutgoingMessage::of(Body::Text(body.clone()))];
-        let (by, durability) = (&self.caller, Durability::Quorum);
-        let sent = self.broker.messages.send(by, QUEUE, message, durability, Some(&key)).await;
+        let message = vec![OutgoingMessage::from_body(Body::Text(body.clone()))];
+        let (caller, durability) = (&self.caller, Durability::Quorum);
+        let sent = self.broker.messages.send(caller, QUEUE, message, durability, Some(&key)).await;
         if let Ok(results) = sent
             && matches!(results[0].status, SendStatus::Stored { .. })
         {
-            self.history.note(Event::Sent { body });
+            self.history.record(Event::Sent { body });
         }
     }
 
     /// Publishes to a topic that is linked to the queue: exactly one copy arrives there [G15].
     async fn publish(&self, body: String) {
-        self.history.note(Event::Sending { body: body.clone() });
-        let message = vec![OutgoingMessage::of(Body::Text(body.clone()))];
-        let (by, durability) = (&self.caller, Durability::Quorum);
-        let sent = self.broker.messages.publish(by, TOPIC, message, durability, false, None).await;
+        self.history.record(Event::Sending { body: body.clone() });
+        let message = vec![OutgoingMessage::from_body(Body::Text(body.clone()))];
+        let (caller, durability) = (&self.caller, Durability::Quorum);
+        let sent =
+            self.broker.messages.publish(caller, TOPIC, message, durability, false, None).await;
         if let Ok(results) = sent
             && matches!(results[0].result.status, SendStatus::Stored { .. })
         {
             assert_eq!(results[0].matched, 1);
-            self.history.note(Event::Sent { body });
+            self.history.record(Event::Sent { body });
         }
     }
 
@@ -117,48 +118,48 @@ impl Load {
             wait_seconds,
             ..ReceiveRequest::default()
         };
-        let got =
+        let messages =
             self.broker.messages.receive(&self.caller, Source::Queue(QUEUE), request, || {}).await;
-        let got = got.unwrap_or_default();
-        for message in &got {
+        let messages = messages.unwrap_or_default();
+        for message in &messages {
             let (body, fence) = (text(&message.content.body), message.fence);
-            self.history.note(Event::Delivered { body, fence, invoked });
+            self.history.record(Event::Delivered { body, fence, invoked });
         }
-        got
+        messages
     }
 
     async fn settle(&self, message: &ReceivedMessage, action: Action) {
         let body = text(&message.content.body);
         if action == Action::Ack {
-            self.history.note(Event::Acking { body: body.clone() });
+            self.history.record(Event::Acking { body: body.clone() });
         }
         let receipt = message.receipt.clone().unwrap();
         let settlements = vec![Settlement::new(receipt, action)];
-        let verdicts =
+        let statuses =
             self.broker.messages.settle(&self.caller, Source::Queue(QUEUE), settlements).await;
         if action != Action::Ack {
             return;
         }
-        match verdicts.ok().and_then(|v| v.into_iter().next()) {
-            Some(SettleVerdict::Done { .. }) => self.history.note(Event::Acked { body }),
-            Some(SettleVerdict::Lost) => self.history.note(Event::AckLost { body }),
+        match statuses.ok().and_then(|v| v.into_iter().next()) {
+            Some(Status::Done { .. }) => self.history.record(Event::Acked { body }),
+            Some(Status::Lost) => self.history.record(Event::AckLost { body }),
             _ => {}
         }
     }
 
     /// One client: sends, receives and settles at random, until the power fails.
-    async fn client(&self, mut dice: Dice, name: String) {
+    async fn client(&self, mut rng: SeededRng, name: String) {
         for n in 0..200 {
-            match dice.roll(6) {
-                0 => self.send_keyed(&mut dice, format!("{name}-{n}-k")).await,
+            match rng.below(6) {
+                0 => self.send_keyed(&mut rng, format!("{name}-{n}-k")).await,
                 1 => self.publish(format!("{name}-{n}-p")).await,
                 2 => {
-                    let count = dice.roll(4) + 1;
+                    let count = rng.below(4) + 1;
                     self.send((0..count).map(|i| format!("{name}-{n}-{i}")).collect()).await;
                 }
                 _ => {
                     for message in self.receive(3, 60).await {
-                        let action = match dice.roll(6) {
+                        let action = match rng.below(6) {
                             0 => Action::Release {
                                 outcome: ReleaseOutcome::Failed,
                                 delay_seconds: None,
@@ -179,12 +180,12 @@ impl Load {
 impl Load {
     /// Receives and acknowledges all messages, dead letters too, and those that a crash left in the topic.
     async fn drain(&self) {
-        let mut is_left = false;
+        let mut has_dead_letters = false;
         for _ in 0..20 {
-            let waits = !self.history.verdict().lost.is_empty() || is_left;
-            let got = self.receive_within(100, 60, i32::from(waits)).await;
-            let is_empty = got.is_empty();
-            for message in got {
+            let should_wait = !self.history.check().lost.is_empty() || has_dead_letters;
+            let messages = self.receive_within(100, 60, i32::from(should_wait)).await;
+            let is_empty = messages.is_empty();
+            for message in messages {
                 self.settle(&message, Action::Ack).await;
             }
             if !is_empty {
@@ -196,109 +197,110 @@ impl Load {
                 .redrive(
                     &self.caller,
                     Source::Queue(QUEUE),
-                    tertulia_broker::messages::redrive::Letters::Oldest(1_000),
+                    tertulia_broker::messages::redrive::Selection::Oldest(1_000),
                 )
                 .await
                 .unwrap();
             // A message that failed too often becomes a dead letter, which can be redriven, a moment later.
             let queue = self.broker.objects.get_queue(&self.caller, QUEUE).await.unwrap();
-            is_left = self.broker.messages.queue_stats(&queue).await.unwrap().dead > 0;
-            if redriven.moved == 0 && !waits && !is_left {
+            has_dead_letters = self.broker.messages.queue_stats(&queue).await.unwrap().dead > 0;
+            if redriven.moved == 0 && !should_wait && !has_dead_letters {
                 return;
             }
         }
     }
 }
 
-async fn caller(broker: &Broker, token: &str) -> Caller {
+async fn authenticate(broker: &Broker, token: &str) -> Caller {
     let caller =
-        broker.access.authenticate_bearer(token, HERE).await.expect("the session survived");
+        broker.access.authenticate_bearer(token, LOCALHOST).await.expect("the session survived");
     assert!(matches!(caller.credential, Credential::Session { .. }));
     caller
 }
 
-async fn run(seed: u64) -> Verdict {
-    let mut dice = Dice::new(seed);
-    let (mut disk, clock) = (FaultDisk::new(), HandClock::new());
+async fn run(seed: u64) -> CheckResult {
+    let mut rng = SeededRng::new(seed);
+    let (mut disk, clock) = (FaultDisk::new(), ManualClock::new());
     let history = Arc::new(History::default());
-    let keyed = Keyed::default();
+    let keyed = KeyedSends::default();
     let mut token = String::new();
     // Two runs that end with a power loss, then a third that drains the queue.
-    let mut last = Boot(0);
-    for life in 0..2 {
+    let mut last_incarnation = Incarnation(0);
+    for round in 0..2 {
         let node = start(&disk, &clock).await;
-        assert!(node.boot() > last, "a start has a number of its own");
-        last = node.boot();
+        assert!(node.incarnation() > last_incarnation, "a start has a number of its own");
+        last_incarnation = node.incarnation();
         let broker = node.broker().clone();
-        if life == 0 {
-            broker.access.register(None, HERE, "alice", PASSWORD).await.unwrap();
-            let session = broker.access.log_in("alice", PASSWORD, 3_600, HERE).await.unwrap();
+        if round == 0 {
+            broker.access.register(None, LOCALHOST, "alice", PASSWORD).await.unwrap();
+            let session = broker.access.log_in("alice", PASSWORD, 3_600, LOCALHOST).await.unwrap();
             token = session.token.as_str().to_owned();
-            let who = caller(&broker, &token).await;
+            let caller = authenticate(&broker, &token).await;
             // Some messages become dead letters, and are redriven at the end.
-            let mortal = QueueChange { max_failures: Some(2), ..QueueChange::default() };
-            broker.objects.put_queue(&who, QUEUE, mortal).await.unwrap();
-            broker.objects.put_topic(&who, TOPIC, TopicChange::default()).await.unwrap();
+            let config = QueueChange { max_failures: Some(2), ..QueueChange::default() };
+            broker.objects.put_queue(&caller, QUEUE, config).await.unwrap();
+            broker.objects.put_topic(&caller, TOPIC, TopicChange::default()).await.unwrap();
             let link = SubscriptionChange {
                 deliver_to: Some(QUEUE.to_owned()),
                 ..SubscriptionChange::default()
             };
-            broker.objects.put_subscription(&who, TOPIC, "link", &link).await.unwrap();
+            broker.objects.put_subscription(&caller, TOPIC, "link", &link).await.unwrap();
         }
-        let who = caller(&broker, &token).await;
+        let caller = authenticate(&broker, &token).await;
         let mut clients = tokio::task::JoinSet::new();
         for c in 0..3u64 {
             let load = Load {
                 broker: broker.clone(),
-                caller: who.clone(),
+                caller: caller.clone(),
                 history: history.clone(),
                 keyed: keyed.clone(),
             };
-            let (dice, name) = (Dice::new(seed * 31 + life * 7 + c), format!("s{seed}l{life}c{c}"));
-            clients.spawn(async move { load.client(dice, name).await });
+            let (rng, name) =
+                (SeededRng::new(seed * 31 + round * 7 + c), format!("s{seed}l{round}c{c}"));
+            clients.spawn(async move { load.client(rng, name).await });
         }
         // The power fails after some more syncs, in the middle of the clients' requests; sometimes during a
         // commit, whose sync hangs until then.
-        let cut_at = disk.syncs() + 1 + dice.roll(40);
+        let cut_at = disk.syncs() + 1 + rng.below(40);
         while disk.syncs() < cut_at && !clients.is_empty() {
             if tokio::time::timeout(Duration::from_micros(200), clients.join_next()).await.is_ok() {
                 continue;
             }
         }
-        if dice.roll(2) == 0 {
+        if rng.below(2) == 0 {
             disk.hold_sync();
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let left = disk.power_loss(dice.roll(u64::MAX));
+        let restarted_disk = disk.power_loss(rng.below(u64::MAX));
         clients.shutdown().await;
-        node.abandon();
-        disk = left;
-        clock.advance_ms(dice.roll(30_000));
+        node.abort();
+        disk = restarted_disk;
+        clock.advance_ms(rng.below(30_000));
     }
     let node = start(&disk, &clock).await;
     let broker = node.broker().clone();
-    let who = caller(&broker, &token).await;
+    let caller = authenticate(&broker, &token).await;
     clock.advance_ms(200_000);
-    let load = Load { broker, caller: who, history: history.clone(), keyed: keyed.clone() };
+    let load = Load { broker, caller, history: history.clone(), keyed: keyed.clone() };
     load.drain().await;
     // All keyed sends are repeated: they are the same messages, so none may be delivered again.
     let count = keyed.lock().unwrap().len();
     for _ in 0..count {
-        load.send_keyed(&mut dice, format!("s{seed}-last")).await;
+        load.send_keyed(&mut rng, format!("s{seed}-last")).await;
     }
     load.drain().await;
     node.stop().await;
-    history.verdict()
+    history.check()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_g4_g5_g8_g15_a_node_that_loses_its_power_keeps_its_promises() {
-    let mut total = Verdict::default();
+async fn g1_g4_g5_g8_g15_guarantees_hold_across_power_loss() {
+    let mut total = CheckResult::default();
     for seed in 0..SEEDS {
-        let verdict = tokio::time::timeout(Duration::from_secs(60), run(seed)).await;
-        let verdict = verdict.unwrap_or_else(|_| panic!("seed {seed} hangs"));
-        verdict.assert_clean(&format!("seed {seed}"));
-        total.add(&verdict);
+        let result = tokio::time::timeout(Duration::from_secs(60), run(seed)).await;
+        let result = result.unwrap_or_else(|_| panic!("seed {seed} hangs"));
+        result.assert_clean(&format!("seed {seed}"));
+        total.add(&result);
     }
     println!(
         "power loss: {SEEDS} seeds, {} power cuts, {} sends acknowledged, {} deliveries, {} acks, \
@@ -313,38 +315,40 @@ async fn g1_g4_g5_g8_g15_a_node_that_loses_its_power_keeps_its_promises() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_nothing_is_answered_while_the_fsync_does_not_return() {
-    let (disk, clock) = (FaultDisk::new(), HandClock::new());
+async fn r6_no_response_while_fsync_is_blocked() {
+    let (disk, clock) = (FaultDisk::new(), ManualClock::new());
     let node = start(&disk, &clock).await;
     let broker = node.broker().clone();
-    broker.access.register(None, HERE, "alice", PASSWORD).await.unwrap();
-    let session = broker.access.log_in("alice", PASSWORD, 3_600, HERE).await.unwrap();
-    let who = caller(&broker, session.token.as_str()).await;
-    broker.objects.put_queue(&who, QUEUE, QueueChange::default()).await.unwrap();
+    broker.access.register(None, LOCALHOST, "alice", PASSWORD).await.unwrap();
+    let session = broker.access.log_in("alice", PASSWORD, 3_600, LOCALHOST).await.unwrap();
+    let caller = authenticate(&broker, session.token.as_str()).await;
+    broker.objects.put_queue(&caller, QUEUE, QueueChange::default()).await.unwrap();
     let history = Arc::new(History::default());
     let load = Load {
         broker: broker.clone(),
-        caller: who.clone(),
+        caller: caller.clone(),
         history: history.clone(),
-        keyed: Keyed::default(),
+        keyed: KeyedSends::default(),
     };
     load.send(vec!["one".into(), "two".into()]).await;
-    let held = load.receive(1, 60).await;
+    let leased = load.receive(1, 60).await;
     disk.hold_sync();
-    let wait = Duration::from_millis(300);
-    let none = |what: &str, done: bool| assert!(!done, "{what} was answered without an fsync");
+    let timeout = Duration::from_millis(300);
+    let assert_blocked = |operation: &str, is_done: bool| {
+        assert!(!is_done, "{operation} was answered without an fsync")
+    };
     let send = load.send(vec!["three".into()]);
-    none("a send", tokio::time::timeout(wait, send).await.is_ok());
+    assert_blocked("a send", tokio::time::timeout(timeout, send).await.is_ok());
     let receive = load.receive(1, 60);
-    none("a receive", tokio::time::timeout(wait, receive).await.is_ok());
-    let ack = load.settle(&held[0], Action::Ack);
-    none("an ack", tokio::time::timeout(wait, ack).await.is_ok());
-    let create = broker.objects.put_queue(&who, "other", QueueChange::default());
-    none("a creation", tokio::time::timeout(wait, create).await.is_ok());
-    let login = broker.access.log_in("alice", PASSWORD, 3_600, HERE);
-    none("a login", tokio::time::timeout(wait, login).await.is_ok());
-    let logout = broker.access.log_out_current(&who);
-    none("a logout", tokio::time::timeout(wait, logout).await.is_ok());
+    assert_blocked("a receive", tokio::time::timeout(timeout, receive).await.is_ok());
+    let ack = load.settle(&leased[0], Action::Ack);
+    assert_blocked("an ack", tokio::time::timeout(timeout, ack).await.is_ok());
+    let create = broker.objects.put_queue(&caller, "other", QueueChange::default());
+    assert_blocked("a creation", tokio::time::timeout(timeout, create).await.is_ok());
+    let login = broker.access.log_in("alice", PASSWORD, 3_600, LOCALHOST);
+    assert_blocked("a login", tokio::time::timeout(timeout, login).await.is_ok());
+    let logout = broker.access.log_out_current(&caller);
+    assert_blocked("a logout", tokio::time::timeout(timeout, logout).await.is_ok());
     disk.release_sync();
     node.stop().await;
 }
@@ -352,12 +356,12 @@ async fn r6_nothing_is_answered_while_the_fsync_does_not_return() {
 /// A restored folder has forgotten a start. If its boot number were used again, receipts and ids of messages
 /// from that start would fit new messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r10_a_folder_that_was_put_back_repeats_no_start() {
-    let (disk, clock) = (FaultDisk::new(), HandClock::new());
+async fn r10_restored_data_dir_does_not_reuse_incarnation() {
+    let (disk, clock) = (FaultDisk::new(), ManualClock::new());
     drop(start(&disk, &clock).await);
-    let copy = FaultDisk::with_image(disk.durable_image());
-    let forgotten = start(&disk.outlive(), &clock).await.boot();
+    let backup = FaultDisk::with_image(disk.durable_image());
+    let lost = start(&disk.after_crash(), &clock).await.incarnation();
     clock.advance_ms(60_000);
-    let next = start(&copy, &clock).await.boot();
-    assert!(next > forgotten, "{next:?} after {forgotten:?}");
+    let next = start(&backup, &clock).await.incarnation();
+    assert!(next > lost, "{next:?} after {lost:?}");
 }

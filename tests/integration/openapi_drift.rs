@@ -5,7 +5,7 @@
 use std::io::Write as _;
 use std::path::Path;
 
-fn compare(file: &str, served: &str) {
+fn assert_up_to_date(file: &str, served: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("openapi").join(file);
     if std::env::var_os("UPDATE_OPENAPI").is_some() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -19,13 +19,13 @@ fn compare(file: &str, served: &str) {
 }
 
 #[test]
-fn the_committed_document_is_the_served_one() {
-    compare("tertulia.json", &tertulia_api::spec::json());
-    compare("mom.json", &tertulia_api::legacy::json());
+fn committed_documents_match_served_ones() {
+    assert_up_to_date("tertulia.json", &tertulia_api::spec::json());
+    assert_up_to_date("mom.json", &tertulia_api::legacy::json());
 }
 
 #[test]
-fn the_yaml_documents_match_the_json_ones() {
+fn yaml_documents_match_json_ones() {
     use tertulia_api::{legacy, spec};
     for (yaml, json) in [(spec::yaml(), spec::json()), (legacy::yaml(), legacy::json())] {
         let yaml: serde_json::Value = serde_yaml_ng::from_str(&yaml).unwrap();

@@ -19,12 +19,12 @@ const MODULE_ORDER: &[(&str, &[&str])] = &[
 ];
 
 /// Crates whose decisions must not depend on the order of a hash table.
-const DECIDING: &[&str] = &["protocol", "replication", "metadata", "broker"];
+const DETERMINISTIC_CRATES: &[&str] = &["protocol", "replication", "metadata", "broker"];
 
 const FILE_LINES_MAX: usize = 500;
 const FUNCTION_LINES_MAX: usize = 70;
 /// Files that are one long table.
-const TABLES: &str = "src/api/spec/";
+const TABLE_DIR: &str = "src/api/spec/";
 
 /// A path that a file uses.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ struct PathUse {
 }
 
 /// A call that records a metric.
-struct Recorded {
+struct MetricUse {
     line: usize,
     kind: String,
     name: String,
@@ -44,87 +44,87 @@ struct Recorded {
 
 /// What was found in the tokens of a file.
 #[derive(Default)]
-struct Reading {
+struct FileScan {
     paths: Vec<PathUse>,
-    recorded: Vec<Recorded>,
+    metrics: Vec<MetricUse>,
     /// First and last lines of the parts that are compiled for tests only.
     tests: Vec<(usize, usize)>,
     /// Modules declared here that have files of their own.
-    declared: Vec<Declared>,
+    declarations: Vec<ModuleDecl>,
     /// The `#[path = "…"]` of the next module.
     next_file: Option<String>,
 }
 
 /// A module declared with a file of its own.
-struct Declared {
+struct ModuleDecl {
     line: usize,
     module: Vec<String>,
     /// The file from its `#[path]`, if it has one.
     file: Option<String>,
 }
 
-impl Reading {
-    fn of(stream: TokenStream, module: &[String]) -> Self {
-        let mut reading = Self::default();
-        reading.walk(stream, &mut module.to_vec(), None, false);
-        reading
+impl FileScan {
+    fn new(stream: TokenStream, module: &[String]) -> Self {
+        let mut scan = Self::default();
+        scan.walk(stream, &mut module.to_vec(), None, false);
+        scan
     }
 
     fn is_test(&self, line: usize) -> bool {
         self.tests.iter().any(|(first, last)| (*first..=*last).contains(&line))
     }
 
-    /// `line` is the line of the string that the tokens come from, if any; `strings`: whether strings are
+    /// `line` is the line of the string that the tokens come from, if any; `scan_strings`: whether strings are
     /// read as tokens too.
     fn walk(
         &mut self,
         stream: TokenStream,
         module: &mut Vec<String>,
         line: Option<usize>,
-        strings: bool,
+        scan_strings: bool,
     ) {
         let tokens: Vec<TokenTree> = stream.into_iter().collect();
-        let mut at = 0;
-        while at < tokens.len() {
-            if let Some((inner, bang, end)) = attribute(&tokens, at) {
-                self.attribute(&tokens, (at, end), inner, bang, module);
-                at = end;
+        let mut index = 0;
+        while index < tokens.len() {
+            if let Some((inner, is_inner, end)) = parse_attribute(&tokens, index) {
+                self.scan_attribute(&tokens, (index, end), inner, is_inner, module);
+                index = end;
                 continue;
             }
-            match &tokens[at] {
-                TokenTree::Ident(word) if word == "mod" => {
-                    at = self.module(&tokens, at, module, line, strings);
+            match &tokens[index] {
+                TokenTree::Ident(ident) if ident == "mod" => {
+                    index = self.scan_module(&tokens, index, module, line, scan_strings);
                 }
-                TokenTree::Ident(_) => at = self.path(&tokens, at, &[], module, line),
+                TokenTree::Ident(_) => index = self.scan_path(&tokens, index, &[], module, line),
                 TokenTree::Group(group) => {
-                    self.walk(group.stream(), module, line, strings);
-                    at += 1;
+                    self.walk(group.stream(), module, line, scan_strings);
+                    index += 1;
                 }
                 TokenTree::Literal(literal) => {
-                    if let (true, Some(text)) = (strings, text_of(literal))
+                    if let (true, Some(text)) = (scan_strings, text_of(literal))
                         && let Ok(inner) = TokenStream::from_str(&text)
                     {
-                        let line = Some(line_of(&tokens[at], line));
+                        let line = Some(line_of(&tokens[index], line));
                         self.walk(inner, module, line, false);
                     }
-                    at += 1;
+                    index += 1;
                 }
-                TokenTree::Punct(_) => at += 1,
+                TokenTree::Punct(_) => index += 1,
             }
         }
     }
 
     /// Reads an attribute at `at..end`, with the strings in it. `cfg(test)` marks the item behind it.
-    fn attribute(
+    fn scan_attribute(
         &mut self,
         tokens: &[TokenTree],
-        (at, end): (usize, usize),
+        (index, end): (usize, usize),
         inner: &Group,
-        bang: bool,
+        is_inner: bool,
         module: &mut Vec<String>,
     ) {
-        let mut words = inner.stream().into_iter();
-        let first = words.next().map(|t| t.to_string()).unwrap_or_default();
+        let mut inner_tokens = inner.stream().into_iter();
+        let first = inner_tokens.next().map(|t| t.to_string()).unwrap_or_default();
         if first == "doc" {
             return;
         }
@@ -133,100 +133,101 @@ impl Reading {
             self.next_file = literal.map(|text| text.trim_matches('"').to_owned());
         }
         self.walk(inner.stream(), module, None, true);
-        let rest = words.map(|t| t.to_string()).collect::<String>();
-        let condition = first == "cfg" && rest.contains("test") && !rest.contains("not");
-        let test = first == "test" && rest.is_empty();
-        if !condition && !test {
+        let rest = inner_tokens.map(|t| t.to_string()).collect::<String>();
+        let is_cfg_test = first == "cfg" && rest.contains("test") && !rest.contains("not");
+        let is_test_fn = first == "test" && rest.is_empty();
+        if !is_cfg_test && !is_test_fn {
             return;
         }
-        if bang {
+        if is_inner {
             self.tests.push((0, usize::MAX));
             return;
         }
-        let ends = |t: &TokenTree| {
+        let ends_item = |t: &TokenTree| {
             is_punct(t, ';')
                 || matches!(t, TokenTree::Group(g) if g.delimiter() == Delimiter::Brace)
         };
-        let last = (end..tokens.len()).find(|i| ends(&tokens[*i])).unwrap_or(tokens.len() - 1);
-        self.tests.push((line_of(&tokens[at], None), tokens[last].span().end().line));
+        let last = (end..tokens.len()).find(|i| ends_item(&tokens[*i])).unwrap_or(tokens.len() - 1);
+        self.tests.push((line_of(&tokens[index], None), tokens[last].span().end().line));
     }
 
-    fn module(
+    fn scan_module(
         &mut self,
         tokens: &[TokenTree],
-        at: usize,
+        index: usize,
         module: &mut Vec<String>,
         line: Option<usize>,
-        strings: bool,
+        scan_strings: bool,
     ) -> usize {
-        if let (Some(name), Some(TokenTree::Group(body))) = (tokens.get(at + 1), tokens.get(at + 2))
+        if let (Some(name), Some(TokenTree::Group(body))) =
+            (tokens.get(index + 1), tokens.get(index + 2))
         {
             module.push(name.to_string());
-            self.walk(body.stream(), module, line, strings);
+            self.walk(body.stream(), module, line, scan_strings);
             module.pop();
-            return at + 3;
+            return index + 3;
         }
-        if let Some(name) = tokens.get(at + 1) {
+        if let Some(name) = tokens.get(index + 1) {
             let line = line_of(name, line);
             let module = module.iter().cloned().chain([name.to_string()]).collect();
-            self.declared.push(Declared { line, module, file: self.next_file.take() });
+            self.declarations.push(ModuleDecl { line, module, file: self.next_file.take() });
         }
-        at + 2
+        index + 2
     }
 
     /// Notes a metric where `rest` is the call of one of the recording macros.
-    fn metric(&mut self, line: usize, kind: &str, rest: &[TokenTree]) {
+    fn record_metric(&mut self, line: usize, kind: &str, rest: &[TokenTree]) {
         let [bang, TokenTree::Group(inner), ..] = rest else { return };
         if !["counter", "gauge", "histogram"].contains(&kind) || !is_punct(bang, '!') {
             return;
         }
         if let Some(TokenTree::Literal(name)) = inner.stream().into_iter().next() {
             let (kind, name) = (kind.to_owned(), text_of(&name).unwrap_or_default());
-            self.recorded.push(Recorded { line, kind, name });
+            self.metrics.push(MetricUse { line, kind, name });
         }
     }
 
-    /// Reads the path that begins at `at`, with all branches of a `use` tree; returns where it
+    /// Reads the path that begins at `index`, with all branches of a `use` tree; returns where it
     /// ends.
-    fn path(
+    fn scan_path(
         &mut self,
         tokens: &[TokenTree],
-        mut at: usize,
+        mut index: usize,
         prefix: &[String],
         module: &[String],
         line: Option<usize>,
     ) -> usize {
-        let start = line_of(&tokens[at], line);
+        let start = line_of(&tokens[index], line);
         let mut names = prefix.to_vec();
         loop {
-            let name = tokens[at].to_string();
+            let name = tokens[index].to_string();
             if name != "self" || names.is_empty() {
                 names.push(name.trim_start_matches("r#").to_owned());
             }
-            at += 1;
-            if !(at + 2 < tokens.len()
-                && is_punct(&tokens[at], ':')
-                && is_punct(&tokens[at + 1], ':'))
+            index += 1;
+            if !(index + 2 < tokens.len()
+                && is_punct(&tokens[index], ':')
+                && is_punct(&tokens[index + 1], ':'))
             {
                 break;
             }
-            match &tokens[at + 2] {
-                TokenTree::Ident(_) => at += 2,
-                TokenTree::Punct(p) if p.as_char() == '*' => at += 2,
+            match &tokens[index + 2] {
+                TokenTree::Ident(_) => index += 2,
+                TokenTree::Punct(p) if p.as_char() == '*' => index += 2,
                 TokenTree::Group(branches) if branches.delimiter() == Delimiter::Brace => {
-                    self.branches(branches, &names, module, line);
-                    return at + 3;
+                    self.scan_branches(branches, &names, module, line);
+                    return index + 3;
                 }
                 _ => break,
             }
         }
-        self.metric(start, names.last().unwrap(), &tokens[at..]);
+        self.record_metric(start, names.last().unwrap(), &tokens[index..]);
         let module = module.to_vec();
         self.paths.push(PathUse { line: start, module, names });
-        at
+        index
     }
 
-    fn branches(
+    fn scan_branches(
         &mut self,
         branches: &Group,
         prefix: &[String],
@@ -235,19 +236,19 @@ impl Reading {
     ) {
         let tokens: Vec<TokenTree> = branches.stream().into_iter().collect();
         for branch in tokens.split(|t| is_punct(t, ',')).filter(|b| !b.is_empty()) {
-            self.path(branch, 0, prefix, module, line);
+            self.scan_path(branch, 0, prefix, module, line);
         }
     }
 }
 
-fn attribute(tokens: &[TokenTree], at: usize) -> Option<(&Group, bool, usize)> {
-    if !is_punct(&tokens[at], '#') {
+fn parse_attribute(tokens: &[TokenTree], index: usize) -> Option<(&Group, bool, usize)> {
+    if !is_punct(&tokens[index], '#') {
         return None;
     }
-    let bang = tokens.get(at + 1).is_some_and(|t| is_punct(t, '!'));
-    match tokens.get(at + 1 + usize::from(bang)) {
+    let is_inner = tokens.get(index + 1).is_some_and(|t| is_punct(t, '!'));
+    match tokens.get(index + 1 + usize::from(is_inner)) {
         Some(TokenTree::Group(inner)) if inner.delimiter() == Delimiter::Bracket => {
-            Some((inner, bang, at + 2 + usize::from(bang)))
+            Some((inner, is_inner, index + 2 + usize::from(is_inner)))
         }
         _ => None,
     }
@@ -267,11 +268,11 @@ fn text_of(literal: &proc_macro2::Literal) -> Option<String> {
 
 /// A rule and where it is broken.
 #[derive(Debug, PartialEq, Eq)]
-struct Breach {
+struct Violation {
     rule: &'static str,
     file: String,
     line: usize,
-    what: String,
+    message: String,
 }
 
 /// A file that is checked.
@@ -281,11 +282,11 @@ struct Source<'a> {
     /// The module path, starting with the crate's directory name.
     module: Vec<String>,
     text: &'a str,
-    reading: Reading,
+    scan: FileScan,
     /// Whether all of it is compiled for tests only.
     test_only: bool,
     functions: usize,
-    breaches: Vec<Breach>,
+    violations: Vec<Violation>,
 }
 
 impl<'a> Source<'a> {
@@ -295,22 +296,22 @@ impl<'a> Source<'a> {
 
     fn read_as(path: &str, module: Vec<String>, text: &'a str) -> Self {
         let stream = TokenStream::from_str(text).unwrap_or_else(|e| panic!("{path}: {e}"));
-        let reading = Reading::of(stream, &module);
-        let test_only = reading.tests.contains(&(0, usize::MAX));
-        let (path, functions, breaches) = (path.to_owned(), 0, Vec::new());
-        Self { path, module, text, reading, test_only, functions, breaches }
+        let scan = FileScan::new(stream, &module);
+        let test_only = scan.tests.contains(&(0, usize::MAX));
+        let (path, functions, violations) = (path.to_owned(), 0, Vec::new());
+        Self { path, module, text, scan, test_only, functions, violations }
     }
 
-    fn breach(&mut self, rule: &'static str, line: usize, what: impl Into<String>) {
-        let (file, what) = (self.path.clone(), what.into());
-        self.breaches.push(Breach { rule, file, line, what });
+    fn report(&mut self, rule: &'static str, line: usize, message: impl Into<String>) {
+        let (file, message) = (self.path.clone(), message.into());
+        self.violations.push(Violation { rule, file, line, message });
     }
 
     fn check(&mut self) {
-        let paths = std::mem::take(&mut self.reading.paths);
+        let paths = std::mem::take(&mut self.scan.paths);
         for path in &paths {
             self.check_module_order(path);
-            if !self.test_only && !self.reading.is_test(path.line) {
+            if !self.test_only && !self.scan.is_test(path.line) {
                 self.check_entropy(path);
                 self.check_hash_tables(path);
             }
@@ -319,7 +320,7 @@ impl<'a> Source<'a> {
         if !self.test_only {
             self.check_sizes();
             if !self.text.starts_with("//!") {
-                self.breach("docs", 1, "a file opens with what it is for (//!)");
+                self.report("docs", 1, "a file opens with what it is for (//!)");
             }
         }
     }
@@ -333,39 +334,39 @@ impl<'a> Source<'a> {
         if let (Some(own), Some(other)) = (rank(&self.module), rank(&target))
             && other > own
         {
-            let what = format!("`{}` must not use `{}`", order[own], order[other]);
-            self.breach("module order", path.line, what);
+            let message = format!("`{}` must not use `{}`", order[own], order[other]);
+            self.report("module order", path.line, message);
         }
     }
 
     /// Clippy does not see a banned unit struct that is used as a value by its full path.
     fn check_entropy(&mut self, path: &PathUse) {
         if path.names.iter().any(|name| name == "OsRng" || name == "SysRng") {
-            self.breach("entropy", path.line, "use `tertulia_base::seams::Rng`");
+            self.report("entropy", path.line, "use `tertulia_base::seams::Rng`");
         }
     }
 
     fn check_hash_tables(&mut self, path: &PathUse) {
-        if !DECIDING.contains(&self.module[0].as_str()) {
+        if !DETERMINISTIC_CRATES.contains(&self.module[0].as_str()) {
             return;
         }
-        let hashed = path.names.iter().any(|name| name == "HashMap" || name == "HashSet");
+        let is_hash_table = path.names.iter().any(|name| name == "HashMap" || name == "HashSet");
         let line = self.text.lines().nth(path.line - 1).unwrap_or_default();
-        if hashed && !line.contains("// lookup only") {
-            let what = "a hash table where decisions are made: BTreeMap, or `// lookup only`";
-            self.breach("hash", path.line, what);
+        if is_hash_table && !line.contains("// lookup only") {
+            let message = "a hash table where decisions are made: BTreeMap, or `// lookup only`";
+            self.report("hash", path.line, message);
         }
     }
 
     fn check_metrics(&mut self) {
-        for Recorded { line, kind, name } in std::mem::take(&mut self.reading.recorded) {
-            if self.test_only || self.reading.is_test(line) {
+        for MetricUse { line, kind, name } in std::mem::take(&mut self.scan.metrics) {
+            if self.test_only || self.scan.is_test(line) {
                 continue;
             }
             match METRICS.iter().find(|metric| metric.name == name) {
-                None => self.breach("metric", line, format!("{name} is not in telemetry::names")),
-                Some(metric) if metric.kind.word() != kind => {
-                    self.breach("metric", line, format!("{name} is a {}", metric.kind.word()));
+                None => self.report("metric", line, format!("{name} is not in telemetry::names")),
+                Some(metric) if metric.kind.as_str() != kind => {
+                    self.report("metric", line, format!("{name} is a {}", metric.kind.as_str()));
                 }
                 Some(_) => {}
             }
@@ -376,33 +377,33 @@ impl<'a> Source<'a> {
         let file = syn::parse_file(self.text).unwrap_or_else(|e| panic!("{}: {e}", self.path));
         let mut functions = Functions::default();
         functions.visit_file(&file);
-        functions.found.retain(|(_, line, _)| !self.reading.is_test(*line));
+        functions.found.retain(|(_, line, _)| !self.scan.is_test(*line));
         self.functions = functions.found.len();
-        if self.path.starts_with(TABLES) {
+        if self.path.starts_with(TABLE_DIR) {
             return;
         }
         for (name, line, lines) in functions.found {
             if lines > FUNCTION_LINES_MAX {
-                self.breach("function size", line, format!("`{name}` has {lines} lines"));
+                self.report("function size", line, format!("`{name}` has {lines} lines"));
             }
         }
-        let all = self.text.lines().count();
-        let lines = (1..=all).filter(|line| !self.reading.is_test(*line)).count();
+        let total = self.text.lines().count();
+        let lines = (1..=total).filter(|line| !self.scan.is_test(*line)).count();
         if lines > FILE_LINES_MAX {
-            self.breach("file size", 1, format!("{lines} lines without its tests"));
+            self.report("file size", 1, format!("{lines} lines without its tests"));
         }
     }
 }
 
 /// The module path that `path` refers to; `None` if it does not start with `crate` or `super`.
 fn resolve(path: &PathUse) -> Option<Vec<String>> {
-    let ups = path.names.iter().take_while(|name| *name == "super").count();
-    let (kept, skipped) = match ups {
+    let super_count = path.names.iter().take_while(|name| *name == "super").count();
+    let (prefix_len, skipped) = match super_count {
         0 if path.names[0] == "crate" => (1, 1),
         0 => return None,
-        _ => (path.module.len().saturating_sub(ups), ups),
+        _ => (path.module.len().saturating_sub(super_count), super_count),
     };
-    Some(path.module[..kept].iter().chain(&path.names[skipped..]).cloned().collect())
+    Some(path.module[..prefix_len].iter().chain(&path.names[skipped..]).cloned().collect())
 }
 
 /// The module path of a file under `src/`.
@@ -449,11 +450,11 @@ impl<'ast> Visit<'ast> for Functions {
     }
 }
 
-fn source_files(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder).unwrap() {
+fn collect_source_files(dir: &Path, found: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            source_files(&path, found);
+            collect_source_files(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             found.push(path);
         }
@@ -461,22 +462,22 @@ fn source_files(folder: &Path, found: &mut Vec<PathBuf>) {
 }
 
 /// Gives files behind a `#[path]` their module, and marks those that are declared for tests only.
-fn settle_modules(sources: &mut [Source<'_>]) {
-    let mut placed = BTreeMap::new();
+fn resolve_modules(sources: &mut [Source<'_>]) {
+    let mut path_modules = BTreeMap::new();
     let mut tests = BTreeSet::new();
     for source in sources.iter() {
-        for Declared { line, module, file } in &source.reading.declared {
+        for ModuleDecl { line, module, file } in &source.scan.declarations {
             if let Some(file) = file {
-                let beside = Path::new(&source.path).with_file_name(file);
-                placed.insert(beside.to_str().unwrap().to_owned(), module.clone());
+                let sibling = Path::new(&source.path).with_file_name(file);
+                path_modules.insert(sibling.to_str().unwrap().to_owned(), module.clone());
             }
-            if source.reading.is_test(*line) {
+            if source.scan.is_test(*line) {
                 tests.insert(module.clone());
             }
         }
     }
     for source in sources {
-        if let Some(module) = placed.get(&source.path) {
+        if let Some(module) = path_modules.get(&source.path) {
             *source = Source::read_as(&source.path, module.clone(), source.text);
         }
         let module = &source.module;
@@ -487,10 +488,10 @@ fn settle_modules(sources: &mut [Source<'_>]) {
 }
 
 #[test]
-fn the_source_follows_the_rules() {
+fn source_follows_rules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
-    source_files(&root.join("src"), &mut files);
+    collect_source_files(&root.join("src"), &mut files);
     files.sort();
     let texts: Vec<(String, String)> = files
         .iter()
@@ -500,15 +501,18 @@ fn the_source_follows_the_rules() {
         })
         .collect();
     let mut sources: Vec<Source<'_>> = texts.iter().map(|(p, t)| Source::read(p, t)).collect();
-    settle_modules(&mut sources);
+    resolve_modules(&mut sources);
     sources.iter_mut().for_each(Source::check);
     let functions: usize = sources.iter().map(|source| source.functions).sum();
-    let breaches: Vec<Breach> = sources.iter_mut().flat_map(|s| s.breaches.drain(..)).collect();
+    let violations: Vec<Violation> =
+        sources.iter_mut().flat_map(|s| s.violations.drain(..)).collect();
     println!("tidy: {} files, {functions} functions checked", sources.len());
     assert!(!sources.is_empty() && functions > 0, "nothing was checked");
-    let said: Vec<String> =
-        breaches.iter().map(|b| format!("{}:{}: {}: {}", b.file, b.line, b.rule, b.what)).collect();
-    assert!(said.is_empty(), "{} breaches\n{}", said.len(), said.join("\n"));
+    let lines: Vec<String> = violations
+        .iter()
+        .map(|b| format!("{}:{}: {}: {}", b.file, b.line, b.rule, b.message))
+        .collect();
+    assert!(lines.is_empty(), "{} breaches\n{}", lines.len(), lines.join("\n"));
 }
 
 /// Cargo silently accepts a member that lacks any of these: it is then untested, unlinted, or version 0.0.0.
@@ -538,16 +542,16 @@ fn every_crate_is_tested_linted_and_documented() {
         }
         manifests.push(manifest);
     }
-    let programs = manifests.iter().flat_map(|manifest| manifest.split("[[test]]\n").skip(1));
-    for program in programs.filter(|program| program.contains("\ntest = false")) {
-        let name = program.split('"').nth(1).unwrap();
+    let test_targets = manifests.iter().flat_map(|manifest| manifest.split("[[test]]\n").skip(1));
+    for target in test_targets.filter(|target| target.contains("\ntest = false")) {
+        let name = target.split('"').nth(1).unwrap();
         let flag = format!("\"--test={name}\"");
         assert!(aliases.contains(&flag), "neither `cargo test` nor `cargo test-slow` runs {name}");
     }
 }
 
 #[test]
-fn the_workspace_hack_has_every_dependency() {
+fn workspace_hack_has_every_dependency() {
     let (_, table) =
         include_str!("../../Cargo.toml").split_once("[workspace.dependencies]").unwrap();
     let lines = table.lines().take_while(|line| !line.starts_with('['));
@@ -560,39 +564,39 @@ fn the_workspace_hack_has_every_dependency() {
 }
 
 /// The marks that a text cites, as in `[R24]` or `[R42, F3]`.
-fn marks(text: &str) -> BTreeSet<String> {
-    let is_mark = |word: &&str| {
+fn rule_ids(text: &str) -> BTreeSet<String> {
+    let is_rule_id = |word: &&str| {
         let (kind, number) = word.split_at_checked(1).unwrap_or_default();
         matches!(kind, "F" | "G" | "H" | "R")
             && (1..=2).contains(&number.len())
             && number.parse::<u8>().is_ok()
     };
     let listed = text.split('[').skip(1).filter_map(|rest| rest.split_once(']'));
-    listed.flat_map(|(list, _)| list.split(", ")).filter(is_mark).map(str::to_owned).collect()
+    listed.flat_map(|(list, _)| list.split(", ")).filter(is_rule_id).map(str::to_owned).collect()
 }
 
 /// Each mark in the code must be explained in `docs/protocol.md`, and each guarantee in `docs/guarantees.md`.
 #[test]
-fn every_mark_is_explained() {
+fn every_rule_id_is_documented() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
-    ["src", "tests"].iter().for_each(|folder| source_files(&root.join(folder), &mut files));
+    ["src", "tests"].iter().for_each(|dir| collect_source_files(&root.join(dir), &mut files));
     let texts: Vec<String> =
         files.iter().map(|file| std::fs::read_to_string(file).unwrap()).collect();
-    let cited: BTreeSet<String> = texts.iter().flat_map(|text| marks(text)).collect();
+    let cited: BTreeSet<String> = texts.iter().flat_map(|text| rule_ids(text)).collect();
     let (rules, guarantees) =
         (include_str!("../../docs/protocol.md"), include_str!("../../docs/guarantees.md"));
     let entries = |text: &str| -> BTreeSet<String> {
         let first = text.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" |"));
-        first.flat_map(|(mark, _)| marks(&format!("[{mark}]"))).collect()
+        first.flat_map(|(id, _)| rule_ids(&format!("[{id}]"))).collect()
     };
     let (rules, guarantees) = (entries(rules), entries(guarantees));
-    let is_missing = |mark: &&String| !rules.contains(*mark) && !guarantees.contains(*mark);
+    let is_missing = |id: &&String| !rules.contains(*id) && !guarantees.contains(*id);
     let missing: Vec<&String> = cited.iter().filter(is_missing).collect();
     assert!(missing.is_empty(), "docs/protocol.md does not explain {missing:?}");
-    let is_unused = |mark: &&String| {
-        let in_name = format!("{}_", mark.to_lowercase());
-        !texts.iter().any(|text| text.contains(mark.as_str()) || text.contains(&in_name))
+    let is_unused = |id: &&String| {
+        let in_name = format!("{}_", id.to_lowercase());
+        !texts.iter().any(|text| text.contains(id.as_str()) || text.contains(&in_name))
     };
     let unused: Vec<&String> = rules.iter().filter(is_unused).collect();
     assert!(unused.is_empty(), "nothing in the code is about {unused:?}");
@@ -601,17 +605,17 @@ fn every_mark_is_explained() {
 }
 
 /// The rules that a file of this path and text breaks.
-fn broken(path: &str, text: &str) -> Vec<&'static str> {
+fn violated_rules(path: &str, text: &str) -> Vec<&'static str> {
     let text = format!("//! x\n{text}");
     let mut source = Source::read(path, &text);
     source.check();
-    let mut rules: Vec<_> = source.breaches.iter().map(|breach| breach.rule).collect();
+    let mut rules: Vec<_> = source.violations.iter().map(|violation| violation.rule).collect();
     rules.dedup();
     rules
 }
 
 #[test]
-fn upward_imports_inside_a_crate_are_found() {
+fn upward_imports_are_detected() {
     for text in [
         "use crate::repair::x;",
         "use crate::{replica::rows, repair};",
@@ -623,36 +627,41 @@ fn upward_imports_inside_a_crate_are_found() {
         "macro_rules! m { () => { $crate::repair::x() }; }",
         "#[cfg(test)] mod tests { use crate::repair::x; }",
     ] {
-        assert_eq!(broken("src/replication/quorum/peers.rs", text), ["module order"], "{text}");
+        assert_eq!(
+            violated_rules("src/replication/quorum/peers.rs", text),
+            ["module order"],
+            "{text}"
+        );
     }
     let upward = "fn f() { crate::messages::send::x(); }";
-    assert_eq!(broken("src/broker/access/users.rs", upward), ["module order"]);
+    assert_eq!(violated_rules("src/broker/access/users.rs", upward), ["module order"]);
     for (path, text) in [
         ("src/replication/server.rs", "use super::operations::x; use super::replica::Replica;"),
         ("src/replication/lib.rs", "use crate::maintenance::x;"),
         ("src/replication/replica.rs", "/// See [`crate::repair`].\npub(crate) fn f() {}"),
         ("src/broker/messages/send.rs", "use crate::{Broker, access::rights::x};"),
     ] {
-        assert_eq!(broken(path, text), [""; 0], "{path}: {text}");
+        assert_eq!(violated_rules(path, text), [""; 0], "{path}: {text}");
     }
 }
 
 #[test]
 fn only_test_code_may_use_system_entropy() {
-    let under = |condition| format!("#[cfg({condition})] mod t {{ use rand_core::OsRng; }}");
-    assert_eq!(broken("src/broker/a.rs", &under("test")), [""; 0]);
-    assert_eq!(broken("src/broker/a.rs", &under("not(test)")), ["entropy"]);
+    let source_with_cfg =
+        |condition| format!("#[cfg({condition})] mod t {{ use rand_core::OsRng; }}");
+    assert_eq!(violated_rules("src/broker/a.rs", &source_with_cfg("test")), [""; 0]);
+    assert_eq!(violated_rules("src/broker/a.rs", &source_with_cfg("not(test)")), ["entropy"]);
 }
 
 #[test]
-fn hash_tables_and_unknown_metrics_are_seen() {
+fn hash_tables_and_unknown_metrics_are_detected() {
     for (path, text, rule) in [
         ("src/broker/a.rs", "use std::collections::HashMap;", "hash"),
         ("src/metadata/a.rs", "struct S { x: std::collections::HashSet<u8> }", "hash"),
         ("src/api/a.rs", "fn f() { metrics::counter!(\"tertulia_x_total\"); }", "metric"),
         ("src/api/a.rs", "fn f() { gauge!(\"tertulia_leases_total\"); }", "metric"),
     ] {
-        assert_eq!(broken(path, text), [rule], "{path}: {text}");
+        assert_eq!(violated_rules(path, text), [rule], "{path}: {text}");
     }
     for (path, text) in [
         ("src/api/a.rs", "use std::collections::HashMap;"),
@@ -662,38 +671,41 @@ fn hash_tables_and_unknown_metrics_are_seen() {
             "fn f() { metrics::counter!(\"tertulia_leases_total\", \"a\" => \"b\"); }",
         ),
     ] {
-        assert_eq!(broken(path, text), [""; 0], "{path}: {text}");
+        assert_eq!(violated_rules(path, text), [""; 0], "{path}: {text}");
     }
 }
 
 #[test]
-fn long_files_and_functions_are_seen() {
+fn long_files_and_functions_are_detected() {
     let lines = |n: usize, line: &str| format!("{line}\n").repeat(n);
     let function = |n| format!("/// Doc.\n#[inline]\nfn f() {{\n{}}}\n", lines(n, "    g();"));
-    assert_eq!(broken("src/api/a.rs", &function(68)), [""; 0]);
-    assert_eq!(broken("src/api/a.rs", &function(69)), ["function size"]);
+    assert_eq!(violated_rules("src/api/a.rs", &function(68)), [""; 0]);
+    assert_eq!(violated_rules("src/api/a.rs", &function(69)), ["function size"]);
     assert_eq!(
-        broken("src/api/a.rs", &format!("trait T {{ {} }}", function(69))),
+        violated_rules("src/api/a.rs", &format!("trait T {{ {} }}", function(69))),
         ["function size"]
     );
     assert_eq!(
-        broken("src/api/a.rs", &format!("impl T {{ {} }}", function(69))),
+        violated_rules("src/api/a.rs", &format!("impl T {{ {} }}", function(69))),
         ["function size"]
     );
-    assert_eq!(broken("src/api/spec/a.rs", &function(600)), [""; 0]);
+    assert_eq!(violated_rules("src/api/spec/a.rs", &function(600)), [""; 0]);
     let constants = |n| lines(n, "const A: u8 = 0;");
-    assert_eq!(broken("src/api/a.rs", &constants(499)), [""; 0]);
-    assert_eq!(broken("src/api/a.rs", &constants(500)), ["file size"]);
+    assert_eq!(violated_rules("src/api/a.rs", &constants(499)), [""; 0]);
+    assert_eq!(violated_rules("src/api/a.rs", &constants(500)), ["file size"]);
     let tests = format!("#[cfg(test)]\nmod tests {{\n{}{}}}\n", constants(600), function(100));
-    assert_eq!(broken("src/api/a.rs", &format!("{}{tests}", constants(499))), [""; 0]);
-    assert_eq!(broken("src/api/a.rs", &format!("#![cfg(test)]\n{}", constants(600))), [""; 0]);
+    assert_eq!(violated_rules("src/api/a.rs", &format!("{}{tests}", constants(499))), [""; 0]);
+    assert_eq!(
+        violated_rules("src/api/a.rs", &format!("#![cfg(test)]\n{}", constants(600))),
+        [""; 0]
+    );
     let mut source = Source::read("src/api/a.rs", "use std::fmt;");
     source.check();
-    assert_eq!(source.breaches[0].rule, "docs");
+    assert_eq!(source.violations[0].rule, "docs");
 }
 
 #[test]
-fn files_declared_for_tests_only_are_known() {
+fn test_only_files_are_recognized() {
     let texts = [
         ("src/api/x.rs", "#[cfg(test)]\nmod tests;\n#[cfg(test)]\nmod in_place { }\nmod real;"),
         ("src/api/x/tests.rs", "mod deeper;"),
@@ -705,11 +717,12 @@ fn files_declared_for_tests_only_are_known() {
         ("src/broker/real.rs", "use super::super::messages;"),
     ];
     let mut sources: Vec<_> = texts.iter().map(|(p, t)| Source::read(p, t)).collect();
-    settle_modules(&mut sources);
+    resolve_modules(&mut sources);
     sources.iter_mut().for_each(Source::check);
     let tests: Vec<_> = sources.iter().filter(|s| s.test_only).map(|s| s.path.as_str()).collect();
     let expected = ["src/api/x/tests.rs", "src/api/x/tests/deeper.rs", "src/api/y_tests.rs"];
     assert_eq!(tests, expected);
-    let breaches = sources.iter().flat_map(|s| &s.breaches).filter(|b| b.rule == "module order");
-    assert_eq!(breaches.map(|b| b.file.as_str()).collect::<Vec<_>>(), ["src/broker/real.rs"]);
+    let violations =
+        sources.iter().flat_map(|s| &s.violations).filter(|b| b.rule == "module order");
+    assert_eq!(violations.map(|b| b.file.as_str()).collect::<Vec<_>>(), ["src/broker/real.rs"]);
 }

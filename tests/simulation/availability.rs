@@ -4,8 +4,8 @@
 //! and three nodes are dead. They know nothing of the layout.
 
 use crate::cluster::{CLIENTS, Cluster};
+use crate::connection::{ApiRequest, Connection, Reply};
 use crate::faults::Fault;
-use crate::link::{Ask, Link, Reply};
 use crate::workload::{Client, PASSWORD, Shared};
 use futures_util::future::join_all;
 use hyper::Method;
@@ -13,38 +13,38 @@ use serde_json::{Value, json};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
-use tertulia_base::limits::{FRESH_TIME, OPERATION_TIME};
+use tertulia_base::limits::{OPERATION_TIMEOUT, RECORD_CACHE_TTL};
 use tokio::time::sleep;
 
 const SEED: u64 = 1;
 /// How many queues, names and sign-ins are tried for a cell of the table.
-const TRIES: usize = 100;
+const ATTEMPTS: usize = 100;
 /// The time between two tries. Together they stay below the share that one address has of password hashing.
-const PACE: Duration = Duration::from_millis(25);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(25);
 /// By how many standard deviations a count may differ from the table.
 const DEVIATIONS: f64 = 3.5;
 
 /// The percentage of queues, names and sign-ins that work.
-type Shares = [usize; 3];
+type Percentages = [usize; 3];
 
 /// The table's row for so many nodes: the shares with one, two and three of them away.
-fn promised(nodes: usize) -> Vec<Shares> {
-    let start = format!("| {nodes} | 100 %");
+fn documented_row(nodes: usize) -> Vec<Percentages> {
+    let prefix = format!("| {nodes} | 100 %");
     let row =
-        include_str!("../../docs/guarantees.md").lines().find(|line| line.starts_with(&start));
-    let shares = |cell: &str| {
-        let numbers: Vec<usize> = cell.split(' ').filter_map(|word| word.parse().ok()).collect();
+        include_str!("../../docs/guarantees.md").lines().find(|line| line.starts_with(&prefix));
+    let parse_cell = |cell: &str| {
+        let numbers: Vec<usize> = cell.split(' ').filter_map(|token| token.parse().ok()).collect();
         numbers.try_into().unwrap_or([0; 3])
     };
-    row.unwrap().split('|').skip(2).take(3).map(shares).collect()
+    row.unwrap().split('|').skip(2).take(3).map(parse_cell).collect()
 }
 
 /// Whether a measured percentage fits the promised one. All and nothing are exact. Other shares are averages
 /// over all choices of dead nodes, so both the tries and this choice add to the variance.
-fn fits(measured: usize, promised: usize) -> bool {
-    let share = promised as f64 / 100.0;
-    let deviation = 100.0 * (2.0 * share * (1.0 - share) / TRIES as f64).sqrt();
-    measured.abs_diff(promised) as f64 <= DEVIATIONS * deviation
+fn is_within_tolerance(measured: usize, documented: usize) -> bool {
+    let probability = documented as f64 / 100.0;
+    let deviation = 100.0 * (2.0 * probability * (1.0 - probability) / ATTEMPTS as f64).sqrt();
+    measured.abs_diff(documented) as f64 <= DEVIATIONS * deviation
 }
 
 /// Clients of the first `alive` nodes.
@@ -54,34 +54,36 @@ struct Clients {
 }
 
 impl Clients {
-    /// Makes the request that `ask` gives for each number, through any living node. Returns the successful answers.
+    /// Makes the request that `make_request` gives for each number, through any living node. Returns the successful answers.
     async fn try_all(
         &self,
         method: Method,
         token: &str,
-        ask: impl Fn(usize) -> (String, Value),
+        make_request: impl Fn(usize) -> (String, Value),
     ) -> Vec<Value> {
-        let one = async |n: usize| {
-            sleep(PACE * n as u32).await;
-            let (path, body) = ask(n);
-            let (method, wait_s) = (method.clone(), OPERATION_TIME.as_secs());
-            let ask = Ask { method, path: &path, token, key: None, body: Some(body), wait_s };
-            match Link::new(&self.shared, SEED, n as u64, self.alive).call(ask).await {
-                Reply::Answer(200 | 201, answer) => Some(answer),
-                Reply::Answer(503, _) => None,
+        let send_one = async |n: usize| {
+            sleep(REQUEST_INTERVAL * n as u32).await;
+            let (path, body) = make_request(n);
+            let (method, wait_s) = (method.clone(), OPERATION_TIMEOUT.as_secs());
+            let make_request =
+                ApiRequest { method, path: &path, token, key: None, body: Some(body), wait_s };
+            match Connection::new(&self.shared, SEED, n as u64, self.alive).call(make_request).await
+            {
+                Reply::Response(200 | 201, response) => Some(response),
+                Reply::Response(503, _) => None,
                 other => panic!("{path}: {other:?}"),
             }
         };
-        join_all((0..TRIES).map(one)).await.into_iter().flatten().collect()
+        join_all((0..ATTEMPTS).map(send_one)).await.into_iter().flatten().collect()
     }
 
     /// Makes users, and queues to which everybody may send.
-    async fn set_up(&self) {
+    async fn setup(&self) {
         Client::new(&self.shared, SEED, 0, self.alive).register().await;
         // Until every node has heard from the others.
-        sleep(FRESH_TIME).await;
+        sleep(RECORD_CACHE_TTL).await;
         let token = self.shared.token.borrow().clone();
-        let made = [
+        let results = [
             self.try_all(Method::POST, &token, |n| ("/users".to_owned(), user(n))).await,
             self.try_all(Method::PUT, &token, |n| (format!("/queues/q{n}"), json!({}))).await,
             self.try_all(Method::PUT, &token, |n| {
@@ -89,16 +91,17 @@ impl Clients {
             })
             .await,
         ];
-        assert_eq!(made.map(|made| made.len()), [TRIES; 3], "all nodes are up");
+        assert_eq!(results.map(|results| results.len()), [ATTEMPTS; 3], "all nodes are up");
     }
 
     /// Queues and names are tried by a user that could sign in.
-    async fn measure(&self) -> Shares {
+    async fn measure(&self) -> Percentages {
         let sessions = self.try_all(Method::POST, "", |n| ("/sessions".to_owned(), user(n))).await;
-        let before = self.shared.token.borrow().clone();
-        let token = sessions.first().map_or(&*before, |it| it["token"].as_str().unwrap());
+        let admin_token = self.shared.token.borrow().clone();
+        let token =
+            sessions.first().map_or(&*admin_token, |session| session["token"].as_str().unwrap());
         let message = json!({ "messages": [{ "body": "" }] });
-        let (sent, named) = tokio::join!(
+        let (sent, created) = tokio::join!(
             self.try_all(Method::POST, token, |n| (
                 format!("/queues/q{n}/messages"),
                 message.clone()
@@ -108,7 +111,7 @@ impl Clients {
                 json!({})
             )),
         );
-        [sent, named, sessions].map(|worked| worked.len() * 100 / TRIES)
+        [sent, created, sessions].map(|successes| successes.len() * 100 / ATTEMPTS)
     }
 }
 
@@ -117,28 +120,28 @@ fn user(n: usize) -> Value {
 }
 
 /// Kills the last nodes of a cluster one by one, and measures after each.
-fn measured(nodes: usize) -> Vec<Shares> {
-    let (shared, mut sim) = (Rc::new(Shared::default()), crate::world(SEED));
+fn measure_row(nodes: usize) -> Vec<Percentages> {
+    let (shared, mut sim) = (Rc::new(Shared::default()), crate::build_sim(SEED));
     let cluster = Cluster::new(SEED, (nodes, nodes), shared.clone());
-    cluster.enter(&mut sim);
-    let (dies, row) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(Vec::new())));
-    let (next, result) = (dies.clone(), row.clone());
+    cluster.add_hosts(&mut sim);
+    let (next_victim, row) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(Vec::new())));
+    let (victim_slot, result) = (next_victim.clone(), row.clone());
     sim.client(CLIENTS, async move {
         let (mut clients, mut row) = (Clients { shared, alive: nodes }, Vec::new());
-        clients.set_up().await;
+        clients.setup().await;
         while row.len() < 3 && clients.alive > 1 {
             clients.alive -= 1;
-            next.set(Some(clients.alive));
+            victim_slot.set(Some(clients.alive));
             // Until no node believes any more what it has heard from the dead one.
-            sleep(FRESH_TIME + Duration::from_secs(1)).await;
+            sleep(RECORD_CACHE_TTL + Duration::from_secs(1)).await;
             row.push(clients.measure().await);
         }
         result.set(row);
         Ok(())
     });
     while !sim.step().unwrap() {
-        if let Some(node) = dies.take() {
-            cluster.strike(&mut sim, &Fault::Kill { node, down_ms: u64::from(u32::MAX) });
+        if let Some(node) = next_victim.take() {
+            cluster.inject(&mut sim, &Fault::Kill { node, down_ms: u64::from(u32::MAX) });
         }
     }
     row.take()
@@ -146,19 +149,19 @@ fn measured(nodes: usize) -> Vec<Shares> {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
-fn g19_as_much_works_as_readme_says_while_nodes_are_away() {
-    if crate::number("SIM_SEED").is_some() {
+fn g19_availability_matches_documented_table() {
+    if crate::env_number("SIM_SEED").is_some() {
         return;
     }
     crate::rng::seed_thread(SEED);
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for nodes in [3, 5, 7, 30] {
-        let (measured, promised) = (measured(nodes), promised(nodes));
-        println!("availability: {nodes} nodes: measured {measured:?}, promised {promised:?}");
-        let mut cells = measured.iter().flatten().zip(promised.iter().flatten());
-        if !cells.all(|(measured, promised)| fits(*measured, *promised)) {
-            wrong.push(nodes);
+        let (measured, documented) = (measure_row(nodes), documented_row(nodes));
+        println!("availability: {nodes} nodes: measured {measured:?}, promised {documented:?}");
+        let mut cells = measured.iter().flatten().zip(documented.iter().flatten());
+        if !cells.all(|(measured, documented)| is_within_tolerance(*measured, *documented)) {
+            mismatches.push(nodes);
         }
     }
-    assert!(wrong.is_empty(), "the rows for {wrong:?} nodes");
+    assert!(mismatches.is_empty(), "the rows for {mismatches:?} nodes");
 }

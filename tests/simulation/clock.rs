@@ -9,7 +9,7 @@ const WALL_START_MS: i64 = 1_780_000_000_000;
 #[derive(Debug)]
 struct State {
     /// Simulated time of the last change, in ms.
-    at_ms: u64,
+    rebased_at_ms: u64,
     /// Boottime at that moment, in ms.
     boottime_ms: u64,
     /// By how many parts per million the clock runs fast.
@@ -34,14 +34,14 @@ fn now_ms() -> Option<u64> {
 
 impl State {
     fn boottime_at(&self, now_ms: u64) -> u64 {
-        let passed = now_ms.saturating_sub(self.at_ms);
-        let extra = passed as i64 * self.fast_ppm / 1_000_000;
-        self.boottime_ms + passed.saturating_add_signed(extra)
+        let elapsed_ms = now_ms.saturating_sub(self.rebased_at_ms);
+        let drift_ms = elapsed_ms as i64 * self.fast_ppm / 1_000_000;
+        self.boottime_ms + elapsed_ms.saturating_add_signed(drift_ms)
     }
 
     fn rebase(&mut self, now_ms: u64) {
         self.boottime_ms = self.boottime_at(now_ms);
-        self.at_ms = now_ms;
+        self.rebased_at_ms = now_ms;
     }
 
     fn boottime(&self) -> u64 {
@@ -54,7 +54,7 @@ impl SimClock {
     pub fn new(machine: u64, is_accurate: bool) -> Self {
         let error_ms = if is_accurate { 7 - 77_777 } else { 333 };
         Self(Mutex::new(State {
-            at_ms: 0,
+            rebased_at_ms: 0,
             boottime_ms: 1_000_000 + machine * 77_777,
             fast_ppm: 0,
             wall_offset_ms: WALL_START_MS + machine as i64 * error_ms,
@@ -62,18 +62,18 @@ impl SimClock {
         }))
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+    fn apply(&self, apply: impl FnOnce(&mut State)) {
+        apply(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Wall time jumps.
     pub fn step(&self, by_ms: i64) {
-        self.change(|state| state.wall_offset_ms += by_ms);
+        self.apply(|state| state.wall_offset_ms += by_ms);
     }
 
     /// Makes the clock run fast by `fast_ppm` parts per million, from `now_ms` of simulated time on.
     pub fn set_rate(&self, now_ms: u64, fast_ppm: i64) {
-        self.change(|state| {
+        self.apply(|state| {
             state.rebase(now_ms);
             state.fast_ppm = fast_ppm;
         });
@@ -81,7 +81,7 @@ impl SimClock {
 
     /// The machine restarts: boottime begins at zero, wall time goes on.
     pub fn reboot(&self, now_ms: u64) {
-        self.change(|state| {
+        self.apply(|state| {
             state.rebase(now_ms);
             state.wall_offset_ms += state.boottime_ms as i64;
             state.boottime_ms = 0;

@@ -1,11 +1,11 @@
 //! The nodes of a run: machines with a disk and clocks that outlive the processes on them.
 
-mod damage;
+mod corruption;
 
 use crate::clock::{SimClock, sim_now};
-use crate::disk::{Damage, End, SimDisk, Tempo};
+use crate::connection::HTTP_PORT;
+use crate::disk::{Corruption, DiskLatency, SimDisk, StopKind};
 use crate::faults::Fault;
-use crate::link::HTTP_PORT;
 use crate::net::SimNet;
 use crate::rng::SimRng;
 use crate::sometimes;
@@ -21,7 +21,7 @@ use tertulia_base::names::Zone;
 use tertulia_broker::RegistrationPolicy;
 use tertulia_node::config::{Advertise, Settings};
 use tertulia_node::recovery::SurvivingCopy;
-use tertulia_node::{MemberState, Node, Parts, StartError};
+use tertulia_node::{MemberState, Node, NodeDeps, StartError};
 use tertulia_security::ClusterSecret;
 use tokio::sync::Notify;
 use turmoil::Sim;
@@ -31,16 +31,16 @@ pub const CLIENTS: &str = "clients";
 /// The port for calls between nodes.
 const PEER_PORT: u16 = 7421;
 /// After how many ms a process that ended by itself is started again.
-const RESTART_MS: u64 = 500;
+const RESTART_DELAY_MS: u64 = 500;
 
 /// For how many ms the machines that all lose their disks are down.
-const LOST_MS: u64 = 10_000;
+const WIPED_DOWN_MS: u64 = 10_000;
 
 /// How often a running machine's disk is copied, in ms.
-const COPY_MS: u64 = 4_000;
+const BACKUP_INTERVAL_MS: u64 = 4_000;
 
 /// After how many ms without a network fault each node knows how far the others have come.
-const HEARD_MS: u64 = 2_000;
+const PROGRESS_SYNC_MS: u64 = 2_000;
 
 /// The secret of the cluster.
 pub fn secret() -> ClusterSecret {
@@ -52,7 +52,7 @@ pub fn secret() -> ClusterSecret {
 enum Process {
     Running,
     /// It ended by itself.
-    Ended(String),
+    Exited(String),
     /// It starts again at this time, in ms.
     Down(u64),
 }
@@ -61,51 +61,55 @@ struct Machine {
     name: String,
     disk: RefCell<SimDisk>,
     clock: Arc<SimClock>,
-    tempo: Arc<Tempo>,
+    latency: Arc<DiskLatency>,
     process: RefCell<Process>,
     /// How many processes have run on it.
-    lives: Cell<u64>,
+    start_count: Cell<u64>,
     /// Since when its node is up, in ms.
-    up_ms: Cell<Option<u64>>,
+    up_since_ms: Cell<Option<u64>>,
     /// Set while a power loss is due: what becomes of unsynced writes, and for how long the machine is down.
-    losing: Cell<Option<(u64, u64)>>,
+    pending_power_loss: Cell<Option<(u64, u64)>>,
     /// Its node found that the disk is an older copy.
-    is_lost: Cell<bool>,
+    is_store_unusable: Cell<bool>,
     /// The node that last ran on it as one of several members, as the file `member` has it.
     member: Cell<Option<NodeId>>,
     /// The member whose store was set aside here.
     replaces: Cell<Option<NodeId>>,
     /// Tells its process to end in order.
-    told: Notify,
+    shutdown: Notify,
     /// All other disks are lost: its node is to go on as a cluster of its own.
-    recovers: Cell<bool>,
+    must_recover: Cell<bool>,
     /// Where and how its disk is damaged before its next process starts.
-    rots: Cell<Option<(u64, Damage)>>,
+    pending_corruption: Cell<Option<(u64, Corruption)>>,
     /// Set while the disk fails: the fate of unsynced writes at the process's end, and how long it is down.
-    failing: Cell<Option<(u64, u64)>>,
+    disk_failure: Cell<Option<(u64, u64)>>,
 }
 
 /// Looks once a second at what clients cannot see.
-fn look_within(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()> + use<> {
+fn monitor_internals(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()> + use<> {
     let id = node.id().0;
     let (registers, replica) =
         (node.registers().clone(), node.replication().coordinator.replica().clone());
     async move {
-        let (mut last, mut damaged) = (registers.forgotten_up_to(), 0_usize);
+        let (mut last_floor, mut last_corrupt) = (registers.floor_version(), 0_usize);
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            let now = registers.forgotten_up_to();
-            shared.saw(sometimes::FORGOTTEN, u64::from(now > last));
-            last = now;
-            let left = replica.damaged().len();
-            shared.saw(sometimes::RENEWED, damaged.saturating_sub(left) as u64);
-            damaged = left;
-            shared.damaged.borrow_mut().insert(id, left);
+            let floor = registers.floor_version();
+            shared.hit(sometimes::TOMBSTONES_COLLECTED, u64::from(floor > last_floor));
+            last_floor = floor;
+            let corrupt = replica.corruption().len();
+            shared.hit(
+                sometimes::CORRUPT_STREAM_REPAIRED,
+                last_corrupt.saturating_sub(corrupt) as u64,
+            );
+            last_corrupt = corrupt;
+            shared.corrupt_streams.borrow_mut().insert(id, corrupt);
             shared.commits.borrow_mut().insert(id, replica.store().commit_number());
-            for cell in replica.loaded() {
-                let (holes, ended) = cell.decide(|s| (s.count_holes(), s.has_ended_lives()));
-                shared.saw(sometimes::DAMAGED, u64::from(holes > 0));
-                shared.saw(sometimes::LIFE_ENDED, u64::from(ended));
+            for cell in replica.loaded_cells() {
+                let (corrupt_messages, has_retired) =
+                    cell.decide(|s| (s.corrupt_count(), s.has_retired_incarnations()));
+                shared.hit(sometimes::CORRUPT_MESSAGE_FOUND, u64::from(corrupt_messages > 0));
+                shared.hit(sometimes::INCARNATIONS_RETIRED, u64::from(has_retired));
             }
         }
     }
@@ -115,66 +119,78 @@ fn look_within(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()> + us
 pub struct Cluster {
     seed: u64,
     /// How many machines found the cluster: the first ones.
-    born: usize,
+    initial_members: usize,
     machines: Vec<Machine>,
     shared: Rc<Shared>,
     /// Faults that end by themselves, and when, in ms.
-    ends: RefCell<Vec<(u64, Fault)>>,
+    active_faults: RefCell<Vec<(u64, Fault)>>,
     /// When the last network fault ended, in ms.
-    whole_ms: Cell<u64>,
+    network_healed_ms: Cell<u64>,
     /// How many processes were started on all machines.
     pub starts: Cell<u64>,
 }
 
 impl Cluster {
-    /// `nodes` machines, of which the first `born` found the cluster.
-    pub fn new(seed: u64, (nodes, born): (usize, usize), shared: Rc<Shared>) -> Rc<Self> {
-        let machine = |at: usize| Machine {
-            name: format!("n{at}"),
+    /// `nodes` machines, of which the first `initial_members` found the cluster.
+    pub fn new(
+        seed: u64,
+        (nodes, initial_members): (usize, usize),
+        shared: Rc<Shared>,
+    ) -> Rc<Self> {
+        let machine = |index: usize| Machine {
+            name: format!("n{index}"),
             disk: RefCell::new(SimDisk::new()),
-            clock: Arc::new(SimClock::new(1 + at as u64, shared.has_good_clocks.get())),
-            tempo: Arc::new(Tempo::new(seed ^ (at as u64) << 32)),
+            clock: Arc::new(SimClock::new(1 + index as u64, shared.has_good_clocks.get())),
+            latency: Arc::new(DiskLatency::new(seed ^ (index as u64) << 32)),
             process: RefCell::new(Process::Running),
-            lives: Cell::new(0),
-            up_ms: Cell::new(None),
-            losing: Cell::new(None),
-            failing: Cell::new(None),
-            is_lost: Cell::new(false),
+            start_count: Cell::new(0),
+            up_since_ms: Cell::new(None),
+            pending_power_loss: Cell::new(None),
+            disk_failure: Cell::new(None),
+            is_store_unusable: Cell::new(false),
             member: Cell::new(None),
             replaces: Cell::new(None),
-            told: Notify::new(),
-            recovers: Cell::new(false),
-            rots: Cell::new(None),
+            shutdown: Notify::new(),
+            must_recover: Cell::new(false),
+            pending_corruption: Cell::new(None),
         };
         let machines = (0..nodes).map(machine).collect();
-        let (ends, starts) = (RefCell::default(), Cell::default());
+        let (active_faults, starts) = (RefCell::default(), Cell::default());
         *shared.nodes.borrow_mut() = vec![None; nodes];
         // Every second large cluster is spread over three zones.
         let has_zones = nodes >= 5 && (seed / 16) % 2 == 1;
-        let zone = |at| if has_zones { format!("hall-{}", at % 3) } else { String::new() };
+        let zone = |index| if has_zones { format!("hall-{}", index % 3) } else { String::new() };
         *shared.zones.borrow_mut() = (0..nodes).map(zone).collect();
-        shared.may_lose_one.set(born >= 3);
-        let whole_ms = Cell::new(0);
-        Rc::new(Self { seed, born, machines, shared, ends, whole_ms, starts })
+        shared.may_lose_one.set(initial_members >= 3);
+        let network_healed_ms = Cell::new(0);
+        Rc::new(Self {
+            seed,
+            initial_members,
+            machines,
+            shared,
+            active_faults,
+            network_healed_ms,
+            starts,
+        })
     }
 
-    /// What the node on machine `at` is started with.
-    fn parts(&self, at: usize) -> Parts {
-        let machine = &self.machines[at];
-        let life = machine.lives.get() + 1;
-        machine.lives.set(life);
+    /// What the node on machine `index` is started with.
+    fn next_deps(&self, index: usize) -> NodeDeps {
+        let machine = &self.machines[index];
+        let start_count = machine.start_count.get() + 1;
+        machine.start_count.set(start_count);
         self.starts.set(self.starts.get() + 1);
-        Parts {
+        NodeDeps {
             net: Arc::new(SimNet),
-            disk: Arc::new(machine.disk.borrow().life().clone()),
+            disk: Arc::new(machine.disk.borrow().current().clone()),
             clock: machine.clock.clone(),
-            rng: Arc::new(SimRng::new(self.seed ^ (at as u64) << 48 ^ life << 32)),
-            spawn: Arc::new(SimSpawn(machine.tempo.clone())),
+            rng: Arc::new(SimRng::new(self.seed ^ (index as u64) << 48 ^ start_count << 32)),
+            spawn: Arc::new(SimSpawn(machine.latency.clone())),
             secret: secret(),
             admin_password: None,
             password_cost_log2: 1,
             metrics: Arc::new(String::new),
-            memory: tertulia_base::memory::MemoryPlan::within(None),
+            memory: tertulia_base::memory::MemoryPlan::for_limit(None),
             peer_tls: false,
             replaces: machine.replaces.get(),
             before_serving: None,
@@ -185,7 +201,7 @@ impl Cluster {
     /// A node's settings, as in any cluster: it knows the others only by their addresses. HTTP and calls
     /// between nodes go without TLS: `aws-lc` takes its entropy from the kernel, and a handshake costs more
     /// than the rest of a request. All above TLS is what production runs.
-    fn settings(&self, at: usize) -> Settings {
+    fn settings(&self, index: usize) -> Settings {
         let address = |name: &str| turmoil::lookup(name).to_string();
         let mut settings = Settings::default();
         settings.http.listen = (Ipv4Addr::UNSPECIFIED, HTTP_PORT).into();
@@ -194,30 +210,32 @@ impl Cluster {
         // The cache is so small that rows are read from the disk again, and damage is found.
         settings.store.cache_bytes = 1 << 16;
         // A run passes many checkpoints.
-        settings.store.segment_bytes = [64 << 10, 256 << 10][at % 2];
-        settings.cluster.zone = Zone::parse(&self.shared.zones.borrow()[at]).ok();
-        let host = address(&self.machines[at].name);
+        settings.store.segment_bytes = [64 << 10, 256 << 10][index % 2];
+        settings.cluster.zone = Zone::parse(&self.shared.zones.borrow()[index]).ok();
+        let host = address(&self.machines[index].name);
         settings.http.advertise = Some(Advertise { host, port: HTTP_PORT });
         settings.cluster.listen = Some((Ipv4Addr::UNSPECIFIED, PEER_PORT).into());
         // The founders know only each other, and a single one has no seeds. Later machines know all.
-        let known = if at < self.born { self.born } else { self.machines.len() };
-        if known > 1 {
-            let seed = |it: &Machine| format!("{}:{PEER_PORT}", address(&it.name));
-            settings.cluster.seeds = self.machines[..known].iter().map(seed).collect();
-            settings.cluster.expected = Some(known as u64);
+        let seed_count =
+            if index < self.initial_members { self.initial_members } else { self.machines.len() };
+        if seed_count > 1 {
+            let seed_address =
+                |machine: &Machine| format!("{}:{PEER_PORT}", address(&machine.name));
+            settings.cluster.seeds = self.machines[..seed_count].iter().map(seed_address).collect();
+            settings.cluster.bootstrap_expect = Some(seed_count as u64);
         }
         settings
     }
 
     /// Adds the machines to the simulation.
-    pub fn enter(self: &Rc<Self>, sim: &mut Sim<'_>) {
-        for at in 0..self.machines.len() {
+    pub fn add_hosts(self: &Rc<Self>, sim: &mut Sim<'_>) {
+        for index in 0..self.machines.len() {
             let cluster = self.clone();
-            sim.host(self.machines[at].name.as_str(), move || {
+            sim.host(self.machines[index].name.as_str(), move || {
                 let cluster = cluster.clone();
                 async move {
-                    let why = cluster.live(at).await;
-                    *cluster.machines[at].process.borrow_mut() = Process::Ended(why);
+                    let reason = cluster.run_node(index).await;
+                    *cluster.machines[index].process.borrow_mut() = Process::Exited(reason);
                     // The harness ends what is left of the process.
                     std::future::pending().await
                 }
@@ -226,32 +244,32 @@ impl Cluster {
     }
 
     /// Runs a node until it ends by itself, and says why it ended.
-    async fn live(&self, at: usize) -> String {
-        let name = &self.machines[at].name;
-        if self.machines[at].recovers.take() {
-            let (parts, settings) = (self.parts(at), self.settings(at));
+    async fn run_node(&self, index: usize) -> String {
+        let name = &self.machines[index].name;
+        if self.machines[index].must_recover.take() {
+            let (deps, settings) = (self.next_deps(index), self.settings(index));
             let copy =
-                SurvivingCopy::open(&parts, &settings).unwrap_or_else(|error| panic!("{error}"));
-            copy.check_others(&parts, &settings).await.unwrap();
-            copy.recover(&parts).await.unwrap();
+                SurvivingCopy::open(&deps, &settings).unwrap_or_else(|error| panic!("{error}"));
+            copy.check_peers(&deps, &settings).await.unwrap();
+            copy.recover(&deps).await.unwrap();
         }
-        match Node::start(self.parts(at), self.settings(at)).await {
+        match Node::start(self.next_deps(index), self.settings(index)).await {
             Ok(node) => {
-                self.shared.nodes.borrow_mut()[at] = Some(node.id().0);
-                self.shared.restarting.borrow_mut().remove(&at);
-                self.machines[at].disk.borrow_mut().is_used();
-                self.machines[at].up_ms.set(Some(sim_now().as_millis() as u64));
-                self.shared.note(sim_now(), &format!("{name} up, boot {}", node.boot().0));
-                tokio::task::spawn_local(look_within(&node, self.shared.clone()));
-                let why = tokio::select! {
-                    why = node.must_end() => Some(why.to_owned()),
-                    () = self.machines[at].told.notified() => None,
-                    () = self.track_membership(at, &node) => None,
+                self.shared.nodes.borrow_mut()[index] = Some(node.id().0);
+                self.shared.restarting.borrow_mut().remove(&index);
+                self.machines[index].disk.borrow_mut().mark_used();
+                self.machines[index].up_since_ms.set(Some(sim_now().as_millis() as u64));
+                self.shared.log(sim_now(), &format!("{name} up, boot {}", node.incarnation().0));
+                tokio::task::spawn_local(monitor_internals(&node, self.shared.clone()));
+                let reason = tokio::select! {
+                    reason = node.wait_for_fatal_error() => Some(reason.to_owned()),
+                    () = self.machines[index].shutdown.notified() => None,
+                    () = self.track_membership(index, &node) => None,
                 };
-                match why {
-                    Some(why) => {
-                        node.abandon();
-                        why
+                match reason {
+                    Some(reason) => {
+                        node.abort();
+                        reason
                     }
                     None => {
                         node.stop().await;
@@ -260,12 +278,12 @@ impl Cluster {
                 }
             }
             Err(
-                error @ (StartError::OlderCopy { .. }
+                error @ (StartError::StaleData { .. }
                 | StartError::Replaced { .. }
                 | StartError::Unused { .. }),
             ) => {
                 // As `tertulia serve` does: the store is set aside, and a new node starts.
-                self.machines[at].is_lost.set(true);
+                self.machines[index].is_store_unusable.set(true);
                 error.to_string()
             }
             // No row keeps a node from starting, however its last process has ended.
@@ -275,14 +293,14 @@ impl Cluster {
     }
 
     /// Does what `tertulia serve` does with the file `member`. Runs for ever.
-    async fn track_membership(&self, at: usize, node: &Node) {
-        let machine = &self.machines[at];
+    async fn track_membership(&self, index: usize, node: &Node) {
+        let machine = &self.machines[index];
         loop {
             match node.member_state() {
                 MemberState::Clustered(member) => {
                     machine.member.set(Some(member.node));
                     let has_replaced = machine.replaces.take().is_some();
-                    self.shared.saw(sometimes::STORE_REPLACED, u64::from(has_replaced));
+                    self.shared.hit(sometimes::STORE_REPLACED, u64::from(has_replaced));
                 }
                 MemberState::Standalone => {
                     machine.member.set(None);
@@ -294,34 +312,34 @@ impl Cluster {
         }
     }
 
-    fn host(&self, at: usize) -> &str {
-        self.machines.get(at).map_or(CLIENTS, |machine| machine.name.as_str())
+    fn host(&self, index: usize) -> &str {
+        self.machines.get(index).map_or(CLIENTS, |machine| machine.name.as_str())
     }
 
-    fn note(&self, sim: &Sim<'_>, what: &str) {
-        self.shared.note(sim.elapsed(), what);
+    fn log(&self, sim: &Sim<'_>, event: &str) {
+        self.shared.log(sim.elapsed(), event);
     }
 
     /// Ends the process on a machine. Its disk ends first: a dead process writes nothing more.
-    fn end(&self, sim: &mut Sim<'_>, at: usize, end: End, down_ms: u64) {
-        let machine = &self.machines[at];
+    fn stop(&self, sim: &mut Sim<'_>, index: usize, kind: StopKind, down_ms: u64) {
+        let machine = &self.machines[index];
         let now_ms = sim.elapsed().as_millis() as u64;
-        self.note(sim, &format!("{} ends: {end:?}, down for {down_ms} ms", machine.name));
-        machine.disk.borrow_mut().end(end, now_ms);
-        if end == End::Wiped {
-            self.shared.nodes.borrow_mut()[at] = None;
+        self.log(sim, &format!("{} ends: {kind:?}, down for {down_ms} ms", machine.name));
+        machine.disk.borrow_mut().stop(kind, now_ms);
+        if kind == StopKind::Wiped {
+            self.shared.nodes.borrow_mut()[index] = None;
             // A store that is set aside leaves the file `member`; a lost disk does not.
-            let member = machine.member.get().filter(|_| machine.is_lost.take());
+            let member = machine.member.get().filter(|_| machine.is_store_unusable.take());
             machine.member.set(member);
             machine.replaces.set(member);
         }
-        self.shared.restarting.borrow_mut().insert(at);
-        machine.is_lost.set(false);
-        machine.losing.set(None);
-        machine.failing.set(None);
-        machine.up_ms.set(None);
+        self.shared.restarting.borrow_mut().insert(index);
+        machine.is_store_unusable.set(false);
+        machine.pending_power_loss.set(None);
+        machine.disk_failure.set(None);
+        machine.up_since_ms.set(None);
         sim.crash(machine.name.as_str());
-        if end != End::Killed {
+        if kind != StopKind::Killed {
             machine.clock.reboot(now_ms);
         }
         *machine.process.borrow_mut() = Process::Down(now_ms + down_ms);
@@ -329,143 +347,153 @@ impl Cluster {
 
     /// Whether every node knows how far every other one has come. An older copy that is restored before that
     /// may go unnoticed while the nodes that know are away: then two of three have failed.
-    fn all_have_heard(&self, now_ms: u64) -> bool {
-        let is_old = |since: u64| since + HEARD_MS <= now_ms;
-        let is_cut = self.ends.borrow().iter().any(|(_, fault)| fault.is_of_network());
-        !is_cut
-            && is_old(self.whole_ms.get())
-            && self.machines.iter().all(|machine| machine.up_ms.get().is_some_and(is_old))
+    fn is_progress_known(&self, now_ms: u64) -> bool {
+        let is_old_enough = |since_ms: u64| since_ms + PROGRESS_SYNC_MS <= now_ms;
+        let has_network_fault =
+            self.active_faults.borrow().iter().any(|(_, fault)| fault.is_network_fault());
+        !has_network_fault
+            && is_old_enough(self.network_healed_ms.get())
+            && self
+                .machines
+                .iter()
+                .all(|machine| machine.up_since_ms.get().is_some_and(is_old_enough))
     }
 
     /// Whether a machine's clock may be wrong. With good clocks that is one machine, if others outvote it.
-    fn may_be_wrong(&self, at: usize) -> bool {
-        let is_outvoted = self.born >= 3 && at == (self.seed / 8) as usize % self.born;
-        is_outvoted || !self.shared.has_good_clocks.get()
+    fn may_skew_clock(&self, index: usize) -> bool {
+        let is_tolerated =
+            self.initial_members >= 3 && index == (self.seed / 8) as usize % self.initial_members;
+        is_tolerated || !self.shared.has_good_clocks.get()
     }
 
     /// Makes a fault happen.
-    pub fn strike(&self, sim: &mut Sim<'_>, fault: &Fault) {
-        self.note(sim, &format!("fault {fault:?}"));
+    pub fn inject(&self, sim: &mut Sim<'_>, fault: &Fault) {
+        self.log(sim, &format!("fault {fault:?}"));
         let now_ms = sim.elapsed().as_millis() as u64;
-        let later = |ms: u64| self.ends.borrow_mut().push((now_ms + ms, fault.clone()));
-        let running = |at: usize| *self.machines[at].process.borrow() == Process::Running;
-        let may_lose = self.shared.may_lose_one.get();
-        let may_rot = may_lose || self.machines.len() == 1;
+        let clear_after =
+            |ms: u64| self.active_faults.borrow_mut().push((now_ms + ms, fault.clone()));
+        let is_running = |index: usize| *self.machines[index].process.borrow() == Process::Running;
+        let may_lose_one = self.shared.may_lose_one.get();
+        let may_corrupt = may_lose_one || self.machines.len() == 1;
         match *fault {
-            Fault::Kill { node, down_ms } if running(node) => {
-                self.end(sim, node, End::Killed, down_ms);
+            Fault::Kill { node, down_ms } if is_running(node) => {
+                self.stop(sim, node, StopKind::Killed, down_ms);
             }
-            Fault::Restart { node } if running(node) => self.machines[node].told.notify_waiters(),
-            Fault::TwoAway { nodes, down_ms } => {
-                if self.born >= 5 && nodes.into_iter().all(running) {
-                    self.shared.two_away.borrow_mut().push((now_ms, now_ms + down_ms));
+            Fault::Restart { node } if is_running(node) => {
+                self.machines[node].shutdown.notify_waiters()
+            }
+            Fault::KillTwo { nodes, down_ms } => {
+                if self.initial_members >= 5 && nodes.into_iter().all(is_running) {
+                    self.shared.double_outages.borrow_mut().push((now_ms, now_ms + down_ms));
                 }
-                for node in nodes.into_iter().filter(|node| running(*node)) {
-                    self.end(sim, node, End::Killed, down_ms);
+                for node in nodes.into_iter().filter(|node| is_running(*node)) {
+                    self.stop(sim, node, StopKind::Killed, down_ms);
                 }
             }
-            Fault::LoseTwo { nodes, down_ms }
-                if self.shared.may_lose_two.take() && nodes.into_iter().all(running) =>
+            Fault::WipeTwo { nodes, down_ms }
+                if self.shared.may_lose_two.take() && nodes.into_iter().all(is_running) =>
             {
-                nodes.into_iter().for_each(|node| self.end(sim, node, End::Wiped, down_ms));
+                nodes.into_iter().for_each(|node| self.stop(sim, node, StopKind::Wiped, down_ms));
             }
-            Fault::Wipe { node, down_ms } if running(node) && may_lose => {
-                self.end(sim, node, End::Wiped, down_ms);
+            Fault::Wipe { node, down_ms } if is_running(node) && may_lose_one => {
+                self.stop(sim, node, StopKind::Wiped, down_ms);
             }
             Fault::Restore { node, down_ms }
-                if may_lose
-                    && self.all_have_heard(now_ms)
-                    && self.machines[node].disk.borrow().has_copy(now_ms) =>
+                if may_lose_one
+                    && self.is_progress_known(now_ms)
+                    && self.machines[node].disk.borrow().has_restorable_backup(now_ms) =>
             {
-                self.shared.saw(sometimes::RESTORED, 1);
-                self.end(sim, node, End::Restored(down_ms), down_ms);
+                self.shared.hit(sometimes::DISK_RESTORED, 1);
+                self.stop(sim, node, StopKind::Restored(down_ms), down_ms);
             }
-            Fault::PowerLoss { node, operations, fate, down_ms } if running(node) => {
+            Fault::PowerLoss { node, operations, tear_seed, down_ms } if is_running(node) => {
                 let machine = &self.machines[node];
-                machine.losing.set(Some((fate, down_ms)));
-                machine.disk.borrow().life().cut_power_after(operations);
+                machine.pending_power_loss.set(Some((tear_seed, down_ms)));
+                machine.disk.borrow().current().cut_power_after(operations);
             }
-            Fault::FailSync { node, fate, down_ms } if running(node) => {
-                self.machines[node].failing.set(Some((fate, down_ms)));
-                self.machines[node].disk.borrow().life().fail_sync(true);
+            Fault::FailSync { node, tear_seed, down_ms } if is_running(node) => {
+                self.machines[node].disk_failure.set(Some((tear_seed, down_ms)));
+                self.machines[node].disk.borrow().current().fail_sync(true);
             }
-            Fault::FailWrites { node, fate, down_ms } if running(node) => {
-                self.machines[node].failing.set(Some((fate, down_ms)));
-                self.machines[node].disk.borrow().life().fail_writes(true);
+            Fault::FailWrites { node, tear_seed, down_ms } if is_running(node) => {
+                self.machines[node].disk_failure.set(Some((tear_seed, down_ms)));
+                self.machines[node].disk.borrow().current().fail_writes(true);
             }
-            Fault::DiskFull { node, spare_bytes, ms } => {
+            Fault::DiskFull { node, free_bytes, ms } => {
                 let disk = self.machines[node].disk.borrow();
-                disk.life().set_cap(Some(disk.life().taken_bytes() + spare_bytes));
-                later(ms);
+                disk.current().set_cap(Some(disk.current().allocated_bytes() + free_bytes));
+                clear_after(ms);
             }
-            Fault::Damage { node, place, damage, at_rest: true } if may_rot && running(node) => {
-                self.machines[node].rots.set(Some((place, damage)));
+            Fault::CorruptRow { node, selector, corruption, is_offline: true }
+                if may_corrupt && is_running(node) =>
+            {
+                self.machines[node].pending_corruption.set(Some((selector, corruption)));
                 self.shared.restarting.borrow_mut().insert(node);
-                self.machines[node].told.notify_waiters();
+                self.machines[node].shutdown.notify_waiters();
             }
-            Fault::Damage { node, place, damage, .. } if may_lose => {
-                self.damage(node, place, damage)
+            Fault::CorruptRow { node, selector, corruption, .. } if may_lose_one => {
+                self.corrupt_row(node, selector, corruption)
             }
-            Fault::FailReads { node, count } if may_lose => self.fail_reads(node, count),
-            Fault::ClockStep { node, by_ms } if self.may_be_wrong(node) => {
+            Fault::FailReads { node, count } if may_lose_one => self.fail_reads(node, count),
+            Fault::ClockStep { node, by_ms } if self.may_skew_clock(node) => {
                 self.machines[node].clock.step(by_ms)
             }
-            Fault::ClockRate { node, fast_ppm } if self.may_be_wrong(node) => {
+            Fault::ClockRate { node, fast_ppm } if self.may_skew_clock(node) => {
                 self.machines[node].clock.set_rate(now_ms, fast_ppm);
             }
             Fault::SlowSync { node, sync_ms, ms } => {
-                self.machines[node].tempo.set(Some(sync_ms));
-                later(ms);
+                self.machines[node].latency.set(Some(sync_ms));
+                clear_after(ms);
             }
             Fault::Pause { node, ms } => {
-                self.machines[node].tempo.set(Some(ms));
+                self.machines[node].latency.set(Some(ms));
                 (0..=self.machines.len()).filter(|to| *to != node).for_each(|to| {
                     sim.hold(self.host(node), self.host(to));
                 });
-                later(ms);
+                clear_after(ms);
             }
-            Fault::Partition { from, to, one_way: true, ms } => {
+            Fault::Partition { from, to, is_one_way: true, ms } => {
                 sim.partition_oneway(self.host(from), self.host(to));
-                later(ms);
+                clear_after(ms);
             }
-            Fault::Partition { from, to, one_way: false, ms } => {
+            Fault::Partition { from, to, is_one_way: false, ms } => {
                 sim.partition(self.host(from), self.host(to));
-                later(ms);
+                clear_after(ms);
             }
             Fault::Hold { from, to, ms } => {
                 sim.hold(self.host(from), self.host(to));
-                later(ms);
+                clear_after(ms);
             }
             Fault::Loss { from, to, per_mille, ms } => {
                 let rate = per_mille as f64 / 1_000.0;
                 sim.set_link_fail_rate(self.host(from), self.host(to), rate);
-                later(ms);
+                clear_after(ms);
             }
             Fault::Delay { from, to, max_ms, ms } => {
                 let max = Duration::from_millis(max_ms);
                 sim.set_link_max_message_latency(self.host(from), self.host(to), max);
-                later(ms);
+                clear_after(ms);
             }
             // The fault cannot happen now: the node does not run, or the cluster may not lose it.
             _ => {}
         }
     }
 
-    fn lift(&self, sim: &mut Sim<'_>, fault: &Fault) {
-        if fault.is_of_network() {
-            self.whole_ms.set(sim.elapsed().as_millis() as u64);
+    fn clear(&self, sim: &mut Sim<'_>, fault: &Fault) {
+        if fault.is_network_fault() {
+            self.network_healed_ms.set(sim.elapsed().as_millis() as u64);
         }
         match *fault {
             Fault::DiskFull { node, .. } => {
                 let disk = self.machines[node].disk.borrow();
-                if disk.life().refused_writes() > 0 {
-                    self.shared.saw(sometimes::LAST_BYTE, 1);
+                if disk.current().rejected_writes() > 0 {
+                    self.shared.hit(sometimes::FULL_DISK_WRITE, 1);
                 }
-                disk.life().set_cap(None);
+                disk.current().set_cap(None);
             }
-            Fault::SlowSync { node, .. } => self.machines[node].tempo.set(None),
+            Fault::SlowSync { node, .. } => self.machines[node].latency.set(None),
             Fault::Pause { node, .. } => {
-                self.machines[node].tempo.set(None);
+                self.machines[node].latency.set(None);
                 (0..=self.machines.len()).filter(|to| *to != node).for_each(|to| {
                     sim.release(self.host(node), self.host(to));
                 });
@@ -485,62 +513,70 @@ impl Cluster {
     }
 
     /// Once a step: ends faults that are over, and starts processes that ended again.
-    pub fn tend(&self, sim: &mut Sim<'_>) {
+    pub fn tick(&self, sim: &mut Sim<'_>) {
         let now_ms = sim.elapsed().as_millis() as u64;
-        let over: Vec<(u64, Fault)> =
-            self.ends.borrow_mut().extract_if(.., |(at, _)| *at <= now_ms).collect();
-        for (_, fault) in over {
-            self.lift(sim, &fault);
+        let expired: Vec<(u64, Fault)> =
+            self.active_faults.borrow_mut().extract_if(.., |(index, _)| *index <= now_ms).collect();
+        for (_, fault) in expired {
+            self.clear(sim, &fault);
         }
-        for (_, fault) in self.ends.borrow().iter() {
-            if let Fault::DiskFull { node, spare_bytes: 0, .. } = fault {
-                self.machines[*node].disk.borrow().life().fill_up();
+        for (_, fault) in self.active_faults.borrow().iter() {
+            if let Fault::DiskFull { node, free_bytes: 0, .. } = fault {
+                self.machines[*node].disk.borrow().current().fill_up();
             }
         }
-        if let Some(left) = self.shared.survivor.take() {
-            self.machines[left].recovers.set(true);
-            self.end(sim, left, End::Killed, RESTART_MS);
-            let others = (0..self.machines.len()).filter(|at| *at != left);
-            others.for_each(|at| self.end(sim, at, End::Wiped, LOST_MS));
+        if let Some(survivor) = self.shared.survivor.take() {
+            self.machines[survivor].must_recover.set(true);
+            self.stop(sim, survivor, StopKind::Killed, RESTART_DELAY_MS);
+            let others = (0..self.machines.len()).filter(|index| *index != survivor);
+            others.for_each(|index| self.stop(sim, index, StopKind::Wiped, WIPED_DOWN_MS));
         }
-        for (at, machine) in self.machines.iter().enumerate() {
-            self.count_failed_reads(at);
-            let is_cut = machine.disk.borrow().life().power_is_off();
+        for (index, machine) in self.machines.iter().enumerate() {
+            self.count_failed_reads(index);
+            let is_power_off = machine.disk.borrow().current().is_power_off();
             let process = machine.process.borrow().clone();
-            match (process, machine.losing.get()) {
-                (Process::Down(until), _) if until <= now_ms => {
-                    machine.disk.borrow_mut().copy(now_ms);
-                    if let Some((place, damage)) = machine.rots.take() {
-                        self.damage(at, place, damage);
+            match (process, machine.pending_power_loss.get()) {
+                (Process::Down(until_ms), _) if until_ms <= now_ms => {
+                    machine.disk.borrow_mut().take_backup(now_ms);
+                    if let Some((selector, corruption)) = machine.pending_corruption.take() {
+                        self.corrupt_row(index, selector, corruption);
                     }
-                    if machine.disk.borrow().life().shows_lost_writes() {
-                        self.shared.saw(sometimes::CACHE_LIED, 1);
+                    if machine.disk.borrow().current().has_lost_writes() {
+                        self.shared.hit(sometimes::STALE_PAGE_CACHE, 1);
                     }
                     *machine.process.borrow_mut() = Process::Running;
                     sim.bounce(machine.name.as_str());
                 }
                 (Process::Down(_), _) => {}
-                (_, Some((fate, down_ms))) if is_cut => {
-                    self.end(sim, at, End::PowerLoss(fate), down_ms);
+                (_, Some((tear_seed, down_ms))) if is_power_off => {
+                    self.stop(sim, index, StopKind::PowerLoss(tear_seed), down_ms);
                 }
-                (Process::Ended(why), _) => {
-                    self.note(sim, &format!("{} ended: {why}", machine.name));
-                    let has_starved = machine.disk.borrow().life().has_failed_for_room();
-                    assert!(!has_starved, "R9: {} has ended for lack of room: {why}", machine.name);
-                    self.handle_unreadable_store(at, &why);
-                    let (end, down_ms) = match machine.failing.get() {
-                        _ if machine.is_lost.get() => (End::Wiped, RESTART_MS),
-                        Some((fate, down_ms)) if fate.is_multiple_of(2) => (End::Killed, down_ms),
-                        Some((fate, down_ms)) => (End::PowerLoss(fate), down_ms),
-                        None => (End::Killed, RESTART_MS),
+                (Process::Exited(reason), _) => {
+                    self.log(sim, &format!("{} ended: {reason}", machine.name));
+                    let ran_out_of_space = machine.disk.borrow().current().has_failed_for_space();
+                    assert!(
+                        !ran_out_of_space,
+                        "R9: {} has ended for lack of room: {reason}",
+                        machine.name
+                    );
+                    self.handle_unreadable_store(index, &reason);
+                    let (kind, down_ms) = match machine.disk_failure.get() {
+                        _ if machine.is_store_unusable.get() => (StopKind::Wiped, RESTART_DELAY_MS),
+                        Some((tear_seed, down_ms)) if tear_seed.is_multiple_of(2) => {
+                            (StopKind::Killed, down_ms)
+                        }
+                        Some((tear_seed, down_ms)) => (StopKind::PowerLoss(tear_seed), down_ms),
+                        None => (StopKind::Killed, RESTART_DELAY_MS),
                     };
-                    self.end(sim, at, end, down_ms);
+                    self.stop(sim, index, kind, down_ms);
                 }
-                (Process::Running, _) if self.shared.again.borrow_mut().remove(&at) => {
-                    self.end(sim, at, End::Killed, RESTART_MS);
+                (Process::Running, _)
+                    if self.shared.restart_requests.borrow_mut().remove(&index) =>
+                {
+                    self.stop(sim, index, StopKind::Killed, RESTART_DELAY_MS);
                 }
-                (Process::Running, _) if now_ms.is_multiple_of(COPY_MS) => {
-                    machine.disk.borrow_mut().copy(now_ms);
+                (Process::Running, _) if now_ms.is_multiple_of(BACKUP_INTERVAL_MS) => {
+                    machine.disk.borrow_mut().take_backup(now_ms);
                 }
                 (Process::Running, _) => {}
             }
@@ -549,25 +585,25 @@ impl Cluster {
 
     /// Ends all faults.
     pub fn heal(&self, sim: &mut Sim<'_>) {
-        let ends = std::mem::take(&mut *self.ends.borrow_mut());
-        for (_, fault) in ends {
-            self.lift(sim, &fault);
+        let active_faults = std::mem::take(&mut *self.active_faults.borrow_mut());
+        for (_, fault) in active_faults {
+            self.clear(sim, &fault);
         }
-        for at in 0..self.machines.len() {
-            let machine = &self.machines[at];
-            machine.tempo.set(None);
+        for index in 0..self.machines.len() {
+            let machine = &self.machines[index];
+            machine.latency.set(None);
             machine.clock.set_rate(sim.elapsed().as_millis() as u64, 0);
             machine.disk.borrow().heal();
-            if machine.losing.get().is_some() {
+            if machine.pending_power_loss.get().is_some() {
                 // The power loss was to strike in a disk operation that has not come.
-                let (fate, down_ms) = machine.losing.take().unwrap_or_default();
-                self.end(sim, at, End::PowerLoss(fate), down_ms);
+                let (tear_seed, down_ms) = machine.pending_power_loss.take().unwrap_or_default();
+                self.stop(sim, index, StopKind::PowerLoss(tear_seed), down_ms);
             }
-            if let Process::Down(until) = &mut *machine.process.borrow_mut() {
-                *until = 0;
+            if let Process::Down(until_ms) = &mut *machine.process.borrow_mut() {
+                *until_ms = 0;
             }
         }
-        self.note(sim, "healed");
-        self.shared.healed.set(true);
+        self.log(sim, "healed");
+        self.shared.is_healed.set(true);
     }
 }

@@ -23,17 +23,17 @@ fn needs_client(operation: &Operation) -> bool {
 
 /// Runs the real clients against one healthy node, until each operation has succeeded for one of them.
 #[test]
-fn every_operation_on_messages_has_a_client() {
-    if crate::number("SIM_SEED").is_some() {
+fn every_message_operation_has_a_client() {
+    if crate::env_number("SIM_SEED").is_some() {
         return;
     }
     let mut missing: BTreeSet<_> =
         OPERATIONS.iter().filter(|operation| needs_client(operation)).map(|it| it.id).collect();
     crate::rng::seed_thread(SEED);
     let shared = Rc::new(Shared { runs_all_scenarios: true, ..Shared::default() });
-    let (cluster, mut sim) = (Cluster::new(SEED, (1, 1), shared.clone()), crate::world(SEED));
-    cluster.enter(&mut sim);
-    let clients = workload::clients(shared.clone(), SEED, 1, &[]);
+    let (cluster, mut sim) = (Cluster::new(SEED, (1, 1), shared.clone()), crate::build_sim(SEED));
+    cluster.add_hosts(&mut sim);
+    let clients = workload::run_clients(shared.clone(), SEED, 1, &[]);
     sim.client(CLIENTS, async move {
         clients.await;
         Ok(())

@@ -7,12 +7,12 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
 /// Prints what `SIM_LOG` asks for, such as `tertulia=info`. The run stays as it is without the log.
-pub fn begin() {
-    let Ok(wanted) = std::env::var("SIM_LOG") else { return };
+pub fn init() {
+    let Ok(filter) = std::env::var("SIM_LOG") else { return };
     // turmoil's span names the machine.
-    let targets = wanted.parse::<Targets>().unwrap().with_target("turmoil::sim", Level::INFO);
-    let time: fn(&mut Writer<'_>) -> std::fmt::Result =
-        |line| write!(line, "{:>6}", sim_now().as_millis());
-    let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(time);
-    tracing_subscriber::registry().with(targets).with(lines).init();
+    let targets = filter.parse::<Targets>().unwrap().with_target("turmoil::sim", Level::INFO);
+    let timer: fn(&mut Writer<'_>) -> std::fmt::Result =
+        |writer| write!(writer, "{:>6}", sim_now().as_millis());
+    let layer = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(timer);
+    tracing_subscriber::registry().with(targets).with(layer).init();
 }

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use tertulia_base::seams::{ByteStream, Datagrams, Listener, Net};
+use tertulia_base::env::{ByteStream, DatagramSocket, Listener, Net};
 use turmoil::net::{TcpListener, TcpStream, UdpSocket};
 
 /// turmoil's TCP.
@@ -12,7 +12,7 @@ pub struct SimNet;
 
 struct SimSocket(UdpSocket);
 
-impl Datagrams for SimSocket {
+impl DatagramSocket for SimSocket {
     fn send<'a>(&'a self, bytes: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move { self.0.send_to(bytes, to).await.map(|_| ()) })
     }
@@ -37,8 +37,8 @@ struct SimListener {
 impl Listener for SimListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>> {
         Box::pin(async {
-            let (tcp, far) = self.inner.accept().await?;
-            Ok((Box::new(tcp) as Box<dyn ByteStream>, far))
+            let (tcp, peer) = self.inner.accept().await?;
+            Ok((Box::new(tcp) as Box<dyn ByteStream>, peer))
         })
     }
 
@@ -55,16 +55,19 @@ impl Net for SimNet {
         })
     }
 
-    fn bind_datagrams(&self, at: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>> {
+    fn bind_datagrams(
+        &self,
+        addr: SocketAddr,
+    ) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
         Box::pin(async move {
-            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, at.port())).await?;
-            Ok(Box::new(SimSocket(socket)) as Box<dyn Datagrams>)
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, addr.port())).await?;
+            Ok(Box::new(SimSocket(socket)) as Box<dyn DatagramSocket>)
         })
     }
 
-    fn bind(&self, at: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+    fn bind(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
-            let inner = TcpListener::bind((Ipv4Addr::UNSPECIFIED, at.port())).await?;
+            let inner = TcpListener::bind((Ipv4Addr::UNSPECIFIED, addr.port())).await?;
             let local = inner.local_addr()?;
             Ok(Box::new(SimListener { inner, local }) as Box<dyn Listener>)
         })

@@ -17,8 +17,8 @@ impl SimRng {
 
 impl Rng for SimRng {
     fn fill(&self, buffer: &mut [u8]) {
-        let mut random = self.0.lock().unwrap();
-        buffer.fill_with(|| (random.next() >> 24) as u8);
+        let mut rng = self.0.lock().unwrap();
+        buffer.fill_with(|| (rng.next() >> 24) as u8);
     }
 }
 
@@ -42,12 +42,12 @@ pub fn seed_thread(seed: u64) {
 unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, _flags: u32) -> isize {
     STATE.with(|state| {
         let mut x = state.get();
-        for at in 0..len {
+        for index in 0..len {
             x ^= x << 13;
             x ^= x >> 7;
             x ^= x << 17;
-            // SAFETY: `at` is below `len`.
-            unsafe { *buffer.add(at) = (x >> 24) as u8 };
+            // SAFETY: `index` is below `len`.
+            unsafe { *buffer.add(index) = (x >> 24) as u8 };
         }
         state.set(x);
     });

@@ -6,14 +6,14 @@ use crate::clock::sim_now;
 use crate::cluster::secret;
 use crate::common::check::{Line, Op, Outcome};
 use crate::common::fault_disk::Xorshift;
-use crate::common::reply::{is_empty, outcomes};
-use crate::deaths;
-use crate::keepers::{self, KeepersSeen};
-use crate::link::{Ask, Link, Reply, now_ns};
-use crate::names::{self, NamesSeen};
+use crate::common::reply::{is_empty, send_outcomes};
+use crate::connection::{ApiRequest, Connection, Reply, now_ns};
+use crate::dead_letters;
+use crate::names::{self, NamesLog};
 use crate::operator;
+use crate::persistence::{self, PersistenceLog};
 use crate::sometimes;
-use crate::topics::{self, TopicsSeen};
+use crate::topics::{self, TopicsLog};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
@@ -24,12 +24,12 @@ use tertulia_node::config::Settings;
 use tertulia_security::Keys;
 
 pub const PASSWORD: &str = "correct horse battery";
-const QUEUES: [&str; 3] = ["jobs", "turns", ONCE];
+const QUEUES: [&str; 3] = ["jobs", "turns", AUTO_ACK_QUEUE];
 /// The queue whose clients receive with `auto_ack`.
-const ONCE: &str = "once";
+const AUTO_ACK_QUEUE: &str = "once";
 const CLIENTS: u64 = 8;
 /// For how long queues may take to run empty after the last fault.
-pub const DRAIN: Duration = Duration::from_secs(60);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the clients and the run share, on one thread.
 #[derive(Default)]
@@ -42,20 +42,20 @@ pub struct Shared {
     /// The ids of the API operations that have succeeded for a client.
     pub succeeded: RefCell<BTreeSet<&'static str>>,
     /// Whether the faults are over.
-    pub healed: Cell<bool>,
+    pub is_healed: Cell<bool>,
     /// Whether the trace is also printed, as it comes.
-    pub live: bool,
+    pub prints_trace: bool,
     pub token: RefCell<String>,
     /// Keyed sends: queue, key, body.
-    pub keyed: RefCell<Vec<(&'static str, String, String)>>,
+    pub keyed_sends: RefCell<Vec<(&'static str, String, String)>>,
     /// How often each point of `sometimes` was reached.
-    pub seen: RefCell<BTreeMap<&'static str, u64>>,
+    pub coverage: RefCell<BTreeMap<&'static str, u64>>,
     /// What clients saw of names and rights.
-    pub names: RefCell<NamesSeen>,
+    pub names: RefCell<NamesLog>,
     /// What keepers saw.
-    pub keepers: RefCell<KeepersSeen>,
+    pub persistence: RefCell<PersistenceLog>,
     /// What clients saw of the topic.
-    pub topics: RefCell<TopicsSeen>,
+    pub topics: RefCell<TopicsLog>,
     /// The node on each machine, once it has started.
     pub nodes: RefCell<Vec<Option<u64>>>,
     /// Whether the cluster is large enough for one member to lose its disk.
@@ -63,21 +63,21 @@ pub struct Shared {
     /// Whether two members may lose their disks at once.
     pub may_lose_two: Cell<bool>,
     /// Queues and topics that may have lost messages, as the cluster reported.
-    pub lost: RefCell<BTreeSet<String>>,
+    pub lossy_streams: RefCell<BTreeSet<String>>,
     /// How many streams are damaged, for each node.
-    pub damaged: RefCell<BTreeMap<u64, usize>>,
+    pub corrupt_streams: RefCell<BTreeMap<u64, usize>>,
     /// The number of each node's last commit.
     pub commits: RefCell<BTreeMap<u64, u64>>,
     /// The zone of each machine; empty: none.
     pub zones: RefCell<Vec<String>>,
     /// From when until when two of five members were away, in ms.
-    pub two_away: RefCell<Vec<(u64, u64)>>,
+    pub double_outages: RefCell<Vec<(u64, u64)>>,
     /// When a resting member was seen to copy what it had missed, in ms.
-    pub returning: RefCell<Vec<u64>>,
+    pub catch_up_ms: RefCell<Vec<u64>>,
     /// The machine whose disk is to be the only one left.
     pub survivor: Cell<Option<usize>>,
     /// Machines whose process the operator wants restarted.
-    pub again: RefCell<BTreeSet<usize>>,
+    pub restart_requests: RefCell<BTreeSet<usize>>,
     /// Machines whose node has yet to start again, and may then find its store unusable.
     pub restarting: RefCell<BTreeSet<usize>>,
     /// Whether a majority of the clocks stays right.
@@ -89,20 +89,20 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn saw(&self, point: &'static str, times: u64) {
-        *self.seen.borrow_mut().entry(point).or_default() += times;
+    pub fn hit(&self, point: &'static str, count: u64) {
+        *self.coverage.borrow_mut().entry(point).or_default() += count;
     }
 
     /// Notes the loss of two members, and the queues and topics that are at risk by it.
-    pub fn lose(&self, at_risk: &Value) {
-        self.saw(sometimes::LOST_TWO, 1);
+    pub fn record_loss(&self, at_risk: &Value) {
+        self.hit(sometimes::LOST_TWO, 1);
         let names = at_risk.as_array().into_iter().flatten().filter_map(Value::as_str);
-        self.lost.borrow_mut().extend(names.map(str::to_owned));
+        self.lossy_streams.borrow_mut().extend(names.map(str::to_owned));
     }
 
-    pub fn note(&self, now: Duration, what: &str) {
-        let line = format!("{:>6}.{:03} {what}", now.as_millis(), now.subsec_micros() % 1_000);
-        if self.live {
+    pub fn log(&self, now: Duration, event: &str) {
+        let line = format!("{:>6}.{:03} {event}", now.as_millis(), now.subsec_micros() % 1_000);
+        if self.prints_trace {
             println!("{line}");
         }
         self.trace.borrow_mut().push(line);
@@ -113,33 +113,33 @@ impl Shared {
 pub struct Client {
     pub shared: Rc<Shared>,
     pub process: u64,
-    link: Link,
-    pub dice: Xorshift,
+    connection: Connection,
+    pub rng: Xorshift,
     pub count: u64,
 }
 
 /// Whether this is the path of a subscription, and not a queue's name.
-fn is_reader(queue: &str) -> bool {
+fn is_subscription(queue: &str) -> bool {
     queue.contains('/')
 }
 
 fn path_of(queue: &str) -> String {
-    if is_reader(queue) { format!("/{queue}") } else { format!("/queues/{queue}") }
+    if is_subscription(queue) { format!("/{queue}") } else { format!("/queues/{queue}") }
 }
 
-pub struct Taken {
+pub struct Lease {
     queue: &'static str,
     body: String,
     receipt: String,
     fence: i64,
-    at: u64,
+    node: u64,
 }
 
 impl Client {
     pub fn new(shared: &Rc<Shared>, seed: u64, process: u64, nodes: usize) -> Self {
-        let dice = Xorshift::new(seed.wrapping_mul(1_009).wrapping_add(process));
-        let link = Link::new(shared, seed, process, nodes);
-        Self { shared: shared.clone(), process, link, dice, count: 0 }
+        let rng = Xorshift::new(seed.wrapping_mul(1_009).wrapping_add(process));
+        let connection = Connection::new(shared, seed, process, nodes);
+        Self { shared: shared.clone(), process, connection, rng, count: 0 }
     }
 
     /// One request, in the session that all clients of this workload share.
@@ -152,27 +152,31 @@ impl Client {
         wait_s: u64,
     ) -> Reply {
         let token = self.shared.token.borrow().clone();
-        let reply = self.link.call(Ask { method, path, token: &token, key, body, wait_s }).await;
-        if matches!(reply, Reply::Answer(401, _)) {
+        let reply = self
+            .connection
+            .call(ApiRequest { method, path, token: &token, key, body, wait_s })
+            .await;
+        if matches!(reply, Reply::Response(401, _)) {
             self.shared.token.borrow_mut().clear();
         }
         reply
     }
 
     pub async fn pause(&mut self, max_ms: u64) {
-        let ms = 1 + self.dice.below(max_ms);
+        let ms = 1 + self.rng.below(max_ms);
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
     /// Registers the first user and logs in, each repeated until it succeeds.
     pub async fn register(&mut self) {
-        self.link.stay_at_first(true);
+        self.connection.pin_to_first_node(true);
         let token = Keys::derive(&secret(), &Settings::default().cluster.name).setup_token();
-        let who = json!({ "username": "alice", "password": PASSWORD, "setup_token": *token });
+        let credentials =
+            json!({ "username": "alice", "password": PASSWORD, "setup_token": *token });
         // After an answer that was lost, the token is used up (403) or the name is taken (409).
         while !matches!(
-            self.call(Method::POST, "/users", None, Some(who.clone()), 0).await,
-            Reply::Answer(201 | 403 | 409, _)
+            self.call(Method::POST, "/users", None, Some(credentials.clone()), 0).await,
+            Reply::Response(201 | 403 | 409, _)
         ) {
             self.pause(100).await;
         }
@@ -180,24 +184,26 @@ impl Client {
     }
 
     /// Registers, logs in and makes the queues.
-    async fn set_up(&mut self) {
+    async fn setup(&mut self) {
         self.register().await;
-        self.link.stay_at_first(true);
-        let few = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5 });
-        let turns = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5, "ordering": "group" });
-        for (queue, config) in QUEUES.iter().zip([few.clone(), turns, few]) {
+        self.connection.pin_to_first_node(true);
+        let base_config =
+            json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5 });
+        let ordered_config = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5, "ordering": "group" });
+        for (queue, config) in QUEUES.iter().zip([base_config.clone(), ordered_config, base_config])
+        {
             self.put(&format!("queues/{queue}"), &config).await;
         }
-        topics::set_up(self).await;
-        deaths::set_up(self).await;
-        self.link.stay_at_first(false);
+        topics::setup(self).await;
+        dead_letters::setup(self).await;
+        self.connection.pin_to_first_node(false);
     }
 
     /// Makes an object; repeats the request until it succeeds.
     pub async fn put(&mut self, path: &str, config: &Value) {
         while !matches!(
             self.call(Method::PUT, &format!("/{path}"), None, Some(config.clone()), 0).await,
-            Reply::Answer(200 | 201, _)
+            Reply::Response(200 | 201, _)
         ) {
             self.pause(100).await;
             self.log_in().await;
@@ -206,32 +212,32 @@ impl Client {
 
     pub async fn log_in(&mut self) {
         if self.shared.token.borrow().is_empty() {
-            self.link.stay_at_first(true);
+            self.connection.pin_to_first_node(true);
         }
         while self.shared.token.borrow().is_empty() {
-            let who = json!({ "username": "alice", "password": PASSWORD });
-            let reply = self.call(Method::POST, "/sessions", None, Some(who), 0).await;
+            let credentials = json!({ "username": "alice", "password": PASSWORD });
+            let reply = self.call(Method::POST, "/sessions", None, Some(credentials), 0).await;
             match reply {
-                Reply::Answer(201, session) => {
+                Reply::Response(201, session) => {
                     let token = session["token"].as_str().unwrap().to_owned();
                     *self.shared.token.borrow_mut() = token;
                 }
                 _ => self.pause(300).await,
             }
         }
-        if self.link.stays_at_first() {
-            self.link.stay_at_first(false);
+        if self.connection.is_pinned() {
+            self.connection.pin_to_first_node(false);
         }
     }
 
-    fn line(&self, op: Op, queue: &str, body: &str) -> Line {
-        let mut line = Line::open(op, self.process, now_ns(), body);
+    fn new_line(&self, op: Op, queue: &str, body: &str) -> Line {
+        let mut line = Line::pending(op, self.process, now_ns(), body);
         line.queue = Some(queue.to_owned());
         line
     }
 
     /// Enters operations into the history, with their outcomes. An unknown outcome has no time of return.
-    fn enter(&self, mut lines: Vec<Line>, outcomes: &[Outcome]) {
+    fn record(&self, mut lines: Vec<Line>, outcomes: &[Outcome]) {
         for (line, outcome) in lines.iter_mut().zip(outcomes) {
             line.outcome = *outcome;
             line.returned_ns = (*outcome != Outcome::Unknown).then(now_ns);
@@ -240,21 +246,21 @@ impl Client {
     }
 
     pub async fn send(&mut self, queue: &'static str) {
-        let count = 1 + self.dice.below(3);
+        let count = 1 + self.rng.below(3);
         let (mut messages, mut lines) = (Vec::new(), Vec::new());
         for _ in 0..count {
             self.count += 1;
             let body = format!("c{}-{}", self.process, self.count);
             let mut message = json!({ "body": body });
-            let mut line = self.line(Op::Send, queue, &body);
-            if queue == "turns" && self.dice.below(4) > 0 {
-                message["group"] = json!(format!("g{}", self.dice.below(3)));
+            let mut line = self.new_line(Op::Send, queue, &body);
+            if queue == "turns" && self.rng.below(4) > 0 {
+                message["group"] = json!(format!("g{}", self.rng.below(3)));
             }
-            if self.dice.below(8) == 0 {
-                message["delay_seconds"] = json!(self.dice.below(6));
+            if self.rng.below(8) == 0 {
+                message["delay_seconds"] = json!(self.rng.below(6));
             }
-            if self.dice.below(12) == 0 {
-                let ttl_s = 1 + self.dice.below(8);
+            if self.rng.below(12) == 0 {
+                let ttl_s = 1 + self.rng.below(8);
                 message["ttl_seconds"] = json!(ttl_s);
                 line.ttl_ms = Some(ttl_s * 1_000);
             }
@@ -264,149 +270,157 @@ impl Client {
         let path = format!("/queues/{queue}/messages");
         let body = json!({ "messages": messages });
         let reply = self.call(Method::POST, &path, None, Some(body), 0).await;
-        let outcomes = outcomes(&reply, lines.len());
-        self.enter(lines, &outcomes);
+        let outcomes = send_outcomes(&reply, lines.len());
+        self.record(lines, &outcomes);
     }
 
     /// Sends under a new key or an earlier one, perhaps while the first send under it is still open.
     async fn send_keyed(&mut self, queue: &'static str) {
-        let fresh = self.shared.keyed.borrow().is_empty() || self.dice.below(3) == 0;
-        if fresh {
+        let is_new_key = self.shared.keyed_sends.borrow().is_empty() || self.rng.below(3) == 0;
+        if is_new_key {
             self.count += 1;
             let body = format!("k{}-{}", self.process, self.count);
-            self.shared.keyed.borrow_mut().push((queue, format!("key-{body}"), body));
+            self.shared.keyed_sends.borrow_mut().push((queue, format!("key-{body}"), body));
         }
         let (queue, key, body) = {
-            let keyed = self.shared.keyed.borrow();
+            let keyed = self.shared.keyed_sends.borrow();
             // Mostly one of the last keys: that is where the races are.
             let recent = keyed.len().min(6) as u64;
-            let back = if self.dice.below(5) == 0 { keyed.len() as u64 } else { recent };
-            let back = if fresh { 1 } else { 1 + self.dice.below(back) };
-            keyed[keyed.len() - back as usize].clone()
+            let offset = if self.rng.below(5) == 0 { keyed.len() as u64 } else { recent };
+            let offset = if is_new_key { 1 } else { 1 + self.rng.below(offset) };
+            keyed[keyed.len() - offset as usize].clone()
         };
-        let mut line = self.line(Op::Send, queue, &body);
+        let mut line = self.new_line(Op::Send, queue, &body);
         line.key = Some(key.clone());
         let path = format!("/queues/{queue}/messages");
         let message = json!({ "messages": [{ "body": body }] });
         let reply = self.call(Method::POST, &path, Some(&key), Some(message), 0).await;
-        let outcomes = outcomes(&reply, 1);
-        if matches!(&reply, Reply::Answer(201, a) if a["results"][0]["status"] == "duplicate") {
-            self.shared.saw(sometimes::KEYED_REPEAT, 1);
+        let outcomes = send_outcomes(&reply, 1);
+        if matches!(&reply, Reply::Response(201, response) if response["results"][0]["status"] == "duplicate")
+        {
+            self.shared.hit(sometimes::SEND_DEDUPLICATED, 1);
         }
-        self.enter(vec![line], &outcomes);
+        self.record(vec![line], &outcomes);
     }
 
-    pub async fn receive(&mut self, queue: &'static str, max: u64, lease_s: u64) -> Vec<Taken> {
-        let wait_s = self.dice.below(3);
-        let is_dead = self.dice.below(12) == 0 && !deaths::leave(queue);
-        self.receive_from(queue, is_dead, (max, lease_s, wait_s)).await
+    pub async fn receive(&mut self, queue: &'static str, max: u64, lease_s: u64) -> Vec<Lease> {
+        let wait_s = self.rng.below(3);
+        let from_dead = self.rng.below(12) == 0 && !dead_letters::has_dead_letter_queue(queue);
+        self.receive_from(queue, from_dead, (max, lease_s, wait_s)).await
     }
 
     async fn receive_from(
         &mut self,
         queue: &'static str,
-        is_dead: bool,
+        from_dead: bool,
         (max, lease_s, wait_s): (u64, u64, u64),
-    ) -> Vec<Taken> {
-        let mut wish =
+    ) -> Vec<Lease> {
+        let mut request =
             json!({ "max_messages": max, "lease_seconds": lease_s, "wait_seconds": wait_s });
-        if is_dead {
-            wish["from"] = json!("dead");
+        if from_dead {
+            request["from"] = json!("dead");
         }
-        let began = now_ns();
+        let started_ns = now_ns();
         let path = format!("{}/leases", path_of(queue));
-        let reply = self.call(Method::POST, &path, None, Some(wish), wait_s).await;
-        let Reply::Answer(200, answer) = reply else { return Vec::new() };
-        let messages = answer["messages"].as_array().unwrap();
-        self.shared.saw(sometimes::BURIED, if is_dead { messages.len() as u64 } else { 0 });
-        let record = |message| self.record_delivery(queue, message, began, Some(lease_s * 1_000));
+        let reply = self.call(Method::POST, &path, None, Some(request), wait_s).await;
+        let Reply::Response(200, response) = reply else { return Vec::new() };
+        let messages = response["messages"].as_array().unwrap();
+        self.shared.hit(
+            sometimes::DEAD_LETTER_RECEIVED,
+            if from_dead { messages.len() as u64 } else { 0 },
+        );
+        let record =
+            |message| self.record_delivery(queue, message, started_ns, Some(lease_s * 1_000));
         messages.iter().map(record).collect()
     }
 
     /// Settles or extends one lease, and enters that into the history.
-    pub async fn settle(&mut self, taken: &Taken, op: Op, lease_s: u64, outcome: &str) {
-        let mut line = self.line(op, taken.queue, &taken.body);
-        line.fence = Some(taken.fence);
-        let lease = format!("{}/leases/{}", path_of(taken.queue), taken.receipt);
+    pub async fn settle(&mut self, lease: &Lease, op: Op, lease_s: u64, outcome: &str) {
+        let mut line = self.new_line(op, lease.queue, &lease.body);
+        line.fence = Some(lease.fence);
+        let path = format!("{}/leases/{}", path_of(lease.queue), lease.receipt);
         let reply = match op {
             Op::Extend => {
                 line.lease_ms = Some(lease_s * 1_000);
-                let wish = json!({ "lease_seconds": lease_s });
-                self.call(Method::PATCH, &lease, None, Some(wish), 0).await
+                let request = json!({ "lease_seconds": lease_s });
+                self.call(Method::PATCH, &path, None, Some(request), 0).await
             }
             Op::Release => {
-                let wish = json!({ "outcome": outcome });
-                self.call(Method::POST, &format!("{lease}/releases"), None, Some(wish), 0).await
+                let request = json!({ "outcome": outcome });
+                self.call(Method::POST, &format!("{path}/releases"), None, Some(request), 0).await
             }
-            _ => self.call(Method::DELETE, &lease, None, None, 0).await,
+            _ => self.call(Method::DELETE, &path, None, None, 0).await,
         };
-        let settled = reply.settled();
-        let is_elsewhere = op == Op::Ack && settled == Outcome::Done && self.link.at != taken.at;
-        self.shared.saw(sometimes::ELSEWHERE, u64::from(is_elsewhere));
-        self.enter(vec![line], &[settled]);
+        let result = reply.settle_outcome();
+        let is_other_node =
+            op == Op::Ack && result == Outcome::Done && self.connection.node != lease.node;
+        self.shared.hit(sometimes::ACKED_ON_OTHER_NODE, u64::from(is_other_node));
+        self.record(vec![line], &[result]);
     }
 
     /// Receives one message with `auto_ack`. With several, some might be lost unseen with the answer [F12].
-    async fn take(&mut self, queue: &'static str) {
-        let wait_s = self.dice.below(3);
-        let wish = json!({ "max_messages": 1, "auto_ack": true, "wait_seconds": wait_s });
-        let mut line = self.line(Op::Take, queue, "");
+    async fn receive_auto_ack(&mut self, queue: &'static str) {
+        let wait_s = self.rng.below(3);
+        let request = json!({ "max_messages": 1, "auto_ack": true, "wait_seconds": wait_s });
+        let mut line = self.new_line(Op::Take, queue, "");
         let path = format!("/queues/{queue}/leases");
-        match self.call(Method::POST, &path, None, Some(wish), wait_s).await {
-            Reply::Answer(200, answer) => {
-                let Some(message) = answer["messages"].as_array().unwrap().first() else { return };
+        match self.call(Method::POST, &path, None, Some(request), wait_s).await {
+            Reply::Response(200, response) => {
+                let Some(message) = response["messages"].as_array().unwrap().first() else {
+                    return;
+                };
                 line.message = message["body"].as_str().unwrap().to_owned();
                 line.id = message["id"].as_str().map(str::to_owned);
                 line.fence = message["fence"].as_i64();
-                self.enter(vec![line], &[Outcome::Delivered]);
+                self.record(vec![line], &[Outcome::Delivered]);
             }
-            Reply::Answer(503, problem) if problem["outcome"] == "not_stored" => {}
-            Reply::Answer(400..500, _) | Reply::NotSent => {}
-            _ => self.enter(vec![line], &[Outcome::Unknown]),
+            Reply::Response(503, problem) if problem["outcome"] == "not_stored" => {}
+            Reply::Response(400..500, _) | Reply::NotSent => {}
+            _ => self.record(vec![line], &[Outcome::Unknown]),
         }
     }
 
     async fn browse(&mut self, queue: &'static str) {
         let path = format!("/queues/{queue}/messages");
         let reply = self.call(Method::GET, &path, None, None, 0).await;
-        let Reply::Answer(200, page) = reply else { return };
-        let shown = page["items"].as_array().map_or(0, Vec::len);
-        self.shared.saw(sometimes::BROWSED, shown as u64);
+        let Reply::Response(200, page) = reply else { return };
+        let count = page["items"].as_array().map_or(0, Vec::len);
+        self.shared.hit(sometimes::BROWSED, count as u64);
     }
 
     async fn purge(&mut self, queue: &'static str) {
-        let line = self.line(Op::Purge, queue, "");
+        let line = self.new_line(Op::Purge, queue, "");
         let path = format!("/queues/{queue}/messages");
         let reply = self.call(Method::DELETE, &path, None, None, 0).await;
-        if let Reply::Answer(200, answer) = &reply {
-            let count = answer["purged_count"].as_u64().unwrap();
-            self.shared.saw(sometimes::PURGED, u64::from(count > 0));
+        if let Reply::Response(200, response) = &reply {
+            let count = response["purged_count"].as_u64().unwrap();
+            self.shared.hit(sometimes::PURGED, u64::from(count > 0));
         }
-        self.enter(vec![line], &[reply.settled()]);
+        self.record(vec![line], &[reply.settle_outcome()]);
     }
 
     async fn redrive(&mut self, queue: &'static str) {
-        let wish = json!({ "max_messages": 100 });
+        let request = json!({ "max_messages": 100 });
         let path = format!("/queues/{queue}/redrives");
-        let reply = self.call(Method::POST, &path, None, Some(wish), 0).await;
-        if let Reply::Answer(200, answer) = reply {
-            let count = answer["moved_count"].as_u64().unwrap();
-            self.shared.saw(sometimes::REDRIVEN, u64::from(count > 0));
+        let reply = self.call(Method::POST, &path, None, Some(request), 0).await;
+        if let Reply::Response(200, response) = reply {
+            let count = response["moved_count"].as_u64().unwrap();
+            self.shared.hit(sometimes::REDRIVEN, u64::from(count > 0));
         }
     }
 
     async fn run(&mut self) {
-        while !self.shared.healed.get() {
+        while !self.shared.is_healed.get() {
             self.log_in().await;
-            let queue = QUEUES[self.dice.below(9) as usize * 3 / 10];
-            match self.dice.below(60) {
+            let queue = QUEUES[self.rng.below(9) as usize * 3 / 10];
+            match self.rng.below(60) {
                 0..14 => self.send(queue).await,
                 14..24 => self.send_keyed(queue).await,
-                24..56 if queue == ONCE => self.take(queue).await,
-                24..56 => self.work(queue).await,
+                24..56 if queue == AUTO_ACK_QUEUE => self.receive_auto_ack(queue).await,
+                24..56 => self.consume(queue).await,
                 56 => self.browse(queue).await,
                 57..59 => self.redrive(queue).await,
-                _ if self.dice.below(4) == 0 => self.purge(queue).await,
+                _ if self.rng.below(4) == 0 => self.purge(queue).await,
                 _ => {}
             }
             self.pause(80).await;
@@ -415,30 +429,32 @@ impl Client {
 
     /// Receives and acknowledges all messages, dead letters too, until the queue reports that it is empty.
     pub async fn drain(&mut self, queue: &'static str) {
-        let mut line = self.line(Op::Drain, queue, "");
-        let until = sim_now() + DRAIN;
-        while sim_now() < until {
+        let mut line = self.new_line(Op::Drain, queue, "");
+        let deadline = sim_now() + DRAIN_TIMEOUT;
+        while sim_now() < deadline {
             self.log_in().await;
-            let taken = self.receive(queue, 100, 5).await;
-            for taken in &taken {
-                self.settle(taken, Op::Ack, 0, "").await;
+            let lease = self.receive(queue, 100, 5).await;
+            for lease in &lease {
+                self.settle(lease, Op::Ack, 0, "").await;
             }
-            if !taken.is_empty() {
+            if !lease.is_empty() {
                 continue;
             }
-            if is_reader(queue) || queue == deaths::MORGUE {
+            if is_subscription(queue) || queue == dead_letters::DEAD_LETTER_QUEUE {
                 // These dead letters are received. A redrive would fill the queue in which they first died.
-                for taken in self.receive_from(queue, true, (100, 5, 0)).await {
-                    self.settle(&taken, Op::Ack, 0, "").await;
+                for lease in self.receive_from(queue, true, (100, 5, 0)).await {
+                    self.settle(&lease, Op::Ack, 0, "").await;
                 }
-            } else if !deaths::leave(queue) {
+            } else if !dead_letters::has_dead_letter_queue(queue) {
                 self.redrive(queue).await;
             }
             let reply = self.call(Method::GET, &path_of(queue), None, None, 0).await;
             // A replica that is ahead of the others may know of dead letters that have yet to move.
-            let is_sure = |stats: &Value| !deaths::leave(queue) || stats["approximate"] == false;
-            let is_done = |view: &Value| is_empty(&view["stats"]) && is_sure(&view["stats"]);
-            if matches!(reply, Reply::Answer(200, view) if is_done(&view)) {
+            let is_exact = |stats: &Value| {
+                !dead_letters::has_dead_letter_queue(queue) || stats["approximate"] == false
+            };
+            let is_drained = |view: &Value| is_empty(&view["stats"]) && is_exact(&view["stats"]);
+            if matches!(reply, Reply::Response(200, view) if is_drained(&view)) {
                 line.outcome = Outcome::Done;
                 line.returned_ns = Some(now_ns());
                 break;
@@ -457,29 +473,29 @@ impl Client {
 }
 
 /// Runs all clients, from the first queue made to the last one empty.
-pub async fn clients(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &'static [usize]) {
-    Client::new(&shared, seed, 0, nodes).set_up().await;
-    let work = |process| {
+pub async fn run_clients(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &'static [usize]) {
+    Client::new(&shared, seed, 0, nodes).setup().await;
+    let spawn_worker = |process| {
         let mut client = Client::new(&shared, seed, process, nodes);
         tokio::task::spawn_local(async move { client.run().await })
     };
-    let mut all: Vec<_> = (1..=CLIENTS).map(work).collect();
-    all.extend(names::clients(&shared, seed, nodes));
-    all.extend(topics::clients(&shared, seed, nodes));
-    all.extend(deaths::clients(&shared, seed, nodes));
-    all.extend(keepers::clients(&shared, seed, nodes));
+    let mut tasks: Vec<_> = (1..=CLIENTS).map(spawn_worker).collect();
+    tasks.extend(names::spawn_clients(&shared, seed, nodes));
+    tasks.extend(topics::spawn_clients(&shared, seed, nodes));
+    tasks.extend(dead_letters::spawn_clients(&shared, seed, nodes));
+    tasks.extend(persistence::spawn_clients(&shared, seed, nodes));
     let scenarios = crate::scenarios::start(&shared, seed, nodes);
     let operator = tokio::task::spawn_local(operator::run(shared.clone(), seed, nodes, sizes));
-    for client in all {
+    for client in tasks {
         client.await.unwrap();
     }
-    let drain = |(at, queue): (usize, &'static str)| {
-        let mut client = Client::new(&shared, seed, 100 + at as u64, nodes);
+    let spawn_drain = |(index, queue): (usize, &'static str)| {
+        let mut client = Client::new(&shared, seed, 100 + index as u64, nodes);
         tokio::task::spawn_local(async move { client.drain(queue).await })
     };
-    let all: Vec<_> = QUEUES.into_iter().enumerate().map(drain).collect();
-    tokio::join!(topics::drain(&shared, seed, nodes), deaths::drain(&shared, seed, nodes));
-    for client in all.into_iter().chain(scenarios) {
+    let tasks: Vec<_> = QUEUES.into_iter().enumerate().map(spawn_drain).collect();
+    tokio::join!(topics::drain(&shared, seed, nodes), dead_letters::drain(&shared, seed, nodes));
+    for client in tasks.into_iter().chain(scenarios) {
         client.await.unwrap();
     }
     operator.await.unwrap();

@@ -1,16 +1,16 @@
 //! API keys.
 
-use super::grants::{Right, rights};
-use super::objects::present_list;
+use super::grants::{Permission, sorted_permissions};
+use super::objects::non_null_list;
 use super::scalars::{Secret, Time};
-use super::validate::{Bound, Constraint, Faults, Validate, bound};
-use super::{page, present};
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
+use super::{non_null, page};
 use poem_openapi::Object;
 use serde::{Deserialize, Serialize};
 use tertulia_protocol::record::{self, ApiKey};
 
 /// How many rights there are.
-const RIGHTS: usize = record::Right::ALL.len();
+const PERMISSION_COUNT: usize = record::Permission::ALL.len();
 
 /// A new API key.
 #[derive(Debug, Object, Deserialize)]
@@ -19,25 +19,25 @@ pub struct ApiKeyRequest {
     /// What you call it: 1 to 128 characters, no control characters.
     pub name: String,
     /// When it ends. Default: never.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub expires_at: Option<Time>,
     /// All that the key may do, of what you may do yourself; each right once. Such a key never
     /// reaches users, sessions, API keys and administration, even with all rights given. Creating
     /// and deleting queues and granting on them need `manage`. Default: the key is you.
-    #[serde(default, deserialize_with = "present_list::<_, _, RIGHTS>")]
-    pub scopes: Option<Vec<Right>>,
+    #[serde(default, deserialize_with = "non_null_list::<_, _, PERMISSION_COUNT>")]
+    pub scopes: Option<Vec<Permission>>,
 }
 
 impl Validate for ApiKeyRequest {
     const BOUNDS: &'static [Bound] = &[
         bound("name", Constraint::Line(1, 128)),
-        bound("scopes", Constraint::Distinct(1, RIGHTS)),
+        bound("scopes", Constraint::Distinct(1, PERMISSION_COUNT)),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.text::<Self>("name", Some(&self.name));
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("name", Some(&self.name));
         if let Some(scopes) = &self.scopes {
-            faults.distinct::<Self>("scopes", scopes);
+            violations.check_distinct::<Self>("scopes", scopes);
         }
     }
 }
@@ -52,7 +52,7 @@ pub struct ApiKeyCreated {
     /// The secret to send as `Authorization: Bearer`; begins with `ttk_`. Shown once.
     pub secret: Secret,
     /// All that it may do, of what its owner may.
-    pub scopes: Vec<Right>,
+    pub scopes: Vec<Permission>,
     /// Whether it is limited to `scopes`; else it is its owner, in users and administration too.
     pub limited: bool,
     /// When it was made.
@@ -87,7 +87,7 @@ pub struct ApiKeyView {
     /// What its owner calls it.
     pub name: String,
     /// All that it may do, of what its owner may.
-    pub scopes: Vec<Right>,
+    pub scopes: Vec<Permission>,
     /// Whether it is limited to `scopes`; else it is its owner, in users and administration too.
     pub limited: bool,
     /// When it was made.
@@ -103,7 +103,9 @@ impl From<ApiKey> for ApiKeyView {
             api_key_id: key.id.to_string(),
             name: key.name,
             limited: key.scopes.is_some(),
-            scopes: rights(key.scopes.unwrap_or_else(|| record::Right::ALL.into())),
+            scopes: sorted_permissions(
+                key.scopes.unwrap_or_else(|| record::Permission::ALL.into()),
+            ),
             created_at: Time(key.created_ms),
             expires_at: key.expires_ms.map(Time),
         }

@@ -8,63 +8,64 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 /// Values within and beyond a rule.
-fn samples(rule: Constraint, template: &Value) -> (Vec<Value>, Vec<Value>) {
+fn samples(constraint: Constraint, template: &Value) -> (Vec<Value>, Vec<Value>) {
     let text = |n: usize| json!("a".repeat(n));
     let list = |n: usize| Value::Array(vec![template[0].clone(); n]);
-    match rule {
+    match constraint {
         Constraint::Number(min, max) => {
             (vec![json!(min), json!(max)], vec![json!(min - 1), json!(max + 1)])
         }
         Constraint::Text(min, max) | Constraint::Printable(min, max) => {
-            let mut beyond = vec![text(max + 1)];
-            beyond.extend(min.checked_sub(1).map(text));
-            if matches!(rule, Constraint::Printable(..)) {
-                beyond.push(json!("aé"));
+            let mut invalid = vec![text(max + 1)];
+            invalid.extend(min.checked_sub(1).map(text));
+            if matches!(constraint, Constraint::Printable(..)) {
+                invalid.push(json!("aé"));
             }
-            (vec![text(min), text(max)], beyond)
+            (vec![text(min), text(max)], invalid)
         }
         Constraint::Line(min, max) => {
-            let beyond = ["", "a\nb", "\0", "\u{7f}", "\u{9f}"].map(Value::from);
+            let invalid = ["", "a\nb", "\0", "\u{7f}", "\u{9f}"].map(Value::from);
             (
                 vec![text(min), text(max), json!("é \u{a0}")],
-                [beyond.to_vec(), vec![text(max + 1)]].concat(),
+                [invalid.to_vec(), vec![text(max + 1)]].concat(),
             )
         }
-        Constraint::Words(max) => {
-            let beyond = vec![text(max + 1), json!(""), json!("a..b"), json!(".a"), json!("a.")];
-            (vec![text(1), text(max), json!("a.b.é")], beyond)
+        Constraint::RoutingKey(max) => {
+            let invalid = vec![text(max + 1), json!(""), json!("a..b"), json!(".a"), json!("a.")];
+            (vec![text(1), text(max), json!("a.b.é")], invalid)
         }
-        Constraint::Name => {
-            let beyond = vec![json!(""), text(129), json!("a b"), json!(".a"), json!("me")];
-            (vec![text(1), text(128)], beyond)
+        Constraint::UserName => {
+            let invalid = vec![json!(""), text(129), json!("a b"), json!(".a"), json!("me")];
+            (vec![text(1), text(128)], invalid)
         }
-        Constraint::Queue => {
-            let beyond = vec![json!(""), text(129), json!("a b"), json!(".a")];
-            (vec![text(1), text(128), json!("me")], beyond)
+        Constraint::QueueName => {
+            let invalid = vec![json!(""), text(129), json!("a b"), json!(".a")];
+            (vec![text(1), text(128), json!("me")], invalid)
         }
-        Constraint::QueueOrNone => {
+        Constraint::QueueNameOrEmpty => {
             (vec![json!(""), text(128)], vec![text(129), json!("a b"), json!(".a")])
         }
-        Constraint::Node => {
-            let beyond = vec![json!(""), text(15), text(17), json!("A".repeat(16))];
-            (vec![text(16), json!("0123456789abcdef")], beyond)
+        Constraint::NodeId => {
+            let invalid = vec![json!(""), text(15), text(17), json!("A".repeat(16))];
+            (vec![text(16), json!("0123456789abcdef")], invalid)
         }
         Constraint::Base64 => {
-            let beyond = ["YQ", "YQ=", "YR==", "YQ==YQ==", "YQ==\n", "a_b=", "YWJj="];
-            let within = ["", "YQ==", "YWI=", "YWJj"];
-            (within.map(Value::from).to_vec(), beyond.map(Value::from).to_vec())
+            let invalid = ["YQ", "YQ=", "YR==", "YQ==YQ==", "YQ==\n", "a_b=", "YWJj="];
+            let valid = ["", "YQ==", "YWI=", "YWJj"];
+            (valid.map(Value::from).to_vec(), invalid.map(Value::from).to_vec())
         }
         Constraint::Items(min, max) => {
-            let mut beyond = vec![list(max + 1)];
-            beyond.extend(min.checked_sub(1).map(list));
-            (vec![list(min)], beyond)
+            let mut invalid = vec![list(max + 1)];
+            invalid.extend(min.checked_sub(1).map(list));
+            (vec![list(min)], invalid)
         }
         Constraint::Distinct(min, max) => {
             (vec![list(1)], vec![list(min - 1), list(2), list(max + 1)])
         }
-        Constraint::Texts(items, most) => {
-            let beyond = vec![list(items + 1), json!([""]), json!(["a".repeat(most + 1)])];
-            (vec![json!([]), json!(["a".repeat(most)])], beyond)
+        Constraint::TextList(max_items, max_chars) => {
+            let invalid =
+                vec![list(max_items + 1), json!([""]), json!(["a".repeat(max_chars + 1)])];
+            (vec![json!([]), json!(["a".repeat(max_chars)])], invalid)
         }
         Constraint::Map(entries, bytes) => {
             let map = |n: usize| {
@@ -86,36 +87,41 @@ fn check<T: DeserializeOwned + Validate + Type>(example: &Value) {
 
 /// Checks all bounds of a type, with an example for each field, as some fields fit only some requests.
 fn check_with<T: DeserializeOwned + Validate + Type>(example: impl Fn(&str) -> Value) {
-    let objects = settings::SCHEMAS.iter().filter(|(name, _)| *name == T::name());
-    let from_table = objects
+    let schemas = settings::SCHEMAS.iter().filter(|(name, _)| *name == T::name());
+    let setting_bounds = schemas
         .flat_map(|(_, settings)| *settings)
         .filter_map(|setting| Some(validate::bound(setting.name, settings::constraint(setting)?)));
     let document: Value = serde_json::from_str(&crate::spec::json()).unwrap();
-    for bound in T::BOUNDS.iter().copied().chain(from_table) {
+    for bound in T::BOUNDS.iter().copied().chain(setting_bounds) {
         let example = example(bound.field);
         decode::<T>(example.to_string().as_bytes()).map(drop).unwrap();
         let name = T::name();
         let property = &document["components"]["schemas"][name.as_ref()]["properties"][bound.field];
-        for (keyword, value) in bound.rule.keywords() {
+        for (keyword, value) in bound.constraint.keywords() {
             assert_eq!(property[keyword], value, "{name}.{} {keyword}", bound.field);
         }
-        let (within, beyond) = samples(bound.rule, &example[bound.field]);
-        for (values, fine) in [(within, true), (beyond, false)] {
+        let (valid, invalid) = samples(bound.constraint, &example[bound.field]);
+        for (values, is_valid) in [(valid, true), (invalid, false)] {
             for value in values {
                 let mut body = example.clone();
                 body[bound.field] = value.clone();
                 let problem = decode::<T>(body.to_string().as_bytes()).err();
                 let field = problem.and_then(|p| p.errors).map(|errors| errors[0].field.clone());
-                let named = field.as_ref().is_some_and(|field| field.starts_with(bound.field));
-                let shown = value.to_string();
-                assert_eq!(named, !fine, "{name}.{}: {shown:.60} {field:?}", bound.field);
+                let is_reported =
+                    field.as_ref().is_some_and(|field| field.starts_with(bound.field));
+                let value_text = value.to_string();
+                assert_eq!(
+                    is_reported, !is_valid,
+                    "{name}.{}: {value_text:.60} {field:?}",
+                    bound.field
+                );
             }
         }
     }
 }
 
 #[test]
-fn the_document_and_the_checks_agree_on_every_bound() {
+fn openapi_bounds_match_validation() {
     check::<users::Registration>(&json!({ "username": "alice", "password": "correct horse" }));
     check::<users::UserPatch>(&json!({ "roles": ["admin"] }));
     check::<sessions::SessionRequest>(&json!({ "username": "alice", "password": "x" }));
@@ -129,7 +135,7 @@ fn the_document_and_the_checks_agree_on_every_bound() {
     check::<messages::ReceiveRequest>(&json!({}));
     check::<browse::RedriveRequest>(&json!({ "message_ids": ["a"] }));
     check::<browse::MoveRequest>(&json!({ "to": "a", "message_ids": ["a"] }));
-    check::<subscriptions::TrialRequest>(&json!({}));
+    check::<subscriptions::FilterTestRequest>(&json!({}));
     check::<browse::RescheduleRequest>(&json!({ "delay_seconds": 1 }));
     check::<settlements::LeaseExtension>(&json!({ "lease_seconds": 1 }));
     check::<settlements::ReleaseRequest>(&json!({ "outcome": "failed" }));
@@ -138,15 +144,15 @@ fn the_document_and_the_checks_agree_on_every_bound() {
     check::<grants::GrantRequest>(&json!({ "rights": ["send"] }));
     let (node, new_node) = ("5f0c1d2e3a4b5c6d", "8a1b2c3d4e5f6071");
     let replace = json!({ "kind": "replace", "node": node, "new_node": new_node });
-    let weigh = json!({ "kind": "weights", "node": node, "weight": 2 });
+    let set_weight = json!({ "kind": "weights", "node": node, "weight": 2 });
     check_with::<layout::LayoutChangeRequest>(|field| match field {
-        "weight" => weigh.clone(),
+        "weight" => set_weight.clone(),
         _ => replace.clone(),
     });
 }
 
 #[test]
-fn every_bounded_type_is_in_the_list() {
+fn all_bounded_types_are_listed() {
     // `SettlementRequest` has rules across items, tested beside `payload`.
     assert_eq!(bounds().len(), 21);
 }

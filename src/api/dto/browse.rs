@@ -1,18 +1,18 @@
 //! Messages that are looked at, and what people do about many at once.
 
-use super::messages::{DeadLetterInfo, shown};
-use super::objects::present_list;
+use super::messages::{DeadLetterInfo, split_body};
+use super::objects::non_null_list;
 use super::scalars::{Base64, Time};
-use super::validate::{Bound, Constraint, Faults, Validate, bound};
-use super::{page, present};
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
+use super::{non_null, page};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tertulia_base::limits;
 use tertulia_broker::messages::browse;
-use tertulia_broker::messages::redrive::{Letters, RedriveReport};
+use tertulia_broker::messages::redrive::{RedriveReport, Selection};
 use tertulia_broker::messages::send::Due;
-use tertulia_broker::messages::stats::{self, CopyState};
+use tertulia_broker::messages::stats::{self, SyncState};
 
 /// What a message is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub enum MessageState {
     Dead,
 }
 
-impl From<MessageState> for browse::MessageState {
+impl From<MessageState> for browse::MessageStatus {
     fn from(state: MessageState) -> Self {
         match state {
             MessageState::Ready => Self::Ready,
@@ -69,7 +69,7 @@ pub struct BrowsedMessage {
     pub routing_key: Option<String>,
     /// Its group.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub group: Option<String>,
+    pub group_id: Option<String>,
     /// Who sent it: the authenticated name.
     pub sender: String,
     /// When it was sent.
@@ -105,14 +105,15 @@ pub struct BrowsedMessage {
 impl BrowsedMessage {
     /// A message, with its body if that is asked for.
     #[must_use]
-    pub fn new(message: browse::BrowsedMessage, with_body: bool) -> Self {
+    pub fn new(message: browse::BrowsedMessage, include_body: bool) -> Self {
         let content = message.content;
-        let (body, body_base64) = if with_body { shown(content.body) } else { (None, None) };
+        let (body, body_base64) =
+            if include_body { split_body(content.body) } else { (None, None) };
         let state = match message.state {
-            browse::MessageState::Ready => "ready",
-            browse::MessageState::Leased => "leased",
-            browse::MessageState::Delayed => "delayed",
-            browse::MessageState::Dead => "dead",
+            browse::MessageStatus::Ready => "ready",
+            browse::MessageStatus::Leased => "leased",
+            browse::MessageStatus::Delayed => "delayed",
+            browse::MessageStatus::Dead => "dead",
         };
         Self {
             id: message.id,
@@ -121,7 +122,7 @@ impl BrowsedMessage {
             content_type: content.content_type,
             attributes: content.attributes,
             routing_key: content.routing_key,
-            group: content.group,
+            group_id: content.group,
             sender: message.sender,
             sent_at: Time(message.sent_ms),
             receive_count: message.receive_count,
@@ -132,7 +133,7 @@ impl BrowsedMessage {
             lease_expires_at: message.lease_expires_ms.map(Time),
             topic: content.topic,
             traceparent: content.traceparent,
-            dead_letter: content.died.map(DeadLetterInfo::from),
+            dead_letter: content.dead_letter.map(DeadLetterInfo::from),
             explanation: message.explanation,
         }
     }
@@ -157,38 +158,38 @@ pub struct PurgeResult {
 #[serde(deny_unknown_fields)]
 pub struct RedriveRequest {
     /// Messages at most, the oldest first. Default: 100.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
     /// Only these messages, instead of the oldest.
-    #[serde(default, deserialize_with = "present_list::<_, _, IDS_MAX>")]
+    #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_IDS_MAX>")]
     pub message_ids: Option<Vec<String>>,
 }
 
 /// Messages that one redrive may name.
-const IDS_MAX: usize = 100;
+const MESSAGE_IDS_MAX: usize = 100;
 
 impl Validate for RedriveRequest {
     const MAY_BE_ABSENT: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("max_messages", Constraint::Number(1, limits::REDRIVE_BATCH_MAX as i64)),
-        bound("message_ids", Constraint::Distinct(1, IDS_MAX)),
+        bound("message_ids", Constraint::Distinct(1, MESSAGE_IDS_MAX)),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.number::<Self>("max_messages", self.max_messages);
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_number::<Self>("max_messages", self.max_messages);
         if let Some(ids) = &self.message_ids {
-            faults.distinct::<Self>("message_ids", ids);
+            violations.check_distinct::<Self>("message_ids", ids);
         }
     }
 }
 
-impl From<RedriveRequest> for Letters {
+impl From<RedriveRequest> for Selection {
     fn from(RedriveRequest { max_messages, message_ids }: RedriveRequest) -> Self {
         let Some(mut ids) = message_ids else {
             return Self::Oldest(max_messages.unwrap_or(limits::REDRIVE_BATCH_DEFAULT));
         };
-        ids.truncate(max_messages.map_or(IDS_MAX, |max| max.unsigned_abs() as usize));
-        Self::Named(ids)
+        ids.truncate(max_messages.map_or(MESSAGE_IDS_MAX, |max| max.unsigned_abs() as usize));
+        Self::Ids(ids)
     }
 }
 
@@ -199,25 +200,25 @@ pub struct MoveRequest {
     /// Another queue of the same owner.
     pub to: String,
     /// Messages at most, the oldest first. Default: 100.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
     /// Only these messages, instead of the oldest.
-    #[serde(default, deserialize_with = "present_list::<_, _, IDS_MAX>")]
+    #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_IDS_MAX>")]
     pub message_ids: Option<Vec<String>>,
 }
 
 impl Validate for MoveRequest {
     const BOUNDS: &'static [Bound] = &[
-        bound("to", Constraint::Queue),
+        bound("to", Constraint::QueueName),
         bound("max_messages", Constraint::Number(1, limits::REDRIVE_BATCH_MAX as i64)),
-        bound("message_ids", Constraint::Distinct(1, IDS_MAX)),
+        bound("message_ids", Constraint::Distinct(1, MESSAGE_IDS_MAX)),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.text::<Self>("to", Some(&self.to));
-        faults.number::<Self>("max_messages", self.max_messages);
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("to", Some(&self.to));
+        violations.check_number::<Self>("max_messages", self.max_messages);
         if let Some(ids) = &self.message_ids {
-            faults.distinct::<Self>("message_ids", ids);
+            violations.check_distinct::<Self>("message_ids", ids);
         }
     }
 }
@@ -245,10 +246,10 @@ impl From<RedriveReport> for RedriveResult {
 #[serde(deny_unknown_fields)]
 pub struct RescheduleRequest {
     /// Seconds from now until it is due; at most the queue's retention.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<i32>,
     /// When it is due.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub deliver_at: Option<Time>,
 }
 
@@ -256,17 +257,19 @@ impl Validate for RescheduleRequest {
     const BOUNDS: &'static [Bound] =
         &[bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64))];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.number::<Self>("delay_seconds", self.delay_seconds);
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_number::<Self>("delay_seconds", self.delay_seconds);
         match (self.delay_seconds, self.deliver_at) {
-            (None, None) => faults.add(
+            (None, None) => violations.add(
                 "delay_seconds",
                 "either delay_seconds or deliver_at is required",
                 "required",
             ),
-            (Some(_), Some(_)) => {
-                faults.add("deliver_at", "either delay_seconds or deliver_at, not both", "conflict")
-            }
+            (Some(_), Some(_)) => violations.add(
+                "deliver_at",
+                "either delay_seconds or deliver_at, not both",
+                "conflict",
+            ),
             _ => {}
         }
     }
@@ -305,7 +308,7 @@ pub struct QueueStats {
     /// Age of the oldest, in seconds; 0: there is none.
     pub oldest_age_seconds: i64,
     /// Receivers that wait for a message.
-    pub receivers_waiting: i32,
+    pub consumers_waiting: i32,
     /// The nodes that keep a copy.
     pub replicas: Vec<ReplicaView>,
     /// Whether the replicas do not agree yet, or one did not answer: then each number is the middle
@@ -326,11 +329,12 @@ pub struct ReplicaView {
 impl From<stats::QueueStats> for QueueStats {
     fn from(stats: stats::QueueStats) -> Self {
         let state = |state| match state {
-            CopyState::InSync => "in_sync",
-            CopyState::Behind => "behind",
-            CopyState::Unreachable => "unreachable",
+            SyncState::InSync => "in_sync",
+            SyncState::Behind => "behind",
+            SyncState::Unreachable => "unreachable",
         };
-        let replica = |(node, is)| ReplicaView { node, state: state(is).to_owned() };
+        let replica =
+            |(node, sync_state)| ReplicaView { node, state: state(sync_state).to_owned() };
         Self {
             ready: stats.ready,
             leased: stats.leased,
@@ -338,7 +342,7 @@ impl From<stats::QueueStats> for QueueStats {
             dead: stats.dead,
             bytes: stats.bytes,
             oldest_age_seconds: stats.oldest_age_seconds,
-            receivers_waiting: stats.receivers_waiting,
+            consumers_waiting: stats.consumers_waiting,
             replicas: stats.replicas.into_iter().map(replica).collect(),
             approximate: stats.approximate,
         }

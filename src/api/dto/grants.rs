@@ -2,7 +2,7 @@
 
 use super::page;
 use super::scalars::Time;
-use super::validate::{Bound, Constraint, Faults, Validate, bound};
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use tertulia_protocol::record::{self, Grant};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
-pub enum Right {
+pub enum Permission {
     /// Send into it.
     Send,
     /// Receive from it and settle.
@@ -27,36 +27,36 @@ pub enum Right {
     Manage,
 }
 
-impl From<record::Right> for Right {
-    fn from(right: record::Right) -> Self {
-        match right {
-            record::Right::Send => Self::Send,
-            record::Right::Receive => Self::Receive,
-            record::Right::Manage => Self::Manage,
-            record::Right::Browse => Self::Browse,
-            record::Right::Publish => Self::Publish,
-            record::Right::Subscribe => Self::Subscribe,
+impl From<record::Permission> for Permission {
+    fn from(permission: record::Permission) -> Self {
+        match permission {
+            record::Permission::Send => Self::Send,
+            record::Permission::Receive => Self::Receive,
+            record::Permission::Manage => Self::Manage,
+            record::Permission::Browse => Self::Browse,
+            record::Permission::Publish => Self::Publish,
+            record::Permission::Subscribe => Self::Subscribe,
         }
     }
 }
 
-impl From<Right> for record::Right {
-    fn from(right: Right) -> Self {
-        match right {
-            Right::Send => Self::Send,
-            Right::Receive => Self::Receive,
-            Right::Manage => Self::Manage,
-            Right::Browse => Self::Browse,
-            Right::Publish => Self::Publish,
-            Right::Subscribe => Self::Subscribe,
+impl From<Permission> for record::Permission {
+    fn from(permission: Permission) -> Self {
+        match permission {
+            Permission::Send => Self::Send,
+            Permission::Receive => Self::Receive,
+            Permission::Manage => Self::Manage,
+            Permission::Browse => Self::Browse,
+            Permission::Publish => Self::Publish,
+            Permission::Subscribe => Self::Subscribe,
         }
     }
 }
 
 /// Rights as answers list them: in the order of the document, whatever the order on disks.
 #[must_use]
-pub fn rights(rights: BTreeSet<record::Right>) -> Vec<Right> {
-    let sorted: BTreeSet<Right> = rights.into_iter().map(Right::from).collect();
+pub fn sorted_permissions(permissions: BTreeSet<record::Permission>) -> Vec<Permission> {
+    let sorted: BTreeSet<Permission> = permissions.into_iter().map(Permission::from).collect();
     sorted.into_iter().collect()
 }
 
@@ -66,14 +66,14 @@ pub fn rights(rights: BTreeSet<record::Right>) -> Vec<Right> {
 pub struct GrantRequest {
     /// The rights, each once. On a queue: `send`, `receive`, `browse`, `manage`; on a topic:
     /// `publish`, `subscribe`, `manage`.
-    pub rights: Vec<Right>,
+    pub permissions: Vec<Permission>,
 }
 
 impl Validate for GrantRequest {
     const BOUNDS: &'static [Bound] = &[bound("rights", Constraint::Distinct(1, 4))];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.distinct::<Self>("rights", &self.rights);
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_distinct::<Self>("rights", &self.permissions);
     }
 }
 
@@ -83,7 +83,7 @@ pub struct GrantView {
     /// Who: a user's name, or `*` for every user.
     pub username: String,
     /// What.
-    pub rights: Vec<Right>,
+    pub permissions: Vec<Permission>,
     /// Who granted it.
     pub granted_by: String,
     /// When.
@@ -94,7 +94,7 @@ impl From<Grant> for GrantView {
     fn from(grant: Grant) -> Self {
         Self {
             username: grant.grantee_name,
-            rights: rights(grant.rights),
+            permissions: sorted_permissions(grant.permissions),
             granted_by: grant.granted_by,
             granted_at: Time(grant.granted_ms),
         }

@@ -1,14 +1,14 @@
 //! Who replicates what, and how that changes.
 
-use super::present;
-use super::validate::{Bound, Constraint, Faults, Validate, bound};
+use super::non_null;
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::WEIGHT_MAX;
-use tertulia_broker::cluster::layout::{ChangeState, LayoutState, Ordered};
-use tertulia_protocol::layout::changes::{ChangeKind, ChangePhase, LayoutOrder};
-use tertulia_protocol::layout::seats::Seat;
+use tertulia_broker::cluster::layout::{ChangeRequest, ChangeState, LayoutState};
+use tertulia_protocol::layout::changes::{ChangeKind, ChangePhase, LayoutCommand};
+use tertulia_protocol::layout::versions::LayoutMember;
 
 /// The layout: which nodes are members, and keep copies.
 #[derive(Debug, Object, Serialize)]
@@ -21,7 +21,7 @@ pub struct LayoutView {
     /// Parts into which everything is divided; each has its own order of members.
     pub slots: i32,
     /// The members.
-    pub members: Vec<LayoutMember>,
+    pub members: Vec<LayoutMemberView>,
     /// The change under way; absent: there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<LayoutChange>,
@@ -29,7 +29,7 @@ pub struct LayoutView {
 
 /// A member of the layout.
 #[derive(Debug, Object, Serialize)]
-pub struct LayoutMember {
+pub struct LayoutMemberView {
     /// Its id.
     pub node: String,
     /// Where its machine stands (`cluster.zone`); empty if it does not say. Copies are spread over zones.
@@ -38,7 +38,7 @@ pub struct LayoutMember {
     pub weight: i32,
     /// Whether it was away for so long that the others keep all copies. Once it is back it copies its
     /// share anew, and rests until that is done.
-    pub resting: bool,
+    pub excluded: bool,
 }
 
 /// A kind of change.
@@ -55,10 +55,10 @@ pub enum LayoutChangeKind {
     /// `node` is lost, and nobody takes its place: the others copy from each other what it had.
     Remove,
     /// `node` gets more or less of everything (`weight`), or its `cluster.zone` has changed.
-    Weights,
+    SetWeight,
     /// `node` is away: the others keep all copies until it is back, and copies its share anew. After 15
     /// minutes that happens by itself.
-    Rest,
+    Exclude,
 }
 
 impl From<ChangeKind> for LayoutChangeKind {
@@ -68,8 +68,8 @@ impl From<ChangeKind> for LayoutChangeKind {
             ChangeKind::Join => Self::Join,
             ChangeKind::Drain => Self::Drain,
             ChangeKind::Remove => Self::Remove,
-            ChangeKind::Weights => Self::Weights,
-            ChangeKind::Rest => Self::Rest,
+            ChangeKind::SetWeight => Self::SetWeight,
+            ChangeKind::Exclude => Self::Exclude,
         }
     }
 }
@@ -83,44 +83,44 @@ pub struct LayoutChangeRequest {
     /// The id of the node that comes or leaves, or gets another weight.
     pub node: String,
     /// With `replace`: the id of the node that takes the place of `node`: one that runs and is no member.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub new_node: Option<String>,
     /// With `weights`, and with `join` if it is not 1: how much of everything `node` keeps, beside the
     /// others.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub weight: Option<i32>,
     /// Whether messages may be given up that only `node` had, or it and other lost members that leave.
     /// Default: false.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub accept_loss: Option<bool>,
     /// Only tell what would happen. Default: false.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub dry_run: Option<bool>,
 }
 
 impl Validate for LayoutChangeRequest {
     const BOUNDS: &'static [Bound] = &[
-        bound("node", Constraint::Node),
-        bound("new_node", Constraint::Node),
+        bound("node", Constraint::NodeId),
+        bound("new_node", Constraint::NodeId),
         bound("weight", Constraint::Number(1, WEIGHT_MAX as i64)),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
-        use LayoutChangeKind::{Join, Replace, Weights};
-        faults.text::<Self>("node", Some(&self.node));
-        faults.text::<Self>("new_node", self.new_node.as_deref());
-        faults.number::<Self>("weight", self.weight);
+    fn validate(&self, violations: &mut Violations) {
+        use LayoutChangeKind::{Join, Replace, SetWeight};
+        violations.check_text::<Self>("node", Some(&self.node));
+        violations.check_text::<Self>("new_node", self.new_node.as_deref());
+        violations.check_number::<Self>("weight", self.weight);
         match (self.kind == Replace, self.new_node.is_some()) {
             (true, false) => {
-                faults.add("new_node", "`replace` needs the node that comes", "missing");
+                violations.add("new_node", "`replace` needs the node that comes", "missing");
             }
-            (false, true) => faults.add("new_node", "only `replace` has one", "unexpected"),
+            (false, true) => violations.add("new_node", "only `replace` has one", "unexpected"),
             _ => {}
         }
         match (self.kind, self.weight) {
-            (Weights, None) => faults.add("weight", "`weights` needs it", "missing"),
-            (Weights | Join, _) | (_, None) => {}
-            _ => faults.add("weight", "only `weights` and `join` have one", "unexpected"),
+            (SetWeight, None) => violations.add("weight", "`weights` needs it", "missing"),
+            (SetWeight | Join, _) | (_, None) => {}
+            _ => violations.add("weight", "only `weights` and `join` have one", "unexpected"),
         }
     }
 }
@@ -128,22 +128,25 @@ impl Validate for LayoutChangeRequest {
 impl LayoutChangeRequest {
     /// The order. Ids were checked before.
     #[must_use]
-    pub fn order(&self) -> Ordered {
-        let id = |text| NodeId::parse(text).unwrap_or(NodeId(0));
-        let (node, new) = (id(&self.node), self.new_node.as_deref().map_or(NodeId(0), id));
+    pub fn to_change_request(&self) -> ChangeRequest {
+        let parse_id = |text| NodeId::parse(text).unwrap_or(NodeId(0));
+        let (node, new_id) =
+            (parse_id(&self.node), self.new_node.as_deref().map_or(NodeId(0), parse_id));
         let weight = self.weight.and_then(|weight| u8::try_from(weight).ok()).unwrap_or(1);
-        let order = match self.kind {
-            LayoutChangeKind::Replace => LayoutOrder::Replace { old: node, new, zone: None },
-            LayoutChangeKind::Join => LayoutOrder::Join { node, weight, zone: None },
-            LayoutChangeKind::Drain => LayoutOrder::Drain(node),
-            LayoutChangeKind::Remove => LayoutOrder::Remove(node),
-            LayoutChangeKind::Weights => LayoutOrder::Weigh { node, weight },
-            LayoutChangeKind::Rest => LayoutOrder::Rest(node),
+        let command = match self.kind {
+            LayoutChangeKind::Replace => {
+                LayoutCommand::Replace { old: node, new: new_id, zone: None }
+            }
+            LayoutChangeKind::Join => LayoutCommand::Join { node, weight, zone: None },
+            LayoutChangeKind::Drain => LayoutCommand::Drain(node),
+            LayoutChangeKind::Remove => LayoutCommand::Remove(node),
+            LayoutChangeKind::SetWeight => LayoutCommand::SetWeight { node, weight },
+            LayoutChangeKind::Exclude => LayoutCommand::Exclude(node),
         };
-        Ordered {
-            order,
-            accepts_loss: self.accept_loss.unwrap_or(false),
-            is_dry: self.dry_run.unwrap_or(false),
+        ChangeRequest {
+            command,
+            accept_loss: self.accept_loss.unwrap_or(false),
+            is_dry_run: self.dry_run.unwrap_or(false),
         }
     }
 }
@@ -183,7 +186,7 @@ pub struct LayoutChange {
 
 impl From<ChangeState> for LayoutChange {
     fn from(state: ChangeState) -> Self {
-        let slots = |count| i32::try_from(count).unwrap_or(i32::MAX);
+        let to_i32 = |count| i32::try_from(count).unwrap_or(i32::MAX);
         let ids = |nodes: Vec<NodeId>| nodes.iter().map(NodeId::to_string).collect();
         Self {
             version: i64::try_from(state.version).unwrap_or(i64::MAX),
@@ -198,8 +201,8 @@ impl From<ChangeState> for LayoutChange {
                 None => "done",
             }
             .to_owned(),
-            slots_done: slots(state.slots.0),
-            slots_total: slots(state.slots.1),
+            slots_done: to_i32(state.slots.0),
+            slots_total: to_i32(state.slots.1),
             waiting_for: state.waiting_for,
             at_risk_count: i64::try_from(state.at_risk.count).unwrap_or(i64::MAX),
             at_risk: state.at_risk.names,
@@ -209,17 +212,17 @@ impl From<ChangeState> for LayoutChange {
 
 impl From<LayoutState> for LayoutView {
     fn from(state: LayoutState) -> Self {
-        let member = |seat: &Seat| LayoutMember {
-            node: seat.node.to_string(),
-            zone: seat.zone.map(|zone| zone.to_string()).unwrap_or_default(),
-            weight: seat.weight.into(),
-            resting: seat.rests,
+        let member_view = |member: &LayoutMember| LayoutMemberView {
+            node: member.node.to_string(),
+            zone: member.zone.map(|zone| zone.to_string()).unwrap_or_default(),
+            weight: member.weight.into(),
+            excluded: member.is_excluded,
         };
         Self {
-            version: i64::try_from(state.seats.version).unwrap_or(i64::MAX),
-            replicas: i32::try_from(tertulia_base::limits::HOMES).unwrap_or(i32::MAX),
-            slots: i32::from(state.seats.slots),
-            members: state.seats.seats.values().map(member).collect(),
+            version: i64::try_from(state.layout.version).unwrap_or(i64::MAX),
+            replicas: i32::try_from(tertulia_base::limits::ACCEPTORS).unwrap_or(i32::MAX),
+            slots: i32::from(state.layout.slots),
+            members: state.layout.members.values().map(member_view).collect(),
             change: state.change.map(Into::into),
         }
     }

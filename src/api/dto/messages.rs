@@ -1,16 +1,16 @@
 //! Messages on their way in and out.
 
+use super::non_null;
 use super::objects::objects;
-use super::present;
 use super::scalars::{Base64, Time};
-use super::validate::{Bound, Constraint, Faults, Validate, bound};
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use crate::problem::Problem;
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tertulia_base::limits;
 use tertulia_broker::messages::send::Due;
-use tertulia_broker::{self as broker, Body, DeathReason, SendStatus};
+use tertulia_broker::{self as broker, Body, DeadLetterReason, SendStatus};
 use tertulia_protocol::message::envelope::is_attribute_key;
 
 /// Messages to send, 1 to 100.
@@ -26,10 +26,10 @@ impl Validate for SendRequest {
     const BOUNDS: &'static [Bound] =
         &[bound("messages", Constraint::Items(1, limits::SEND_BATCH_MAX))];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.items::<Self>("messages", self.messages.len());
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_count::<Self>("messages", self.messages.len());
         if self.messages.len() <= limits::SEND_BATCH_MAX {
-            faults.each("messages", &self.messages);
+            violations.check_each("messages", &self.messages);
         }
     }
 }
@@ -39,41 +39,41 @@ impl Validate for SendRequest {
 #[serde(deny_unknown_fields)]
 pub struct OutgoingMessage {
     /// The body as text. The empty text is a body.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub body: Option<String>,
     /// The body as bytes: standard base64 with padding.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub body_base64: Option<Base64>,
     /// What the body is. Default: `text/plain;charset=utf-8`, with `body_base64`
     /// `application/octet-stream`.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub content_type: Option<String>,
     /// Your own words about it: keys of `[A-Za-z0-9._-]{1,128}`, values of at most 1024 bytes.
     #[serde(
         default,
-        deserialize_with = "super::objects::present_texts::<_, { limits::ATTRIBUTES_MAX }>"
+        deserialize_with = "super::objects::non_null_string_map::<_, { limits::ATTRIBUTES_MAX }>"
     )]
     pub attributes: Option<BTreeMap<String, String>>,
     /// Words joined by `.`, by which filters of subscriptions choose.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub routing_key: Option<String>,
     /// Messages of one group are handed out one at a time and in order, where the queue is ordered
     /// by group.
-    #[serde(default, deserialize_with = "present")]
-    pub group: Option<String>,
-    /// Your own name for it: sent again under this name, within the queue's `dedup_seconds`, it
+    #[serde(default, deserialize_with = "non_null")]
+    pub group_id: Option<String>,
+    /// Your own name for it: sent again under this name, within the queue's `dedup_window_seconds`, it
     /// is stored once. Replaces the request's `Idempotency-Key` for this message.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub dedup_id: Option<String>,
     /// Seconds until it is due; at most the queue's retention. Default: the queue's.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<i32>,
     /// When it is due, instead of `delay_seconds`: a repeat under the same key says the same.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub deliver_at: Option<Time>,
     /// Seconds from now after which it is dropped: more than its delay, at most the queue's retention.
     /// Default: the retention, from when it is due.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub ttl_seconds: Option<i32>,
 }
 
@@ -85,32 +85,36 @@ impl Validate for OutgoingMessage {
             "attributes",
             Constraint::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX),
         ),
-        bound("routing_key", Constraint::Words(limits::ROUTING_KEY_CHARS_MAX)),
+        bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
         bound("group", Constraint::Text(1, limits::KEY_CHARS_MAX)),
         bound("dedup_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
         bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64)),
         bound("ttl_seconds", Constraint::Number(1, limits::DELAY_SECONDS_MAX as i64)),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
+    fn validate(&self, violations: &mut Violations) {
         match (&self.body, &self.body_base64) {
             (Some(_), None) | (None, Some(_)) => {}
             (None, None) => {
-                faults.add("body", "either body or body_base64 is required", "required")
+                violations.add("body", "either body or body_base64 is required", "required")
             }
             (Some(_), Some(_)) => {
-                faults.add("body_base64", "either body or body_base64, not both", "conflict");
+                violations.add("body_base64", "either body or body_base64, not both", "conflict");
             }
         }
-        faults.text::<Self>("content_type", self.content_type.as_deref());
-        faults.map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
-        faults.text::<Self>("routing_key", self.routing_key.as_deref());
-        faults.text::<Self>("group", self.group.as_deref());
-        faults.text::<Self>("dedup_id", self.dedup_id.as_deref());
-        faults.number::<Self>("delay_seconds", self.delay_seconds);
-        faults.number::<Self>("ttl_seconds", self.ttl_seconds);
+        violations.check_text::<Self>("content_type", self.content_type.as_deref());
+        violations.check_map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
+        violations.check_text::<Self>("routing_key", self.routing_key.as_deref());
+        violations.check_text::<Self>("group", self.group_id.as_deref());
+        violations.check_text::<Self>("dedup_id", self.dedup_id.as_deref());
+        violations.check_number::<Self>("delay_seconds", self.delay_seconds);
+        violations.check_number::<Self>("ttl_seconds", self.ttl_seconds);
         if self.delay_seconds.is_some() && self.deliver_at.is_some() {
-            faults.add("deliver_at", "either delay_seconds or deliver_at, not both", "conflict");
+            violations.add(
+                "deliver_at",
+                "either delay_seconds or deliver_at, not both",
+                "conflict",
+            );
         }
     }
 }
@@ -126,13 +130,13 @@ impl From<OutgoingMessage> for broker::OutgoingMessage {
             (None, Some(seconds)) => Due::After(seconds),
             (None, None) => Due::Default,
         };
-        let plain = broker::Content::of(body);
+        let defaults = broker::Content::new(body);
         let content = broker::Content {
-            content_type: message.content_type.unwrap_or(plain.content_type),
+            content_type: message.content_type.unwrap_or(defaults.content_type),
             attributes: message.attributes.unwrap_or_default(),
             routing_key: message.routing_key,
-            group: message.group,
-            ..plain
+            group: message.group_id,
+            ..defaults
         };
         Self { content, dedup_id: message.dedup_id, due, ttl_seconds: message.ttl_seconds }
     }
@@ -195,31 +199,31 @@ impl SendResult {
     /// What became of the message at `index`, and the problem when it is not stored.
     #[must_use]
     pub fn new(index: usize, status: SendStatus) -> (Self, Option<Problem>) {
-        let (word, problem) = match status {
+        let (status_name, problem) = match status {
             SendStatus::Stored { id, replicas, is_duplicate } => {
-                let word = if is_duplicate { "duplicate" } else { "stored" };
+                let status_name = if is_duplicate { "duplicate" } else { "stored" };
                 let stored = Self {
                     id: Some(id),
                     replicas: Some(replicas),
-                    ..Self::bare(index, word, false)
+                    ..Self::with_status(index, status_name, false)
                 };
                 return (stored, None);
             }
-            SendStatus::Failed(refusal) => ("failed", Problem::from(refusal)),
+            SendStatus::Failed(error) => ("failed", Problem::from(error)),
             SendStatus::Unknown(detail) => {
-                let outcome = Some(broker::refusal::Outcome::Unknown);
+                let outcome = Some(broker::error::Outcome::Unknown);
                 ("unknown", Problem { detail, ..Problem::not_enough_replicas(outcome) })
             }
         };
         let result = Self {
             code: Some(problem.code.clone()),
             detail: Some(problem.detail.clone()),
-            ..Self::bare(index, word, problem.retryable)
+            ..Self::with_status(index, status_name, problem.retryable)
         };
         (result, Some(problem))
     }
 
-    fn bare(index: usize, status: &str, retryable: bool) -> Self {
+    fn with_status(index: usize, status: &str, retryable: bool) -> Self {
         Self {
             index: i32::try_from(index).unwrap_or(i32::MAX),
             status: status.to_owned(),
@@ -237,20 +241,20 @@ impl SendResult {
 #[serde(deny_unknown_fields)]
 pub struct ReceiveRequest {
     /// Messages wanted; fewer may come. Default: 1.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
     /// Seconds to wait for the first message. Default: 0.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub wait_seconds: Option<i32>,
     /// Seconds of the lease. Default: the queue's.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub lease_seconds: Option<i32>,
     /// Settled before the answer leaves: delivered at most once, without a receipt.
     /// Default: false.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub auto_ack: Option<bool>,
     /// Which messages. Default: `ready`.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub from: Option<ReceiveFrom>,
 }
 
@@ -273,10 +277,10 @@ impl Validate for ReceiveRequest {
         bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64)),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.number::<Self>("max_messages", self.max_messages);
-        faults.number::<Self>("wait_seconds", self.wait_seconds);
-        faults.number::<Self>("lease_seconds", self.lease_seconds);
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_number::<Self>("max_messages", self.max_messages);
+        violations.check_number::<Self>("wait_seconds", self.wait_seconds);
+        violations.check_number::<Self>("lease_seconds", self.lease_seconds);
     }
 }
 
@@ -323,7 +327,7 @@ pub struct ReceivedMessage {
     pub routing_key: Option<String>,
     /// Its group.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub group: Option<String>,
+    pub group_id: Option<String>,
     /// Who sent it: the authenticated name.
     pub sender: String,
     /// When it was sent.
@@ -333,7 +337,7 @@ pub struct ReceivedMessage {
     /// Leases that expired or were released as failed.
     pub failure_count: i32,
     /// Rises with every lease of the message: store it with your result and refuse a lower one.
-    pub fence: i64,
+    pub fencing_token: i64,
     /// When the lease ends, by the node's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_expires_at: Option<Time>,
@@ -355,7 +359,7 @@ pub struct ReceivedMessage {
 #[derive(Debug, Object, Serialize)]
 pub struct DeadLetterInfo {
     /// The queue in which it died.
-    pub queue: String,
+    pub source_queue: String,
     /// `max_failures`: it failed as often as its queue allows. `poison`: a consumer said so.
     /// `expired`: its time was over. More may come.
     pub reason: String,
@@ -363,27 +367,27 @@ pub struct DeadLetterInfo {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
     /// When it died.
-    pub died_at: Time,
+    pub dead_lettered_at: Time,
 }
 
-impl From<broker::Died> for DeadLetterInfo {
-    fn from(letter: broker::Died) -> Self {
-        let reason = match letter.reason {
-            DeathReason::MaxFailures => "max_failures",
-            DeathReason::Poison => "poison",
-            DeathReason::Expired => "expired",
+impl From<broker::DeadLetterInfo> for DeadLetterInfo {
+    fn from(info: broker::DeadLetterInfo) -> Self {
+        let reason = match info.reason {
+            DeadLetterReason::MaxFailures => "max_failures",
+            DeadLetterReason::Poison => "poison",
+            DeadLetterReason::Expired => "expired",
         };
         Self {
-            queue: letter.place,
+            source_queue: info.source,
             reason: reason.to_owned(),
-            detail: letter.detail.map(|detail| detail.0),
-            died_at: Time(letter.died_ms),
+            detail: info.detail.map(|detail| detail.0),
+            dead_lettered_at: Time(info.dead_lettered_ms),
         }
     }
 }
 
 /// A body as text, or else as base64.
-pub(super) fn shown(body: Body) -> (Option<String>, Option<Base64>) {
+pub(super) fn split_body(body: Body) -> (Option<String>, Option<Base64>) {
     match body {
         Body::Text(text) => (Some(text), None),
         Body::Binary(bytes) => (None, Some(Base64(bytes))),
@@ -393,7 +397,7 @@ pub(super) fn shown(body: Body) -> (Option<String>, Option<Base64>) {
 impl From<broker::ReceivedMessage> for ReceivedMessage {
     fn from(message: broker::ReceivedMessage) -> Self {
         let content = message.content;
-        let (body, body_base64) = shown(content.body);
+        let (body, body_base64) = split_body(content.body);
         Self {
             id: message.id,
             receipt: message.receipt,
@@ -405,14 +409,14 @@ impl From<broker::ReceivedMessage> for ReceivedMessage {
             sent_at: Time(message.sent_ms),
             receive_count: message.receive_count,
             failure_count: message.failure_count,
-            fence: message.fence,
+            fencing_token: message.fence,
             lease_expires_at: message.lease_expires_ms.map(Time),
             lease_remaining_ms: message.lease_remaining_ms,
             routing_key: content.routing_key,
-            group: content.group,
+            group_id: content.group,
             topic: content.topic,
             traceparent: content.traceparent,
-            dead_letter: content.died.map(DeadLetterInfo::from),
+            dead_letter: content.dead_letter.map(DeadLetterInfo::from),
         }
     }
 }

@@ -2,7 +2,6 @@
 //! (`BOUNDS`), which both the check and the document use, so that they cannot disagree.
 
 pub mod api_keys;
-pub mod backlogs;
 pub mod browse;
 pub mod grants;
 pub mod layout;
@@ -15,6 +14,7 @@ pub mod scalars;
 pub mod sessions;
 pub mod settings;
 pub mod settlements;
+pub mod stats;
 pub mod subscriptions;
 pub mod topics;
 pub mod users;
@@ -28,7 +28,7 @@ use validate::{Bound, Validate};
 ///
 /// # Errors
 /// When the value is not a `T`; null is none.
-pub fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub fn non_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
@@ -37,31 +37,31 @@ pub fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 /// The bounds of every request's type, with its name in the document.
 #[must_use]
 pub fn bounds() -> Vec<(String, &'static [Bound])> {
-    fn of<T: Validate + Type>() -> (String, &'static [Bound]) {
+    fn entry<T: Validate + Type>() -> (String, &'static [Bound]) {
         (T::name().into_owned(), T::BOUNDS)
     }
     vec![
-        of::<users::Registration>(),
-        of::<users::UserPatch>(),
-        of::<users::UserQuotas>(),
-        of::<sessions::SessionRequest>(),
-        of::<api_keys::ApiKeyRequest>(),
-        of::<grants::GrantRequest>(),
-        of::<subscriptions::SubscriptionConfig>(),
-        of::<subscriptions::SubscriptionFilter>(),
-        of::<messages::SendRequest>(),
-        of::<messages::OutgoingMessage>(),
-        of::<messages::ReceiveRequest>(),
-        of::<browse::RedriveRequest>(),
-        of::<browse::MoveRequest>(),
-        of::<subscriptions::TrialRequest>(),
-        of::<browse::RescheduleRequest>(),
-        of::<settlements::LeaseExtension>(),
-        of::<settlements::ReleaseRequest>(),
-        of::<settlements::SettlementRequest>(),
-        of::<settlements::ExtendItem>(),
-        of::<settlements::ReleaseItem>(),
-        of::<layout::LayoutChangeRequest>(),
+        entry::<users::Registration>(),
+        entry::<users::UserPatch>(),
+        entry::<users::UserQuotas>(),
+        entry::<sessions::SessionRequest>(),
+        entry::<api_keys::ApiKeyRequest>(),
+        entry::<grants::GrantRequest>(),
+        entry::<subscriptions::SubscriptionConfig>(),
+        entry::<subscriptions::SubscriptionFilter>(),
+        entry::<messages::SendRequest>(),
+        entry::<messages::OutgoingMessage>(),
+        entry::<messages::ReceiveRequest>(),
+        entry::<browse::RedriveRequest>(),
+        entry::<browse::MoveRequest>(),
+        entry::<subscriptions::FilterTestRequest>(),
+        entry::<browse::RescheduleRequest>(),
+        entry::<settlements::LeaseExtension>(),
+        entry::<settlements::ReleaseRequest>(),
+        entry::<settlements::SettlementRequest>(),
+        entry::<settlements::ExtendItem>(),
+        entry::<settlements::ReleaseItem>(),
+        entry::<layout::LayoutChangeRequest>(),
     ]
 }
 

@@ -13,8 +13,8 @@ pub struct Strict<T>(pub T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Strict<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Object<T>(PhantomData<T>);
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Object<T> {
+        struct ObjectVisitor<T>(PhantomData<T>);
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for ObjectVisitor<T> {
             type Value = T;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -25,7 +25,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Strict<T> {
                 T::deserialize(MapAccessDeserializer::new(map))
             }
         }
-        deserializer.deserialize_map(Object(PhantomData)).map(Self)
+        deserializer.deserialize_map(ObjectVisitor(PhantomData)).map(Self)
     }
 }
 
@@ -37,7 +37,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Strict<T> {
 pub fn objects<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
-    let items: Vec<Strict<T>> = bounded::<D, Strict<T>, MAX>(deserializer)?;
+    let items: Vec<Strict<T>> = bounded_list::<D, Strict<T>, MAX>(deserializer)?;
     Ok(items.into_iter().map(|item| item.0).collect())
 }
 
@@ -45,7 +45,7 @@ pub fn objects<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>
 ///
 /// # Errors
 /// As [`objects`].
-pub fn present_objects<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+pub fn non_null_objects<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
     deserializer: D,
 ) -> Result<Option<Vec<T>>, D::Error> {
     objects::<D, T, MAX>(deserializer).map(Some)
@@ -55,7 +55,7 @@ pub fn present_objects<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX
 ///
 /// # Errors
 /// When it is no object or no `T`.
-pub fn present_object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub fn non_null_object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     Strict::deserialize(deserializer).map(|object| Some(object.0))
@@ -65,10 +65,10 @@ pub fn present_object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 ///
 /// # Errors
 /// As [`objects`].
-pub fn present_list<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+pub fn non_null_list<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
     deserializer: D,
 ) -> Result<Option<Vec<T>>, D::Error> {
-    bounded::<D, T, MAX>(deserializer).map(Some)
+    bounded_list::<D, T, MAX>(deserializer).map(Some)
 }
 
 /// For maps of texts that may be absent, but not null. Of a map that is too large one entry more than `MAX`
@@ -76,11 +76,11 @@ pub fn present_list<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: u
 ///
 /// # Errors
 /// When it is no map of texts.
-pub fn present_texts<'de, D: Deserializer<'de>, const MAX: usize>(
+pub fn non_null_string_map<'de, D: Deserializer<'de>, const MAX: usize>(
     deserializer: D,
 ) -> Result<Option<BTreeMap<String, String>>, D::Error> {
-    struct Texts<const MAX: usize>;
-    impl<'de, const MAX: usize> Visitor<'de> for Texts<MAX> {
+    struct StringMapVisitor<const MAX: usize>;
+    impl<'de, const MAX: usize> Visitor<'de> for StringMapVisitor<MAX> {
         type Value = BTreeMap<String, String>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -88,23 +88,23 @@ pub fn present_texts<'de, D: Deserializer<'de>, const MAX: usize>(
         }
 
         fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-            let mut texts = BTreeMap::new();
-            while texts.len() <= MAX {
-                let Some((key, value)) = map.next_entry()? else { return Ok(texts) };
-                texts.insert(key, value);
+            let mut entries = BTreeMap::new();
+            while entries.len() <= MAX {
+                let Some((key, value)) = map.next_entry()? else { return Ok(entries) };
+                entries.insert(key, value);
             }
             while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
-            Ok(texts)
+            Ok(entries)
         }
     }
-    deserializer.deserialize_map(Texts::<MAX>).map(Some)
+    deserializer.deserialize_map(StringMapVisitor::<MAX>).map(Some)
 }
 
-fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+fn bounded_list<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
-    struct List<T, const MAX: usize>(PhantomData<T>);
-    impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for List<T, MAX> {
+    struct ListVisitor<T, const MAX: usize>(PhantomData<T>);
+    impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for ListVisitor<T, MAX> {
         type Value = Vec<T>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -123,7 +123,7 @@ fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
             Ok(items)
         }
     }
-    deserializer.deserialize_seq(List::<T, MAX>(PhantomData))
+    deserializer.deserialize_seq(ListVisitor::<T, MAX>(PhantomData))
 }
 
 #[cfg(test)]
@@ -137,20 +137,20 @@ mod tests {
         n: u8,
     }
 
-    fn read(json: &str) -> Result<Vec<Item>, serde_json::Error> {
+    fn parse(json: &str) -> Result<Vec<Item>, serde_json::Error> {
         objects::<_, Item, 2>(&mut serde_json::Deserializer::from_str(json))
     }
 
     #[test]
-    fn an_array_is_no_object() {
-        assert_eq!(read(r#"[{"n":7}]"#).unwrap()[0].n, 7);
-        assert!(read("[[7]]").unwrap_err().to_string().contains("an object"));
-        assert!(read("{}").unwrap_err().to_string().contains("a list"));
+    fn array_is_rejected_as_object() {
+        assert_eq!(parse(r#"[{"n":7}]"#).unwrap()[0].n, 7);
+        assert!(parse("[[7]]").unwrap_err().to_string().contains("an object"));
+        assert!(parse("{}").unwrap_err().to_string().contains("a list"));
     }
 
     #[test]
-    fn of_a_list_that_is_too_long_one_item_too_many_is_kept() {
-        assert_eq!(read("[{},{}]").unwrap().len(), 2);
-        assert_eq!(read("[{},{},{},{},{}]").unwrap().len(), 3);
+    fn oversized_list_is_truncated_to_max_plus_one() {
+        assert_eq!(parse("[{},{}]").unwrap().len(), 2);
+        assert_eq!(parse("[{},{},{},{},{}]").unwrap().len(), 3);
     }
 }

@@ -4,7 +4,7 @@ use super::page;
 use super::scalars::Time;
 use poem_openapi::Object;
 use serde::Serialize;
-use tertulia_base::roster::WorkerState;
+use tertulia_base::tasks::TaskState;
 use tertulia_broker::cluster;
 
 /// The node runs.
@@ -62,7 +62,7 @@ pub struct MemberView {
     /// Its release; empty while that is not known.
     pub version: String,
     /// Queues and topics of which it keeps copies.
-    pub streams: i32,
+    pub replica_count: i32,
     /// Queues and topics of which it may lack what the node that answers has.
     pub under_replicated: i32,
     /// For how many seconds that is so of the oldest of these.
@@ -70,11 +70,11 @@ pub struct MemberView {
     /// `ok`; `low`: its disk will be full soon; `full`: it stores nothing that is sent. More may come.
     pub disk: String,
     /// Queues and topics that it has to keep by the last change of the layout, and has not copied yet.
-    pub streams_to_copy: i32,
+    pub replicas_pending: i32,
     /// How far its clock is ahead of the cluster's; below 0: behind. Small differences are 0.
-    pub clock_ahead_seconds: i64,
+    pub clock_offset_seconds: i64,
     /// Whether damage was found on its disk; its log says what is damaged.
-    pub damaged: bool,
+    pub corrupt: bool,
     /// Queues and topics that its scrubber has yet to read in the current pass; 0 between passes.
     pub scrub_remaining: i32,
     /// When its scrubber last finished reading all its data; absent before the first pass.
@@ -108,15 +108,15 @@ impl From<cluster::NodeState> for MemberView {
             cluster::NodeRole::Draining => "draining",
             cluster::NodeRole::Joining => "joining",
             cluster::NodeRole::Learner => "learner",
-            cluster::NodeRole::Gateway => "gateway",
+            cluster::NodeRole::NonMember => "gateway",
         };
-        let ailments = state.ailments;
-        let disk = match (ailments.is_disk_full, ailments.is_disk_low) {
+        let health = state.health;
+        let disk = match (health.is_disk_full, health.is_disk_low) {
             (true, _) => "full",
             (false, true) => "low",
             (false, false) => "ok",
         };
-        let count = |streams| i32::try_from(streams).unwrap_or(i32::MAX);
+        let to_i32 = |value| i32::try_from(value).unwrap_or(i32::MAX);
         Self {
             node: state.node.to_string(),
             address: state.address,
@@ -124,26 +124,25 @@ impl From<cluster::NodeState> for MemberView {
             state: liveness.to_owned(),
             role: role.to_owned(),
             version: state.version,
-            streams: count(state.streams),
-            under_replicated: count(state.lacking.streams),
-            under_replicated_seconds: i64::try_from(state.lacking.oldest.as_secs())
-                .unwrap_or(i64::MAX),
+            replica_count: to_i32(state.replica_count),
+            under_replicated: to_i32(state.lag.streams),
+            under_replicated_seconds: i64::try_from(state.lag.oldest.as_secs()).unwrap_or(i64::MAX),
             disk: disk.to_owned(),
-            streams_to_copy: count(ailments.streams_to_copy),
-            clock_ahead_seconds: ailments.seconds_ahead,
-            scrub_remaining: count(ailments.scrub_remaining),
-            scrubbed_at: (ailments.last_scrub_ms > 0).then_some(Time(ailments.last_scrub_ms)),
-            damaged: state.replaces.is_some()
-                || ailments.had_damaged_metadata
-                || ailments.damaged_streams > 0
-                || ailments.damaged_messages > 0,
+            replicas_pending: to_i32(health.replicas_pending),
+            clock_offset_seconds: health.clock_offset_seconds,
+            scrub_remaining: to_i32(health.scrub_remaining),
+            scrubbed_at: (health.last_scrub_ms > 0).then_some(Time(health.last_scrub_ms)),
+            corrupt: state.replaces.is_some()
+                || health.had_corrupt_metadata
+                || health.corrupt_streams > 0
+                || health.corrupt_messages > 0,
         }
     }
 }
 
 /// What the node does by itself, again and again, and how that goes.
 #[derive(Debug, Object, Serialize)]
-pub struct WorkerView {
+pub struct TaskView {
     /// What it is for. More may come.
     pub name: String,
     /// `idle`; `busy`; `failing`: its last round met an obstacle, and it goes on trying. More may
@@ -161,12 +160,12 @@ pub struct WorkerView {
 
 page! {
     /// The workers of the node that answers.
-    WorkerPage of WorkerView
+    TaskPage of TaskView
 }
 
-impl From<(String, WorkerState)> for WorkerView {
-    fn from((name, standing): (String, WorkerState)) -> Self {
-        let state = match (standing.is_failing, standing.is_busy) {
+impl From<(String, TaskState)> for TaskView {
+    fn from((name, task): (String, TaskState)) -> Self {
+        let state = match (task.is_failing, task.is_busy) {
             (true, _) => "failing",
             (false, true) => "busy",
             (false, false) => "idle",
@@ -174,9 +173,9 @@ impl From<(String, WorkerState)> for WorkerView {
         Self {
             name,
             state: state.to_owned(),
-            backlog: i64::try_from(standing.backlog).unwrap_or(i64::MAX),
-            last_run_at: standing.last_run_ms.map(Time),
-            last_error: standing.last_error,
+            backlog: i64::try_from(task.backlog).unwrap_or(i64::MAX),
+            last_run_at: task.last_run_ms.map(Time),
+            last_error: task.last_error,
         }
     }
 }

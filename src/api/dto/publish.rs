@@ -42,8 +42,8 @@ pub struct PublishResult {
 impl PublishResponse {
     /// What became of each message, and how many subscriptions get it.
     #[must_use]
-    pub fn new(response: SendResponse, matched: Vec<i32>) -> Self {
-        let result = |(result, matched): (SendResult, i32)| PublishResult {
+    pub fn new(response: SendResponse, matches: Vec<i32>) -> Self {
+        let result = |(result, matches): (SendResult, i32)| PublishResult {
             index: result.index,
             status: result.status,
             id: result.id,
@@ -51,9 +51,9 @@ impl PublishResponse {
             code: result.code,
             detail: result.detail,
             retryable: result.retryable,
-            matched_subscriptions: matched,
+            matched_subscriptions: matches,
         };
-        let results = response.results.into_iter().zip(matched).map(result).collect();
+        let results = response.results.into_iter().zip(matches).map(result).collect();
         Self { results, failed_count: response.failed_count }
     }
 }

@@ -1,11 +1,11 @@
 //! Queues.
 
 use super::browse::QueueStats;
-use super::grants::{Right, rights};
+use super::grants::{Permission, sorted_permissions};
 use super::page;
 use super::scalars::Time;
 use super::settings::Settings;
-use super::validate::{Faults, Validate};
+use super::validate::{Validate, Violations};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use tertulia_broker::{self as broker, Broker, Caller, Entry, QueueChange};
@@ -23,8 +23,8 @@ pub struct QueueConfig {
 impl Validate for QueueConfig {
     const MAY_BE_ABSENT: bool = true;
 
-    fn validate(&self, faults: &mut Faults) {
-        self.settings.validate(faults);
+    fn validate(&self, violations: &mut Violations) {
+        self.settings.validate(violations);
     }
 }
 
@@ -45,7 +45,7 @@ pub struct QueueView {
     /// Names this version of the queue, for `If-Match`.
     pub etag: String,
     /// What you may do with it.
-    pub my_rights: Vec<Right>,
+    pub my_permissions: Vec<Permission>,
     /// Its settings, every field present: may be sent back as they are.
     pub config: QueueConfig,
     /// How many messages it has; in lists only when asked for.
@@ -53,7 +53,7 @@ pub struct QueueView {
     pub stats: Option<QueueStats>,
     /// The subscriptions that deliver into it; absent when there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub linked_from: Option<Vec<LinkView>>,
+    pub source_subscriptions: Option<Vec<LinkView>>,
 }
 
 /// A subscription that delivers into the queue.
@@ -68,22 +68,22 @@ pub struct LinkView {
 impl QueueView {
     /// A queue as its caller may see it.
     #[must_use]
-    pub fn new(broker: &Broker, by: &Caller, entry: Entry<Queue>) -> Self {
+    pub fn new(broker: &Broker, caller: &Caller, entry: Entry<Queue>) -> Self {
         let queue = &entry.value;
         let links = broker.objects.links_into(entry.record.generation).into_iter();
         let links: Vec<_> =
             links.map(|(topic, subscription)| LinkView { topic, subscription }).collect();
         Self {
-            linked_from: (!links.is_empty()).then_some(links),
+            source_subscriptions: (!links.is_empty()).then_some(links),
             // An owner who is gone while his queues are being deleted has no name any more.
             owner: broker.access.user_name(queue.owner).unwrap_or_default(),
-            state: if queue.ending == record::Ending::Drain { "draining" } else { "live" }
+            state: if queue.deletion == record::DeletionState::Drain { "draining" } else { "live" }
                 .to_owned(),
             created_at: Time(queue.created_ms),
             updated_at: Time(queue.updated_ms),
             etag: broker::etag(&entry.record),
-            my_rights: rights(broker.access.rights_on(by, queue)),
-            config: QueueConfig { settings: Settings::of(&queue.config) },
+            my_permissions: sorted_permissions(broker.access.permissions_on(caller, queue)),
+            config: QueueConfig { settings: Settings::from_config(&queue.config) },
             name: entry.name,
             stats: None,
         }
@@ -114,5 +114,5 @@ pub enum DeletionMode {
     /// Sends are refused; the queue is deleted when the last message is settled.
     Drain,
     /// The queue is deleted only if it is empty, leased messages counted.
-    Refuse,
+    IfEmpty,
 }

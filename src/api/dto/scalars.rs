@@ -61,18 +61,18 @@ impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let nanos = i128::from(self.0) * 1_000_000;
         // Beyond the year 9999 there is nothing to show but its end.
-        let end = OffsetDateTime::new_utc(time::Date::MAX, time::Time::MIDNIGHT);
-        let at = OffsetDateTime::from_unix_timestamp_nanos(nanos).unwrap_or(end);
+        let max_date = OffsetDateTime::new_utc(time::Date::MAX, time::Time::MIDNIGHT);
+        let datetime = OffsetDateTime::from_unix_timestamp_nanos(nanos).unwrap_or(max_date);
         write!(
             f,
             "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}.{:03}Z",
-            at.year(),
-            u8::from(at.month()),
-            at.day(),
-            at.hour(),
-            at.minute(),
-            at.second(),
-            at.millisecond()
+            datetime.year(),
+            u8::from(datetime.month()),
+            datetime.day(),
+            datetime.hour(),
+            datetime.minute(),
+            datetime.second(),
+            datetime.millisecond()
         )
     }
 }
@@ -86,12 +86,12 @@ impl Serialize for Time {
 impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = Cow::<str>::deserialize(deserializer)?;
-        let at = OffsetDateTime::parse(&text, &Rfc3339).ok();
+        let datetime = OffsetDateTime::parse(&text, &Rfc3339).ok();
         // All times before 1970 are the past.
-        let ms = at.map(|at| at.unix_timestamp_nanos().max(0) / 1_000_000);
+        let ms = datetime.map(|datetime| datetime.unix_timestamp_nanos().max(0) / 1_000_000);
         let ms = ms.and_then(|ms| u64::try_from(ms).ok());
-        let expected = || D::Error::custom("a time like 2026-01-02T03:04:05.678Z is expected");
-        ms.map(Self).ok_or_else(expected)
+        let invalid_time = || D::Error::custom("a time like 2026-01-02T03:04:05.678Z is expected");
+        ms.map(Self).ok_or_else(invalid_time)
     }
 }
 
@@ -109,8 +109,8 @@ impl Serialize for Base64 {
 
 impl<'de> Deserialize<'de> for Base64 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
-        impl Visitor<'_> for Text {
+        struct Base64Visitor;
+        impl Visitor<'_> for Base64Visitor {
             type Value = Base64;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -124,7 +124,7 @@ impl<'de> Deserialize<'de> for Base64 {
                 Ok(Base64(bytes.into()))
             }
         }
-        deserializer.deserialize_str(Text)
+        deserializer.deserialize_str(Base64Visitor)
     }
 }
 
@@ -178,12 +178,12 @@ mod tests {
         assert_eq!(time.to_string(), text);
         assert_eq!(Time(0).to_string(), "1970-01-01T00:00:00.000Z");
         assert_eq!(Time(u64::MAX).to_string(), "9999-12-31T00:00:00.000Z");
-        let moved: Time = serde_json::from_str("\"2026-01-02T04:04:05.678+01:00\"").unwrap();
-        assert_eq!(moved, time);
-        let early: Time = serde_json::from_str("\"1969-07-20T20:17:40Z\"").unwrap();
-        assert_eq!(early, Time(0));
-        for wrong in ["\"\"", "\"2026-01-02\"", "\"2026-13-02T03:04:05Z\"", "null", "5"] {
-            assert!(serde_json::from_str::<Time>(wrong).is_err(), "{wrong}");
+        let with_offset: Time = serde_json::from_str("\"2026-01-02T04:04:05.678+01:00\"").unwrap();
+        assert_eq!(with_offset, time);
+        let before_epoch: Time = serde_json::from_str("\"1969-07-20T20:17:40Z\"").unwrap();
+        assert_eq!(before_epoch, Time(0));
+        for invalid in ["\"\"", "\"2026-01-02\"", "\"2026-13-02T03:04:05Z\"", "null", "5"] {
+            assert!(serde_json::from_str::<Time>(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -192,8 +192,8 @@ mod tests {
         let bytes: Base64 = serde_json::from_str("\"AP8=\"").unwrap();
         assert_eq!(bytes.0.as_ref(), [0, 255]);
         assert_eq!(serde_json::to_string(&bytes).unwrap(), "\"AP8=\"");
-        for wrong in ["\"AP8\"", "\"A_-=\"", "\"A P8=\"", "1", "null"] {
-            assert!(serde_json::from_str::<Base64>(wrong).is_err(), "{wrong}");
+        for invalid in ["\"AP8\"", "\"A_-=\"", "\"A P8=\"", "1", "null"] {
+            assert!(serde_json::from_str::<Base64>(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Sessions.
 
 use super::scalars::{Secret, Time};
-use super::validate::{Bound, Constraint, Faults, Validate, bound};
-use super::{page, present};
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
+use super::{non_null, page};
 use poem_openapi::Object;
 use serde::{Deserialize, Serialize};
 use tertulia_base::ids::SessionId;
@@ -22,17 +22,17 @@ pub struct SessionRequest {
     /// The user's password.
     pub password: Secret,
     /// Seconds until the session ends by itself. Default: 43200 (12 hours).
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub ttl_seconds: Option<i32>,
     /// Whether the session is valid only from the address that logs in. Default: false.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub bind_ip: Option<bool>,
 }
 
 impl SessionRequest {
     /// How long the session shall live, in seconds.
     #[must_use]
-    pub fn ttl(&self) -> i32 {
+    pub fn ttl_or_default(&self) -> i32 {
         self.ttl_seconds.unwrap_or(limits::SESSION_SECONDS_DEFAULT)
     }
 }
@@ -48,10 +48,10 @@ impl Validate for SessionRequest {
         ),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.text::<Self>("username", Some(&self.username));
-        faults.text::<Self>("password", Some(self.password.as_str()));
-        faults.number::<Self>("ttl_seconds", self.ttl_seconds);
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("username", Some(&self.username));
+        violations.check_text::<Self>("password", Some(self.password.as_str()));
+        violations.check_number::<Self>("ttl_seconds", self.ttl_seconds);
     }
 }
 
@@ -69,12 +69,12 @@ pub struct SessionCreated {
 }
 
 impl From<NewSession> for SessionCreated {
-    fn from(new: NewSession) -> Self {
+    fn from(created: NewSession) -> Self {
         Self {
-            token: Secret::new(new.token.as_str()),
-            session_id: new.session.id.to_string(),
-            username: new.user_name,
-            expires_at: Time(new.session.expires_ms),
+            token: Secret::new(created.token.as_str()),
+            session_id: created.session.id.to_string(),
+            username: created.user_name,
+            expires_at: Time(created.session.expires_ms),
         }
     }
 }

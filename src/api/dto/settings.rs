@@ -1,6 +1,6 @@
 //! The JSON form and the OpenAPI schemas of settings, driven by the table in [`tertulia_protocol::settings`].
 
-use super::validate::{Constraint, Faults};
+use super::validate::{Constraint, Violations};
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::json;
@@ -23,14 +23,14 @@ pub struct Settings<C>(pub C);
 
 impl<C: Change> Settings<C> {
     /// The current settings of an object, for a response.
-    pub fn of(config: &C::Config) -> Self {
+    pub fn from_config(config: &C::Config) -> Self {
         Self(C::from_config(config))
     }
 
     /// Adds an error for each invalid value.
-    pub fn validate(&self, faults: &mut Faults) {
+    pub fn validate(&self, violations: &mut Violations) {
         for violation in self.0.validate().err().unwrap_or_default() {
-            faults.add(violation.field, violation.message, violation.code);
+            violations.add(violation.field, violation.message, violation.code);
         }
     }
 
@@ -48,26 +48,26 @@ impl<C: Change> Settings<C> {
         if self.0.get(setting.tag).is_some() {
             return Err(Error::duplicate_field(setting.name));
         }
-        self.0.set(setting.tag, map.next_value_seed(ValueOf(setting))?);
+        self.0.set(setting.tag, map.next_value_seed(ValueSeed(setting))?);
         Ok(())
     }
 }
 
 /// Deserializes a value of the type that a setting has.
-struct ValueOf(&'static Setting);
+struct ValueSeed(&'static Setting);
 
-impl<'de> serde::de::DeserializeSeed<'de> for ValueOf {
+impl<'de> serde::de::DeserializeSeed<'de> for ValueSeed {
     type Value = Value;
 
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         Ok(match self.0.kind {
             Kind::Integer { .. } if self.0.bits == 32 => {
-                Value::Integer(i32::deserialize(from)?.into())
+                Value::Integer(i32::deserialize(deserializer)?.into())
             }
-            Kind::Integer { .. } => Value::Integer(i64::deserialize(from)?),
-            Kind::Boolean => Value::Boolean(bool::deserialize(from)?),
-            Kind::QueueName => Value::Text(String::deserialize(from)?),
-            Kind::Choice { values, .. } => match String::deserialize(from)? {
+            Kind::Integer { .. } => Value::Integer(i64::deserialize(deserializer)?),
+            Kind::Boolean => Value::Boolean(bool::deserialize(deserializer)?),
+            Kind::QueueName => Value::Text(String::deserialize(deserializer)?),
+            Kind::Choice { values, .. } => match String::deserialize(deserializer)? {
                 text if values.contains(&text.as_str()) => Value::Text(text),
                 text => return Err(Error::unknown_variant(&text, values)),
             },
@@ -76,9 +76,9 @@ impl<'de> serde::de::DeserializeSeed<'de> for ValueOf {
 }
 
 impl<'de, C: Change> Deserialize<'de> for Settings<C> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Fields<C>(PhantomData<C>);
-        impl<'de, C: Change> Visitor<'de> for Fields<C> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct SettingsVisitor<C>(PhantomData<C>);
+        impl<'de, C: Change> Visitor<'de> for SettingsVisitor<C> {
             type Value = Settings<C>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -93,13 +93,15 @@ impl<'de, C: Change> Deserialize<'de> for Settings<C> {
                 Ok(settings)
             }
         }
-        from.deserialize_map(Fields(PhantomData))
+        deserializer.deserialize_map(SettingsVisitor(PhantomData))
     }
 }
 
 impl<C: Change> Serialize for Settings<C> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_map(self.0.values().into_iter().map(|(it, value)| (it.name, to_json(value))))
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(
+            self.0.values().into_iter().map(|(setting, value)| (setting.name, to_json(value))),
+        )
     }
 }
 
@@ -116,7 +118,7 @@ fn to_json(value: Value) -> serde_json::Value {
 pub fn constraint(setting: &Setting) -> Option<Constraint> {
     match setting.kind {
         Kind::Integer { min, max, .. } => Some(Constraint::Number(min, max)),
-        Kind::QueueName => Some(Constraint::QueueOrNone),
+        Kind::QueueName => Some(Constraint::QueueNameOrEmpty),
         Kind::Boolean | Kind::Choice { .. } => None,
     }
 }

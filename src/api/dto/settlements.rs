@@ -1,15 +1,15 @@
 //! The end of a lease: acknowledged, extended, released; one by one or many at once.
 
-use super::objects::{present_list, present_objects};
-use super::present;
+use super::non_null;
+use super::objects::{non_null_list, non_null_objects};
 use super::scalars::Time;
-use super::validate::{Bound, Constraint, Faults, Validate, bound};
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use crate::problem::Problem;
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use tertulia_base::limits;
-use tertulia_broker::refusal::{Outcome, Refusal};
-use tertulia_broker::{Action, ExtendedLease, Reason, Settlement, Verdict};
+use tertulia_broker::error::{BrokerError, Outcome};
+use tertulia_broker::{Action, ExtendedLease, Reason, SettleStatus, Settlement};
 
 /// Seconds of a lease.
 const LEASE_SECONDS: Constraint = Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64);
@@ -31,8 +31,8 @@ pub struct LeaseExtension {
 impl Validate for LeaseExtension {
     const BOUNDS: &'static [Bound] = &[bound("lease_seconds", LEASE_SECONDS)];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.number::<Self>("lease_seconds", Some(self.lease_seconds));
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_number::<Self>("lease_seconds", Some(self.lease_seconds));
     }
 }
 
@@ -46,7 +46,7 @@ pub struct LeaseView {
     /// The same in milliseconds from the answer.
     pub lease_remaining_ms: i32,
     /// Rises with every lease of the message.
-    pub fence: i64,
+    pub fencing_token: i64,
 }
 
 impl LeaseView {
@@ -57,7 +57,7 @@ impl LeaseView {
             receipt,
             lease_expires_at: Time(lease.expires_ms),
             lease_remaining_ms: lease.remaining_ms,
-            fence: lease.fence,
+            fencing_token: lease.fence,
         }
     }
 }
@@ -69,7 +69,7 @@ impl LeaseView {
 pub enum ReleaseOutcome {
     /// Nothing was tried: it goes behind the messages that are ready, and no failure is counted.
     #[default]
-    HandedBack,
+    Requeue,
     /// It was tried and failed: a failure is counted, and it pauses.
     Failed,
     /// It will never succeed: it is a dead letter at once.
@@ -81,15 +81,15 @@ pub enum ReleaseOutcome {
 #[serde(deny_unknown_fields)]
 pub struct ReleaseRequest {
     /// How it went. Default: `handed_back`.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub outcome: Option<ReleaseOutcome>,
     /// Seconds until it is due again; at most the queue's retention. Default: 0; after `failed`
     /// the queue's back-off.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<i32>,
     /// Why, for people: at most 1024 characters. After `failed` and `poison` it is kept, sealed, and
     /// shown as `detail` of the dead letter, if the message dies.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub reason: Option<String>,
 }
 
@@ -98,22 +98,22 @@ impl Validate for ReleaseRequest {
     const BOUNDS: &'static [Bound] =
         &[bound("delay_seconds", DELAY_SECONDS), bound("reason", REASON)];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.number::<Self>("delay_seconds", self.delay_seconds);
-        faults.text::<Self>("reason", self.reason.as_deref());
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_number::<Self>("delay_seconds", self.delay_seconds);
+        violations.check_text::<Self>("reason", self.reason.as_deref());
     }
 }
 
 /// A release, as the broker is asked for it.
 #[must_use]
-pub fn release(
+pub fn release_settlement(
     receipt: String,
     outcome: Option<ReleaseOutcome>,
     delay_seconds: Option<i32>,
     reason: Option<String>,
 ) -> Settlement {
     let outcome = match outcome.unwrap_or_default() {
-        ReleaseOutcome::HandedBack => tertulia_broker::ReleaseOutcome::HandedBack,
+        ReleaseOutcome::Requeue => tertulia_broker::ReleaseOutcome::Requeue,
         ReleaseOutcome::Failed => tertulia_broker::ReleaseOutcome::Failed,
         ReleaseOutcome::Poison => tertulia_broker::ReleaseOutcome::Poison,
     };
@@ -122,7 +122,7 @@ pub fn release(
 }
 
 /// Receipts in one list.
-const MAX: usize = limits::SETTLEMENT_BATCH_MAX;
+const BATCH_MAX: usize = limits::SETTLEMENT_BATCH_MAX;
 
 /// Many leases to settle: 1 to 1000 receipts. One that is named twice is judged twice, in the order
 /// `ack`, `extend`, `release`.
@@ -130,13 +130,13 @@ const MAX: usize = limits::SETTLEMENT_BATCH_MAX;
 #[serde(deny_unknown_fields)]
 pub struct SettlementRequest {
     /// Receipts to acknowledge.
-    #[serde(default, deserialize_with = "present_list::<_, _, MAX>")]
+    #[serde(default, deserialize_with = "non_null_list::<_, _, BATCH_MAX>")]
     pub ack: Option<Vec<String>>,
     /// Leases to extend.
-    #[serde(default, deserialize_with = "present_objects::<_, _, MAX>")]
+    #[serde(default, deserialize_with = "non_null_objects::<_, _, BATCH_MAX>")]
     pub extend: Option<Vec<ExtendItem>>,
     /// Leases to give back.
-    #[serde(default, deserialize_with = "present_objects::<_, _, MAX>")]
+    #[serde(default, deserialize_with = "non_null_objects::<_, _, BATCH_MAX>")]
     pub release: Option<Vec<ReleaseItem>>,
 }
 
@@ -154,9 +154,9 @@ impl Validate for ExtendItem {
     const BOUNDS: &'static [Bound] =
         &[bound("receipt", RECEIPT), bound("lease_seconds", LEASE_SECONDS)];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.text::<Self>("receipt", Some(&self.receipt));
-        faults.number::<Self>("lease_seconds", Some(self.lease_seconds));
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("receipt", Some(&self.receipt));
+        violations.check_number::<Self>("lease_seconds", Some(self.lease_seconds));
     }
 }
 
@@ -167,15 +167,15 @@ pub struct ReleaseItem {
     /// Its receipt.
     pub receipt: String,
     /// How it went. Default: `handed_back`.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub outcome: Option<ReleaseOutcome>,
     /// Seconds until it is due again; at most the queue's retention. Default: 0; after `failed`
     /// the queue's back-off.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<i32>,
     /// Why, for people: at most 1024 characters. After `failed` and `poison` it is kept, sealed, and
     /// shown as `detail` of the dead letter, if the message dies.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub reason: Option<String>,
 }
 
@@ -186,10 +186,10 @@ impl Validate for ReleaseItem {
         bound("reason", REASON),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.text::<Self>("receipt", Some(&self.receipt));
-        faults.number::<Self>("delay_seconds", self.delay_seconds);
-        faults.text::<Self>("reason", self.reason.as_deref());
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("receipt", Some(&self.receipt));
+        violations.check_number::<Self>("delay_seconds", self.delay_seconds);
+        violations.check_text::<Self>("reason", self.reason.as_deref());
     }
 }
 
@@ -198,26 +198,26 @@ const BATCH: Constraint = Constraint::Items(0, limits::SETTLEMENT_BATCH_MAX);
 impl Validate for SettlementRequest {
     const MAY_BE_ABSENT: bool = true;
     const BOUNDS: &'static [Bound] = &[
-        bound("ack", Constraint::Texts(limits::SETTLEMENT_BATCH_MAX, limits::RECEIPT_CHARS_MAX)),
+        bound("ack", Constraint::TextList(limits::SETTLEMENT_BATCH_MAX, limits::RECEIPT_CHARS_MAX)),
         bound("extend", BATCH),
         bound("release", BATCH),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
+    fn validate(&self, violations: &mut Violations) {
         let count = self.receipts().count();
         if !(1..=limits::SETTLEMENT_BATCH_MAX).contains(&count) {
             let message = format!("1 to {} receipts in all", limits::SETTLEMENT_BATCH_MAX);
             let field = if self.ack.is_some() || count == 0 { "ack" } else { "extend" };
-            return faults.add(field, message, "length");
+            return violations.add(field, message, "length");
         }
         for (index, receipt) in self.ack.iter().flatten().enumerate() {
             if !(1..=limits::RECEIPT_CHARS_MAX).contains(&receipt.len()) {
                 let message = format!("1 to {} characters", limits::RECEIPT_CHARS_MAX);
-                faults.add(&format!("ack[{index}]"), message, "length");
+                violations.add(&format!("ack[{index}]"), message, "length");
             }
         }
-        faults.each("extend", self.extend.as_deref().unwrap_or_default());
-        faults.each("release", self.release.as_deref().unwrap_or_default());
+        violations.check_each("extend", self.extend.as_deref().unwrap_or_default());
+        violations.check_each("release", self.release.as_deref().unwrap_or_default());
     }
 }
 
@@ -234,8 +234,8 @@ impl SettlementRequest {
 
     /// The places of the verdicts to come, and what to ask of the broker, in the same order.
     #[must_use]
-    pub fn split(self) -> (Vec<ReceiptPosition>, Vec<Settlement>) {
-        let places = self
+    pub fn into_parts(self) -> (Vec<ReceiptPosition>, Vec<Settlement>) {
+        let positions = self
             .receipts()
             .map(|(action, index, receipt)| ReceiptPosition {
                 action,
@@ -250,9 +250,10 @@ impl SettlementRequest {
             Settlement::new(item.receipt, Action::Extend { lease_seconds: item.lease_seconds })
         });
         let releases = self.release.into_iter().flatten();
-        let releases = releases
-            .map(|item| release(item.receipt, item.outcome, item.delay_seconds, item.reason));
-        (places, acks.chain(extends).chain(releases).collect())
+        let releases = releases.map(|item| {
+            release_settlement(item.receipt, item.outcome, item.delay_seconds, item.reason)
+        });
+        (positions, acks.chain(extends).chain(releases).collect())
     }
 }
 
@@ -282,7 +283,7 @@ pub enum SettlementAction {
 impl SettlementAction {
     /// The list's name.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Ack => "ack",
             Self::Extend => "extend",
@@ -330,28 +331,30 @@ pub struct SettlementResult {
 ///
 /// # Errors
 /// The word and the problem of a verdict that is not `done`.
-pub fn judge(verdict: Verdict) -> Result<Option<ExtendedLease>, (&'static str, Problem)> {
-    match verdict {
-        Verdict::Done { lease } => Ok(lease),
-        Verdict::Lost => Err(("lost", Refusal::LeaseLost.into())),
-        Verdict::Invalid => Err(("invalid", Refusal::ReceiptInvalid.into())),
-        Verdict::Unknown => Err(("unknown", Problem::not_enough_replicas(Some(Outcome::Unknown)))),
-        Verdict::Refused(refusal) => Err(("refused", refusal.into())),
+pub fn classify(outcome: SettleStatus) -> Result<Option<ExtendedLease>, (&'static str, Problem)> {
+    match outcome {
+        SettleStatus::Done { lease } => Ok(lease),
+        SettleStatus::Lost => Err(("lost", BrokerError::LeaseLost.into())),
+        SettleStatus::Invalid => Err(("invalid", BrokerError::InvalidReceipt.into())),
+        SettleStatus::Unknown => {
+            Err(("unknown", Problem::not_enough_replicas(Some(Outcome::Unknown))))
+        }
+        SettleStatus::Rejected(error) => Err(("refused", error.into())),
     }
 }
 
 impl SettlementResult {
     /// The verdict on the receipt at a place, and the problem when it is not done.
     #[must_use]
-    pub fn new(place: ReceiptPosition, verdict: Verdict) -> (Self, Option<Problem>) {
-        let (status, lease, problem) = match judge(verdict) {
+    pub fn new(position: ReceiptPosition, outcome: SettleStatus) -> (Self, Option<Problem>) {
+        let (status, lease, problem) = match classify(outcome) {
             Ok(lease) => ("done", lease, None),
-            Err((word, problem)) => (word, None, Some(problem)),
+            Err((status, problem)) => (status, None, Some(problem)),
         };
         let result = Self {
-            action: place.action,
-            index: i32::try_from(place.index).unwrap_or(i32::MAX),
-            receipt: place.receipt,
+            action: position.action,
+            index: i32::try_from(position.index).unwrap_or(i32::MAX),
+            receipt: position.receipt,
             status: status.to_owned(),
             lease_expires_at: lease.as_ref().map(|lease| Time(lease.expires_ms)),
             lease_remaining_ms: lease.as_ref().map(|lease| lease.remaining_ms),

@@ -1,18 +1,18 @@
 //! Subscriptions.
 
 use super::browse::QueueStats;
-use super::objects::{Strict, present_object};
+use super::objects::{Strict, non_null_object};
 use super::scalars::Time;
 use super::settings::Settings;
-use super::validate::{Bound, Constraint, Faults, Validate, bound};
-use super::{page, present};
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
+use super::{non_null, page};
 use poem_openapi::{Enum, Object};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use tertulia_base::limits;
-use tertulia_broker::objects::subscriptions::trial::Trial;
+use tertulia_broker::objects::subscriptions::filter_test::FilterTest;
 use tertulia_broker::{self as broker, Broker, Entry, SubscriptionChange};
 use tertulia_protocol::message::envelope::is_attribute_key;
 use tertulia_protocol::record::{self, Subscription};
@@ -40,8 +40,8 @@ pub struct SubscriptionConfig {
 
 // Not derived: with `flatten`, serde cannot reject unknown fields or name the field that has the wrong type.
 impl<'de> Deserialize<'de> for SubscriptionConfig {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_map(Self::default())
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
     }
 }
 
@@ -54,13 +54,13 @@ impl<'de> Visitor<'de> for SubscriptionConfig {
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
         while let Some(name) = map.next_key::<String>()? {
-            let repeated = match name.as_str() {
+            let duplicate = match name.as_str() {
                 "filter" => self.filter.replace(map.next_value::<Strict<_>>()?.0).map(|_| "filter"),
                 "start" => self.start.replace(map.next_value()?).map(|_| "start"),
                 "deliver_to" => self.deliver_to.replace(map.next_value()?).map(|_| "deliver_to"),
                 _ => self.settings.read_field(&name, &mut map).map(|()| None)?,
             };
-            if let Some(field) = repeated {
+            if let Some(field) = duplicate {
                 return Err(serde::de::Error::duplicate_field(field));
             }
         }
@@ -70,12 +70,12 @@ impl<'de> Visitor<'de> for SubscriptionConfig {
 
 impl Validate for SubscriptionConfig {
     const MAY_BE_ABSENT: bool = true;
-    const BOUNDS: &'static [Bound] = &[bound("deliver_to", Constraint::Queue)];
+    const BOUNDS: &'static [Bound] = &[bound("deliver_to", Constraint::QueueName)];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.inside("filter", self.filter.as_ref());
-        faults.text::<Self>("deliver_to", self.deliver_to.as_deref());
-        self.settings.validate(faults);
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_nested("filter", self.filter.as_ref());
+        violations.check_text::<Self>("deliver_to", self.deliver_to.as_deref());
+        self.settings.validate(violations);
     }
 }
 
@@ -85,12 +85,12 @@ impl Validate for SubscriptionConfig {
 pub struct SubscriptionFilter {
     /// Up to 16 words joined by `.`: `*` stands for exactly one word, `#` for any number. Default: any
     /// routing key, or none.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub routing_key: Option<String>,
     /// Attributes that a message must have, with these values. Default: none.
     #[serde(
         default,
-        deserialize_with = "super::objects::present_texts::<_, { limits::ATTRIBUTES_MAX }>"
+        deserialize_with = "super::objects::non_null_string_map::<_, { limits::ATTRIBUTES_MAX }>"
     )]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attributes: Option<BTreeMap<String, String>>,
@@ -105,49 +105,49 @@ impl Validate for SubscriptionFilter {
         ),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.text::<Self>("routing_key", self.routing_key.as_deref());
-        faults.map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("routing_key", self.routing_key.as_deref());
+        violations.check_map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
     }
 }
 
 /// A message as filters see it, and a filter to try it against.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TrialRequest {
+pub struct FilterTestRequest {
     /// The message's routing key. Default: none.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub routing_key: Option<String>,
     /// The message's attributes. Default: none.
     #[serde(
         default,
-        deserialize_with = "super::objects::present_texts::<_, { limits::ATTRIBUTES_MAX }>"
+        deserialize_with = "super::objects::non_null_string_map::<_, { limits::ATTRIBUTES_MAX }>"
     )]
     pub attributes: Option<BTreeMap<String, String>>,
     /// A filter that no subscription needs to have yet.
-    #[serde(default, deserialize_with = "present_object")]
+    #[serde(default, deserialize_with = "non_null_object")]
     pub filter: Option<SubscriptionFilter>,
 }
 
-impl Validate for TrialRequest {
+impl Validate for FilterTestRequest {
     const MAY_BE_ABSENT: bool = true;
     const BOUNDS: &'static [Bound] = &[
-        bound("routing_key", Constraint::Words(limits::ROUTING_KEY_CHARS_MAX)),
+        bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
         bound(
             "attributes",
             Constraint::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX),
         ),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.text::<Self>("routing_key", self.routing_key.as_deref());
-        faults.map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
-        faults.inside("filter", self.filter.as_ref());
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("routing_key", self.routing_key.as_deref());
+        violations.check_map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
+        violations.check_nested("filter", self.filter.as_ref());
     }
 }
 
-impl From<TrialRequest> for Trial {
-    fn from(TrialRequest { routing_key, attributes, filter }: TrialRequest) -> Self {
+impl From<FilterTestRequest> for FilterTest {
+    fn from(FilterTestRequest { routing_key, attributes, filter }: FilterTestRequest) -> Self {
         Self {
             routing_key,
             attributes: attributes.unwrap_or_default(),
@@ -158,7 +158,7 @@ impl From<TrialRequest> for Trial {
 
 /// The filters that the message of a trial passes.
 #[derive(Debug, Object, Serialize)]
-pub struct TrialResult {
+pub struct FilterTestResult {
     /// The subscriptions that would get the message, of those that you may see.
     pub subscriptions: Vec<String>,
     /// Whether the message passes the request's `filter`; absent without one.
@@ -214,7 +214,7 @@ impl From<Subscription> for SubscriptionConfig {
                 record::Start::Earliest => SubscriptionStart::Earliest,
             }),
             deliver_to: subscription.deliver_to.map(|target| target.name),
-            settings: Settings::of(&subscription.config),
+            settings: Settings::from_config(&subscription.config),
         }
     }
 }
@@ -252,7 +252,7 @@ impl SubscriptionView {
     #[must_use]
     pub fn new(broker: &Broker, topic: &str, entry: Entry<Subscription>) -> Self {
         let subscription = entry.value;
-        let suspension = broker.objects.suspension_in(topic, &subscription);
+        let suspension = broker.objects.suspension_reason_by_name(topic, &subscription);
         Self {
             topic: topic.to_owned(),
             name: entry.name,

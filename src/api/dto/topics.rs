@@ -1,10 +1,10 @@
 //! Topics.
 
-use super::grants::{Right, rights};
+use super::grants::{Permission, sorted_permissions};
 use super::page;
 use super::scalars::Time;
 use super::settings::Settings;
-use super::validate::{Faults, Validate};
+use super::validate::{Validate, Violations};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use tertulia_broker::{self as broker, Broker, Caller, Entry, TopicChange};
@@ -22,8 +22,8 @@ pub struct TopicConfig {
 impl Validate for TopicConfig {
     const MAY_BE_ABSENT: bool = true;
 
-    fn validate(&self, faults: &mut Faults) {
-        self.settings.validate(faults);
+    fn validate(&self, violations: &mut Violations) {
+        self.settings.validate(violations);
     }
 }
 
@@ -41,7 +41,7 @@ pub struct TopicView {
     /// Names this version of the topic, for `If-Match`.
     pub etag: String,
     /// What you may do with it.
-    pub my_rights: Vec<Right>,
+    pub my_permissions: Vec<Permission>,
     /// Its settings, every field present: may be sent back as they are.
     pub config: TopicConfig,
     /// How many subscriptions it has, also those that you may not see.
@@ -72,7 +72,7 @@ impl From<broker::messages::stats::TopicStats> for TopicStats {
 impl TopicView {
     /// A topic as its caller may see it.
     #[must_use]
-    pub fn new(broker: &Broker, by: &Caller, entry: Entry<Topic>) -> Self {
+    pub fn new(broker: &Broker, caller: &Caller, entry: Entry<Topic>) -> Self {
         let topic = &entry.value;
         let count = broker.objects.count_subscriptions(&entry.record);
         Self {
@@ -81,8 +81,8 @@ impl TopicView {
             created_at: Time(topic.created_ms),
             updated_at: Time(topic.updated_ms),
             etag: broker::etag(&entry.record),
-            my_rights: rights(broker.access.rights_on(by, topic)),
-            config: TopicConfig { settings: Settings::of(&topic.config) },
+            my_permissions: sorted_permissions(broker.access.permissions_on(caller, topic)),
+            config: TopicConfig { settings: Settings::from_config(&topic.config) },
             subscription_count: i32::try_from(count).unwrap_or(i32::MAX),
             name: entry.name,
             stats: None,
@@ -112,5 +112,5 @@ pub enum TopicDeletionMode {
     /// What its subscriptions had not settled is gone at once and for good.
     Discard,
     /// The topic is deleted only if no message is left.
-    Refuse,
+    IfEmpty,
 }

@@ -1,9 +1,9 @@
 //! Users.
 
-use super::objects::present_object;
+use super::objects::non_null_object;
 use super::scalars::{Secret, Time};
-use super::validate::{Bound, Constraint, Faults, Validate, bound};
-use super::{page, present};
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
+use super::{non_null, page};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use tertulia_base::limits::QUOTA_MAX;
@@ -34,17 +34,17 @@ pub struct Registration {
     pub password: Secret,
     /// For the first administrator: the text of the file `setup-token` in the data folder of any node.
     /// Not needed on the machine of a node that listens on a loopback address.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub setup_token: Option<Secret>,
 }
 
 impl Validate for Registration {
     const BOUNDS: &'static [Bound] =
-        &[bound("username", Constraint::Name), bound("password", PASSWORD)];
+        &[bound("username", Constraint::UserName), bound("password", PASSWORD)];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.text::<Self>("username", Some(&self.username));
-        faults.text::<Self>("password", Some(self.password.as_str()));
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("username", Some(&self.username));
+        violations.check_text::<Self>("password", Some(self.password.as_str()));
     }
 }
 
@@ -54,22 +54,22 @@ impl Validate for Registration {
 #[serde(deny_unknown_fields)]
 pub struct UserPatch {
     /// The new password: 8 to 128 characters, and not the name.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub password: Option<Secret>,
     /// The password until now; administrators changing others do without it.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub current_password: Option<Secret>,
     /// All roles from now on (administrators only).
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub roles: Option<Vec<Role>>,
     /// Whether no credential of the user is accepted (administrators only).
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub disabled: Option<bool>,
     /// With a new password: the user's API keys stay valid. Default: false.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "non_null")]
     pub keep_api_keys: Option<bool>,
     /// New quotas (administrators only). An absent one stays, and 0 removes one.
-    #[serde(default, deserialize_with = "present_object")]
+    #[serde(default, deserialize_with = "non_null_object")]
     pub quotas: Option<UserQuotas>,
 }
 
@@ -79,16 +79,16 @@ pub struct UserPatch {
 #[serde(deny_unknown_fields)]
 pub struct UserQuotas {
     /// Messages in all queues and topics that the user owns, whoever has sent them.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub messages: Option<i64>,
     /// Bytes of these messages.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub bytes: Option<i64>,
     /// Queues and topics that the user owns.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub queues: Option<i64>,
     /// Requests and WebSocket frames in a second, at each node.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<i64>,
 }
 
@@ -98,9 +98,9 @@ impl UserQuotas {
         [self.messages, self.bytes, self.queues, self.requests_per_second]
     }
 
-    fn of(quotas: &Quotas) -> Self {
+    fn from_record(quotas: &Quotas) -> Self {
         let [messages, bytes, queues, requests_per_second] =
-            Quota::ALL.map(|quota| quota.of(quotas).map(whole));
+            Quota::ALL.map(|quota| quota.limit_in(quotas).map(to_i64));
         Self { messages, bytes, queues, requests_per_second }
     }
 }
@@ -113,9 +113,9 @@ impl Validate for UserQuotas {
         bound("requests_per_second", QUOTA),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
+    fn validate(&self, violations: &mut Violations) {
         for (quota, value) in Quota::ALL.into_iter().zip(self.values()) {
-            faults.number::<Self>(quota.name(), value);
+            violations.check_number::<Self>(quota.name(), value);
         }
     }
 }
@@ -133,11 +133,11 @@ pub struct UserUsage {
 
 impl From<broker::Usage> for UserUsage {
     fn from(broker::Usage { messages, bytes, queues }: broker::Usage) -> Self {
-        Self { messages: whole(messages), bytes: whole(bytes), queues: whole(queues) }
+        Self { messages: to_i64(messages), bytes: to_i64(bytes), queues: to_i64(queues) }
     }
 }
 
-fn whole(number: u64) -> i64 {
+fn to_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
@@ -149,23 +149,26 @@ impl Validate for UserPatch {
         bound("roles", Constraint::Items(0, 1)),
     ];
 
-    fn validate(&self, faults: &mut Faults) {
-        faults.text::<Self>("password", self.password.as_ref().map(Secret::as_str));
-        faults.text::<Self>("current_password", self.current_password.as_ref().map(Secret::as_str));
-        faults.items::<Self>("roles", self.roles.as_ref().map_or(0, Vec::len));
-        faults.inside("quotas", self.quotas.as_ref());
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("password", self.password.as_ref().map(Secret::as_str));
+        violations.check_text::<Self>(
+            "current_password",
+            self.current_password.as_ref().map(Secret::as_str),
+        );
+        violations.check_count::<Self>("roles", self.roles.as_ref().map_or(0, Vec::len));
+        violations.check_nested("quotas", self.quotas.as_ref());
     }
 }
 
 impl From<UserPatch> for broker::UserPatch {
     fn from(patch: UserPatch) -> Self {
-        let text = |secret: Secret| secret.as_str().to_owned();
+        let to_plaintext = |secret: Secret| secret.as_str().to_owned();
         Self {
-            password: patch.password.map(text),
-            current_password: patch.current_password.map(text),
+            password: patch.password.map(to_plaintext),
+            current_password: patch.current_password.map(to_plaintext),
             admin: patch.roles.map(|roles| roles.contains(&Role::Admin)),
             disabled: patch.disabled,
-            keeps_api_keys: patch.keep_api_keys.unwrap_or(false),
+            keep_api_keys: patch.keep_api_keys.unwrap_or(false),
             quotas: patch
                 .quotas
                 .map(|it| QuotaChange(it.values().map(|it| it.map(i64::unsigned_abs)))),
@@ -203,7 +206,8 @@ impl From<Entry<User>> for UserView {
             username: entry.name,
             roles: if user.admin { vec![Role::Admin] } else { Vec::new() },
             disabled: user.disabled,
-            quotas: (user.quotas != Quotas::default()).then(|| UserQuotas::of(&user.quotas)),
+            quotas: (user.quotas != Quotas::default())
+                .then(|| UserQuotas::from_record(&user.quotas)),
             usage: None,
             created_at: Time(user.created_ms),
             updated_at: Time(user.updated_ms),
@@ -221,9 +225,9 @@ page!(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
-pub enum Owned {
+pub enum OwnedResources {
     /// The user is not deleted while there are any.
-    Refuse,
+    Fail,
     /// They are deleted with the user.
     Delete,
     /// They go to `new_owner`.

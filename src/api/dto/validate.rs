@@ -5,19 +5,19 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::{NAME_PATTERN, QueueName, UserName};
-use tertulia_broker::refusal::Fault;
+use tertulia_broker::error::FieldViolation;
 
 /// The pattern of texts that may stand in a header.
 pub const PRINTABLE_PATTERN: &str = "^[ -~]*$";
 /// The pattern of words joined by dots.
-pub const WORDS_PATTERN: &str = "^[^.]+(\\.[^.]+)*$";
+pub const ROUTING_KEY_PATTERN: &str = "^[^.]+(\\.[^.]+)*$";
 /// The pattern of bytes: standard base64 with padding, and no bits left over.
 pub const BASE64_PATTERN: &str =
     "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
 /// The pattern of a node's id.
 pub const NODE_PATTERN: &str = "^[0-9a-f]{16}$";
 /// Faults told of, at most: enough to mend a request, too few to fill an answer.
-const FAULTS_MAX: usize = 20;
+const VIOLATIONS_MAX: usize = 20;
 
 /// What a field may be.
 #[derive(Clone, Copy, Debug)]
@@ -31,15 +31,15 @@ pub enum Constraint {
     /// A text of so many characters, none of them a control character.
     Line(usize, usize),
     /// Words joined by dots, of so many characters in all at most.
-    Words(usize),
+    RoutingKey(usize),
     /// A user's name.
-    Name,
+    UserName,
     /// A queue's name.
-    Queue,
+    QueueName,
     /// A queue's name; the empty text stands for none.
-    QueueOrNone,
+    QueueNameOrEmpty,
     /// A node's id.
-    Node,
+    NodeId,
     /// Bytes, as their type reads them.
     Base64,
     /// A list of so many items.
@@ -47,7 +47,7 @@ pub enum Constraint {
     /// The same, each once.
     Distinct(usize, usize),
     /// A list of at most so many texts, each of 1 to so many characters.
-    Texts(usize, usize),
+    TextList(usize, usize),
     /// A map of at most so many entries, with values of at most so many bytes.
     Map(usize, usize),
 }
@@ -58,13 +58,13 @@ pub struct Bound {
     /// The field.
     pub field: &'static str,
     /// The rule.
-    pub rule: Constraint,
+    pub constraint: Constraint,
 }
 
 /// Shorthand for a row of `BOUNDS`.
 #[must_use]
-pub const fn bound(field: &'static str, rule: Constraint) -> Bound {
-    Bound { field, rule }
+pub const fn bound(field: &'static str, constraint: Constraint) -> Bound {
+    Bound { field, constraint }
 }
 
 /// A request's type that knows its bounds.
@@ -75,60 +75,65 @@ pub trait Validate: Sized + Send {
     const BOUNDS: &'static [Bound] = &[];
 
     /// Collects what is wrong.
-    fn validate(&self, faults: &mut Faults);
+    fn validate(&self, violations: &mut Violations);
 }
 
 /// What is wrong with a request, so far.
 #[derive(Default)]
-pub struct Faults {
+pub struct Violations {
     prefix: String,
-    found: Vec<Fault>,
+    errors: Vec<FieldViolation>,
 }
 
-impl Faults {
+impl Violations {
     /// The problem, if anything is wrong.
     ///
     /// # Errors
     /// 422 `validation` with the faults.
     pub fn into_result(self) -> Result<(), Problem> {
-        if self.found.is_empty() { Ok(()) } else { Err(Problem::faults(self.found)) }
+        if self.errors.is_empty() { Ok(()) } else { Err(Problem::from_violations(self.errors)) }
     }
 
     /// Adds a fault of a field.
     pub fn add(&mut self, field: &str, message: impl Into<String>, code: &'static str) {
-        if self.found.len() < FAULTS_MAX {
+        if self.errors.len() < VIOLATIONS_MAX {
             let field = format!("{}{field}", self.prefix);
-            self.found.push(Fault { field, message: message.into(), code });
+            self.errors.push(FieldViolation { field, message: message.into(), code });
         }
     }
 
     /// Checks the items of a list.
-    pub fn each<T: Validate>(&mut self, field: &str, items: &[T]) {
-        let outer = self.prefix.len();
+    pub fn check_each<T: Validate>(&mut self, field: &str, items: &[T]) {
+        let prefix_len = self.prefix.len();
         for (index, item) in items.iter().enumerate() {
-            if self.found.len() >= FAULTS_MAX {
+            if self.errors.len() >= VIOLATIONS_MAX {
                 return;
             }
             use std::fmt::Write as _;
             let _ = write!(self.prefix, "{field}[{index}].");
             item.validate(self);
-            self.prefix.truncate(outer);
+            self.prefix.truncate(prefix_len);
         }
     }
 
     /// Checks an object inside, if given.
-    pub fn inside<T: Validate>(&mut self, field: &str, object: Option<&T>) {
+    pub fn check_nested<T: Validate>(&mut self, field: &str, object: Option<&T>) {
         let Some(object) = object else { return };
-        let outer = self.prefix.len();
+        let prefix_len = self.prefix.len();
         self.prefix.push_str(field);
         self.prefix.push('.');
         object.validate(self);
-        self.prefix.truncate(outer);
+        self.prefix.truncate(prefix_len);
     }
 
     /// Checks a number of `T`, if given.
-    pub fn number<T: Validate>(&mut self, field: &'static str, value: Option<impl Into<i64>>) {
-        let (Some(value), Constraint::Number(min, max)) = (value.map(Into::into), rule::<T>(field))
+    pub fn check_number<T: Validate>(
+        &mut self,
+        field: &'static str,
+        value: Option<impl Into<i64>>,
+    ) {
+        let (Some(value), Constraint::Number(min, max)) =
+            (value.map(Into::into), constraint_for::<T>(field))
         else {
             return;
         };
@@ -138,38 +143,38 @@ impl Faults {
     }
 
     /// Checks a text of `T`, if given.
-    pub fn text<T: Validate>(&mut self, field: &'static str, value: Option<&str>) {
+    pub fn check_text<T: Validate>(&mut self, field: &'static str, value: Option<&str>) {
         let Some(value) = value else { return };
-        match rule::<T>(field) {
-            Constraint::Name => {
+        match constraint_for::<T>(field) {
+            Constraint::UserName => {
                 if let Err(error) = UserName::parse(value) {
                     self.add(field, error.to_string(), "name");
                 }
             }
-            Constraint::QueueOrNone if value.is_empty() => {}
-            Constraint::Queue | Constraint::QueueOrNone => {
+            Constraint::QueueNameOrEmpty if value.is_empty() => {}
+            Constraint::QueueName | Constraint::QueueNameOrEmpty => {
                 if let Err(error) = QueueName::parse(value) {
                     self.add(field, error.to_string(), "name");
                 }
             }
-            Constraint::Node if NodeId::parse(value).is_none() => {
+            Constraint::NodeId if NodeId::parse(value).is_none() => {
                 self.add(field, "a node's id has 16 digits, 0-9 and a-f", "pattern");
             }
-            Constraint::Text(min, max) => self.length(field, value.chars().count(), min, max),
+            Constraint::Text(min, max) => self.check_length(field, value.chars().count(), min, max),
             Constraint::Printable(min, max) => {
-                self.length(field, value.chars().count(), min, max);
+                self.check_length(field, value.chars().count(), min, max);
                 if !value.bytes().all(|b| matches!(b, b' '..=b'~')) {
                     self.add(field, "printable ASCII characters only", "pattern");
                 }
             }
             Constraint::Line(min, max) => {
-                self.length(field, value.chars().count(), min, max);
+                self.check_length(field, value.chars().count(), min, max);
                 if value.chars().any(char::is_control) {
                     self.add(field, "no control characters", "pattern");
                 }
             }
-            Constraint::Words(max) => {
-                self.length(field, value.chars().count(), 1, max);
+            Constraint::RoutingKey(max) => {
+                self.check_length(field, value.chars().count(), 1, max);
                 if value.split('.').any(str::is_empty) {
                     self.add(field, "words joined by single dots", "pattern");
                 }
@@ -178,15 +183,16 @@ impl Faults {
         }
     }
 
-    fn length(&mut self, field: &str, length: usize, min: usize, max: usize) {
+    fn check_length(&mut self, field: &str, length: usize, min: usize, max: usize) {
         if !(min..=max).contains(&length) {
             self.add(field, format!("{min} to {max} characters"), "length");
         }
     }
 
     /// Checks how many items a list of `T` has.
-    pub fn items<T: Validate>(&mut self, field: &'static str, count: usize) {
-        let (Constraint::Items(min, max) | Constraint::Distinct(min, max)) = rule::<T>(field)
+    pub fn check_count<T: Validate>(&mut self, field: &'static str, count: usize) {
+        let (Constraint::Items(min, max) | Constraint::Distinct(min, max)) =
+            constraint_for::<T>(field)
         else {
             return;
         };
@@ -196,42 +202,44 @@ impl Faults {
     }
 
     /// Checks a list of `T` in which nothing comes twice.
-    pub fn distinct<T: Validate>(&mut self, field: &'static str, items: &[impl Ord]) {
-        self.items::<T>(field, items.len());
+    pub fn check_distinct<T: Validate>(&mut self, field: &'static str, items: &[impl Ord]) {
+        self.check_count::<T>(field, items.len());
         if items.iter().collect::<BTreeSet<_>>().len() < items.len() {
             self.add(field, "each once", "repeated");
         }
     }
 
     /// Checks a map of `T`, if given.
-    pub fn map<T: Validate>(
+    pub fn check_map<T: Validate>(
         &mut self,
         field: &'static str,
         value: Option<&BTreeMap<String, String>>,
-        is_key: fn(&str) -> bool,
+        is_valid_key: fn(&str) -> bool,
     ) {
-        let (Some(map), Constraint::Map(entries, bytes)) = (value, rule::<T>(field)) else {
+        let (Some(map), Constraint::Map(max_entries, max_bytes)) =
+            (value, constraint_for::<T>(field))
+        else {
             return;
         };
-        if map.len() > entries {
-            self.add(field, format!("at most {entries} entries"), "length");
+        if map.len() > max_entries {
+            self.add(field, format!("at most {max_entries} entries"), "length");
         }
         for (key, value) in map {
-            if !is_key(key) {
-                let head: String = key.chars().take(40).collect();
-                let message = format!("{head:?} is no key: 1 to 128 of A-Z a-z 0-9 . _ -");
+            if !is_valid_key(key) {
+                let key_prefix: String = key.chars().take(40).collect();
+                let message = format!("{key_prefix:?} is no key: 1 to 128 of A-Z a-z 0-9 . _ -");
                 self.add(field, message, "key");
-            } else if value.len() > bytes {
-                self.add(&format!("{field}.{key}"), format!("at most {bytes} bytes"), "length");
+            } else if value.len() > max_bytes {
+                self.add(&format!("{field}.{key}"), format!("at most {max_bytes} bytes"), "length");
             }
         }
     }
 }
 
 /// The rule of a field.
-fn rule<T: Validate>(field: &str) -> Constraint {
+fn constraint_for<T: Validate>(field: &str) -> Constraint {
     let bound = T::BOUNDS.iter().find(|bound| bound.field == field);
-    bound.expect("a checked field is in BOUNDS").rule
+    bound.expect("a checked field is in BOUNDS").constraint
 }
 
 impl Constraint {
@@ -249,22 +257,22 @@ impl Constraint {
                 ("maxLength", max.into()),
                 ("pattern", PRINTABLE_PATTERN.into()),
             ],
-            Self::Words(max) => vec![
+            Self::RoutingKey(max) => vec![
                 ("minLength", 1.into()),
                 ("maxLength", max.into()),
-                ("pattern", WORDS_PATTERN.into()),
+                ("pattern", ROUTING_KEY_PATTERN.into()),
             ],
-            Self::Name => vec![
+            Self::UserName => vec![
                 ("minLength", 1.into()),
                 ("maxLength", 128.into()),
                 ("pattern", NAME_PATTERN.into()),
             ],
-            Self::Queue => Self::Name.keywords(),
-            Self::QueueOrNone => vec![
+            Self::QueueName => Self::UserName.keywords(),
+            Self::QueueNameOrEmpty => vec![
                 ("maxLength", 128.into()),
                 ("pattern", format!("^({})?$", NAME_PATTERN.trim_matches(['^', '$'])).into()),
             ],
-            Self::Node => vec![("pattern", NODE_PATTERN.into())],
+            Self::NodeId => vec![("pattern", NODE_PATTERN.into())],
             Self::Base64 => vec![("pattern", BASE64_PATTERN.into())],
             Self::Items(min, max) => vec![("minItems", min.into()), ("maxItems", max.into())],
             Self::Distinct(min, max) => vec![
@@ -272,11 +280,11 @@ impl Constraint {
                 ("maxItems", max.into()),
                 ("uniqueItems", true.into()),
             ],
-            Self::Texts(items, most) => vec![
-                ("maxItems", items.into()),
-                ("items", json!({ "type": "string", "minLength": 1, "maxLength": most })),
+            Self::TextList(max_items, max_chars) => vec![
+                ("maxItems", max_items.into()),
+                ("items", json!({ "type": "string", "minLength": 1, "maxLength": max_chars })),
             ],
-            Self::Map(entries, _) => vec![("maxProperties", entries.into())],
+            Self::Map(max_entries, _) => vec![("maxProperties", max_entries.into())],
         }
     }
 }

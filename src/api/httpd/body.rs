@@ -3,7 +3,7 @@
 //! a while, because a socket closed over unread bytes takes the answer with it.
 
 use super::gzip;
-use super::upgraded::Upgrades;
+use super::upgrade::Upgrades;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use poem::error::ResponseError;
@@ -13,9 +13,9 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::env::Spawn;
 use tertulia_base::limits;
 use tertulia_base::memory::{Account, MemoryFull, Reservation};
-use tertulia_base::seams::Spawn;
 
 /// The body is larger than this listener takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,16 +27,16 @@ pub struct BodyTooLarge {
 
 /// The body was not there in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the request body did not arrive within {} s", .within.as_secs())]
+#[error("the request body did not arrive within {} s", .timeout.as_secs())]
 pub struct BodyTimeout {
     /// The time it had.
-    pub within: Duration,
+    pub timeout: Duration,
 }
 
 /// The body ended early or was framed wrongly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the request body broke off")]
-pub struct BodyBroken;
+pub struct BodyIncomplete;
 
 /// The client's memory quota cannot hold the body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,7 +61,7 @@ impl ResponseError for BodyMemoryFull {
     }
 }
 
-impl ResponseError for BodyBroken {
+impl ResponseError for BodyIncomplete {
     fn status(&self) -> StatusCode {
         StatusCode::BAD_REQUEST
     }
@@ -73,20 +73,20 @@ pub struct BodyOptions {
     /// Bytes of one body.
     pub body_bytes_max: usize,
     /// Time for one body.
-    pub body_time: Duration,
+    pub read_timeout: Duration,
     /// Bytes of a refused body that are read and thrown away.
     pub discard_bytes_max: usize,
     /// Time for which a refused body is read and thrown away.
-    pub discard_time: Duration,
+    pub discard_timeout: Duration,
 }
 
 impl Default for BodyOptions {
     fn default() -> Self {
         Self {
             body_bytes_max: limits::BODY_BYTES_MAX,
-            body_time: limits::BODY_TIME,
+            read_timeout: limits::BODY_TIMEOUT,
             discard_bytes_max: limits::BODY_DISCARD_BYTES_MAX,
-            discard_time: limits::BODY_DISCARD_TIME,
+            discard_timeout: limits::BODY_DISCARD_TIMEOUT,
         }
     }
 }
@@ -106,23 +106,23 @@ impl BodyReader {
     }
 
     /// Replaces a request's body with its bytes; returns what they are charged to `account`. Without an account the
-    /// body is empty. `own_max`: a tighter bound for this request's route, in bytes.
+    /// body is empty. `route_limit`: a tighter bound for this request's route, in bytes.
     ///
     /// # Errors
     /// One of this file's.
-    pub async fn fill(
+    pub async fn buffer_body(
         &self,
         request: &mut Request,
         account: Option<&Account>,
-        own_max: Option<usize>,
+        route_limit: Option<usize>,
     ) -> poem::Result<Option<Reservation>> {
         let body = request.take_body();
-        let Some(mut held) = account.filter(|_| !body.is_empty()).map(Account::empty) else {
+        let Some(mut reservation) = account.filter(|_| !body.is_empty()).map(Account::empty) else {
             return Ok(None);
         };
-        let limit = self.options.body_bytes_max.min(own_max.unwrap_or(usize::MAX));
-        let read = self.read(request, body, limit, &mut held).await;
-        read.map(|()| Some(held)).map_err(BodyRefusal::into_error)
+        let limit = self.options.body_bytes_max.min(route_limit.unwrap_or(usize::MAX));
+        let result = self.read(request, body, limit, &mut reservation).await;
+        result.map(|()| Some(reservation)).map_err(BodyError::into_error)
     }
 
     async fn read(
@@ -130,8 +130,8 @@ impl BodyReader {
         request: &mut Request,
         body: Body,
         limit: usize,
-        held: &mut Reservation,
-    ) -> Result<(), BodyRefusal> {
+        reservation: &mut Reservation,
+    ) -> Result<(), BodyError> {
         let mut frames: BodyFrames = Box::pin(body.into_bytes_stream());
         let declared = declared_bytes(request);
         if declared.is_some_and(|bytes| bytes > limit) {
@@ -139,25 +139,25 @@ impl BodyReader {
             if !request.headers().contains_key(header::EXPECT) {
                 self.discard(request, frames);
             }
-            return Err(BodyRefusal::TooLarge(BodyTooLarge { limit }));
+            return Err(BodyError::TooLarge(BodyTooLarge { limit }));
         }
-        let within = self.options.body_time;
-        let reading = collect(&mut frames, declared, limit, held);
-        let outcome = match tokio::time::timeout(within, reading).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(BodyRefusal::Timeout(BodyTimeout { within })),
+        let timeout = self.options.read_timeout;
+        let read_body = collect(&mut frames, declared, limit, reservation);
+        let result = match tokio::time::timeout(timeout, read_body).await {
+            Ok(result) => result,
+            Err(_) => Err(BodyError::Timeout(BodyTimeout { timeout })),
         };
-        match outcome {
-            Ok(bytes) if !bytes.is_empty() && gzip::is_packed(request)? => {
+        match result {
+            Ok(bytes) if !bytes.is_empty() && gzip::is_compressed(request)? => {
                 // Boxed: few bodies are packed, and all requests would carry the size of this future.
-                request.set_body(Box::pin(gzip::unpack(&bytes, limit, held)).await?);
+                request.set_body(Box::pin(gzip::decompress(&bytes, limit, reservation)).await?);
             }
             Ok(bytes) => request.set_body(bytes),
-            Err(refusal) => {
-                if matches!(refusal, BodyRefusal::TooLarge(_) | BodyRefusal::Full) {
+            Err(error) => {
+                if matches!(error, BodyError::TooLarge(_) | BodyError::MemoryFull) {
                     self.discard(request, frames);
                 }
-                return Err(refusal);
+                return Err(error);
             }
         }
         Ok(())
@@ -165,11 +165,11 @@ impl BodyReader {
 
     /// Reads on beside the answer, within bounds, so that the client gets to read the answer.
     fn discard(&self, request: &Request, frames: BodyFrames) {
-        let reading = throw_away(frames, self.options);
+        let drain_body = drain(frames, self.options);
         match request.data::<Upgrades>() {
             // In HTTP/1.1 the connection has to know that these bytes are no head.
-            Some(connection) => connection.serve(reading),
-            None => self.spawn.task(Box::pin(reading)),
+            Some(connection) => connection.serve(drain_body),
+            None => self.spawn.task(Box::pin(drain_body)),
         }
     }
 }
@@ -177,20 +177,20 @@ impl BodyReader {
 /// Reads the body of a request that is refused and throws it away: a socket that is closed over unread
 /// bytes takes the answer with it.
 pub async fn discard(body: Body) {
-    throw_away(Box::pin(body.into_bytes_stream()), BodyOptions::default()).await;
+    drain(Box::pin(body.into_bytes_stream()), BodyOptions::default()).await;
 }
 
-async fn throw_away(mut frames: BodyFrames, options: BodyOptions) {
-    let mut left = options.discard_bytes_max;
-    let reading = async {
+async fn drain(mut frames: BodyFrames, options: BodyOptions) {
+    let mut remaining = options.discard_bytes_max;
+    let read_all = async {
         while let Some(Ok(frame)) = frames.next().await {
-            match left.checked_sub(frame.len()) {
-                Some(rest) => left = rest,
+            match remaining.checked_sub(frame.len()) {
+                Some(new_remaining) => remaining = new_remaining,
                 None => return,
             }
         }
     };
-    let _ = tokio::time::timeout(options.discard_time, reading).await;
+    let _ = tokio::time::timeout(options.discard_timeout, read_all).await;
 }
 
 type BodyFrames = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>;
@@ -207,52 +207,54 @@ async fn collect(
     frames: &mut BodyFrames,
     declared: Option<usize>,
     limit: usize,
-    held: &mut Reservation,
-) -> Result<Bytes, BodyRefusal> {
-    let most = declared.unwrap_or(limit).min(limit);
+    reservation: &mut Reservation,
+) -> Result<Bytes, BodyError> {
+    let max_capacity = declared.unwrap_or(limit).min(limit);
     let mut body = Vec::new();
     while let Some(frame) = frames.next().await {
-        let frame = frame.map_err(|_| BodyRefusal::Broken)?;
+        let frame = frame.map_err(|_| BodyError::Incomplete)?;
         let needed = body.len() + frame.len();
         if needed > limit {
-            return Err(BodyRefusal::TooLarge(BodyTooLarge { limit }));
+            return Err(BodyError::TooLarge(BodyTooLarge { limit }));
         }
         if needed > body.capacity() {
-            let capacity = (body.capacity() * 2).min(most).max(needed);
-            held.grow_to(capacity).map_err(|MemoryFull| BodyRefusal::Full)?;
+            let capacity = (body.capacity() * 2).min(max_capacity).max(needed);
+            reservation.grow_to(capacity).map_err(|MemoryFull| BodyError::MemoryFull)?;
             body.reserve_exact(capacity - body.len());
         }
         body.extend_from_slice(&frame);
     }
-    held.grow_to(limits::BODY_COST * body.len()).map_err(|MemoryFull| BodyRefusal::Full)?;
+    reservation
+        .grow_to(limits::BODY_COST_FACTOR * body.len())
+        .map_err(|MemoryFull| BodyError::MemoryFull)?;
     Ok(Bytes::from(body))
 }
 
 /// Why a body is not taken.
-pub(super) enum BodyRefusal {
+pub(super) enum BodyError {
     TooLarge(BodyTooLarge),
     Timeout(BodyTimeout),
-    Full,
-    Broken,
-    OtherCoding,
-    NoGzip,
+    MemoryFull,
+    Incomplete,
+    UnsupportedEncoding,
+    InvalidGzip,
 }
 
-impl BodyRefusal {
+impl BodyError {
     fn into_error(self) -> poem::Error {
         let (reason, error) = match self {
             Self::TooLarge(e) => ("body_too_large", e.into()),
             Self::Timeout(e) => ("body_timeout", e.into()),
-            Self::Full => ("memory_full", BodyMemoryFull(MemoryFull).into()),
-            Self::Broken => ("body_broken", BodyBroken.into()),
-            Self::OtherCoding => {
+            Self::MemoryFull => ("memory_full", BodyMemoryFull(MemoryFull).into()),
+            Self::Incomplete => ("body_broken", BodyIncomplete.into()),
+            Self::UnsupportedEncoding => {
                 let detail = "Content-Encoding: send the body plain, or as gzip";
                 (
                     "body_broken",
                     poem::Error::from_string(detail, StatusCode::UNSUPPORTED_MEDIA_TYPE),
                 )
             }
-            Self::NoGzip => {
+            Self::InvalidGzip => {
                 let detail = "Content-Encoding says gzip, and the body is no whole gzip stream";
                 ("body_broken", poem::Error::from_string(detail, StatusCode::BAD_REQUEST))
             }
@@ -268,107 +270,112 @@ mod tests {
     use super::*;
     use poem::Endpoint;
     use poem::endpoint::make;
+    use tertulia_base::env::SystemSpawn;
     use tertulia_base::memory::Memory;
-    use tertulia_base::seams::SystemSpawn;
 
-    fn small() -> BodyOptions {
+    fn small_limit() -> BodyOptions {
         BodyOptions { body_bytes_max: 4_096, ..BodyOptions::default() }
     }
 
-    fn charged_to(memory: &Memory, body: Body) -> Request {
-        Request::builder().extension(memory.of_stranger([192, 0, 2, 1].into())).body(body)
+    fn charged_request(memory: &Memory, body: Body) -> Request {
+        Request::builder().extension(memory.anonymous_account([192, 0, 2, 1].into())).body(body)
     }
 
     fn chunks(chunks: Vec<io::Result<&'static [u8]>>) -> Body {
         Body::from_bytes_stream(futures_util::stream::iter(chunks))
     }
 
-    fn chunked(all: Vec<io::Result<&'static [u8]>>) -> Request {
-        charged_to(&Memory::default(), chunks(all))
+    fn chunked(parts: Vec<io::Result<&'static [u8]>>) -> Request {
+        charged_request(&Memory::default(), chunks(parts))
     }
 
-    fn echo(read: &BodyReader) -> impl Endpoint<Output = Vec<u8>> + use<> {
-        let read = read.clone();
+    fn echo(reader: &BodyReader) -> impl Endpoint<Output = Vec<u8>> + use<> {
+        let reader = reader.clone();
         make(move |mut request: Request| {
-            let (read, account) = (read.clone(), request.data::<Account>().cloned());
+            let (reader, account) = (reader.clone(), request.data::<Account>().cloned());
             async move {
-                let _held = read.fill(&mut request, account.as_ref(), None).await?;
+                let _reservation = reader.buffer_body(&mut request, account.as_ref(), None).await?;
                 Ok::<_, poem::Error>(request.into_body().into_vec().await?)
             }
         })
     }
 
     #[tokio::test]
-    async fn bodies_arrive_whole_and_their_memory_comes_back() {
-        let read = BodyReader::new(small(), Arc::new(SystemSpawn));
-        let (app, memory) = (echo(&read), Memory::default());
+    async fn body_is_read_completely_and_memory_is_released() {
+        let reader = BodyReader::new(small_limit(), Arc::new(SystemSpawn));
+        let (app, memory) = (echo(&reader), Memory::default());
         for _ in 0..5 {
             let body = chunks(vec![Ok(&[1; 4_000]), Ok(&[2; 90]), Ok(&[3; 6])]);
-            let request = charged_to(&memory, body);
+            let request = charged_request(&memory, body);
             let body = app.call(request).await.unwrap();
             assert_eq!((body.len(), body[0], body[4_000], body[4_095]), (4_096, 1, 2, 3));
         }
-        assert_eq!(memory.taken(), 0);
+        assert_eq!(memory.used_bytes(), 0);
     }
 
     #[tokio::test]
-    async fn chunks_are_counted_while_they_are_read() {
-        let app = echo(&BodyReader::new(small(), Arc::new(SystemSpawn)));
+    async fn size_limit_applies_to_chunked_body() {
+        let app = echo(&BodyReader::new(small_limit(), Arc::new(SystemSpawn)));
         let error = app.call(chunked(vec![Ok(&[1; 4_096]), Ok(&[1; 1])])).await.unwrap_err();
         assert_eq!(error.downcast_ref(), Some(&BodyTooLarge { limit: 4_096 }));
         assert_eq!(error.status(), StatusCode::PAYLOAD_TOO_LARGE);
     }
 
     #[tokio::test]
-    async fn a_body_that_breaks_off_is_broken() {
-        let app = echo(&BodyReader::new(small(), Arc::new(SystemSpawn)));
+    async fn truncated_body_is_rejected() {
+        let app = echo(&BodyReader::new(small_limit(), Arc::new(SystemSpawn)));
         let reset = Err(io::ErrorKind::ConnectionReset.into());
         let error = app.call(chunked(vec![Ok(b"a"), reset])).await.unwrap_err();
-        assert_eq!(error.downcast_ref(), Some(&BodyBroken));
+        assert_eq!(error.downcast_ref(), Some(&BodyIncomplete));
         assert_eq!(error.status(), StatusCode::BAD_REQUEST);
     }
 
     #[tokio::test]
-    async fn a_body_that_does_not_come_is_not_waited_for() {
-        let within = Duration::from_millis(20);
-        let read =
-            BodyReader::new(BodyOptions { body_time: within, ..small() }, Arc::new(SystemSpawn));
-        let silent = futures_util::stream::pending::<io::Result<Bytes>>();
-        let request = charged_to(&Memory::default(), Body::from_bytes_stream(silent));
-        let error = echo(&read).call(request).await.unwrap_err();
-        assert_eq!(error.downcast_ref(), Some(&BodyTimeout { within }));
+    async fn stalled_body_times_out() {
+        let timeout = Duration::from_millis(20);
+        let reader = BodyReader::new(
+            BodyOptions { read_timeout: timeout, ..small_limit() },
+            Arc::new(SystemSpawn),
+        );
+        let stalled = futures_util::stream::pending::<io::Result<Bytes>>();
+        let request = charged_request(&Memory::default(), Body::from_bytes_stream(stalled));
+        let error = echo(&reader).call(request).await.unwrap_err();
+        assert_eq!(error.downcast_ref(), Some(&BodyTimeout { timeout }));
         assert_eq!(error.status(), StatusCode::REQUEST_TIMEOUT);
     }
 
     #[tokio::test]
-    async fn a_body_is_charged_for_what_has_arrived() {
-        let (read, memory) = (BodyReader::new(small(), Arc::new(SystemSpawn)), Memory::default());
+    async fn only_received_bytes_are_charged() {
+        let (reader, memory) =
+            (BodyReader::new(small_limit(), Arc::new(SystemSpawn)), Memory::default());
         let one_byte = futures_util::stream::iter([Ok::<_, io::Error>(&b"x"[..])]);
         let body = Body::from_bytes_stream(one_byte.chain(futures_util::stream::pending()));
-        let mut request = charged_to(&memory, body);
+        let mut request = charged_request(&memory, body);
         request.headers_mut().insert(header::CONTENT_LENGTH, 4_096.into());
-        let app = echo(&read);
+        let app = echo(&reader);
         let mut call = Box::pin(app.call(request));
         assert!(futures_util::poll!(call.as_mut()).is_pending());
-        assert_eq!(memory.taken(), 1);
+        assert_eq!(memory.used_bytes(), 1);
     }
 
     #[tokio::test]
-    async fn the_bodies_of_one_account_are_bounded() {
-        let (read, memory) = (
-            BodyReader::new(small(), Arc::new(SystemSpawn)),
-            Memory::new(0, 4 * limits::BODY_COST * 4_096),
+    async fn body_memory_is_limited_per_account() {
+        let (reader, memory) = (
+            BodyReader::new(small_limit(), Arc::new(SystemSpawn)),
+            Memory::new(0, 4 * limits::BODY_COST_FACTOR * 4_096),
         );
-        let (account, mut held) = (memory.of_stranger([192, 0, 2, 1].into()), Vec::new());
+        let (account, mut reservations) =
+            (memory.anonymous_account([192, 0, 2, 1].into()), Vec::new());
         for _ in 0..2 {
             let mut request = chunked(vec![Ok(&[1; 4_096])]);
-            held.push(read.fill(&mut request, Some(&account), None).await.unwrap());
+            reservations
+                .push(reader.buffer_body(&mut request, Some(&account), None).await.unwrap());
         }
-        let one_more = async || echo(&read).call(charged_to(&memory, "x".into())).await;
-        let error = one_more().await.unwrap_err();
+        let send_another = async || echo(&reader).call(charged_request(&memory, "x".into())).await;
+        let error = send_another().await.unwrap_err();
         assert_eq!(error.downcast_ref(), Some(&BodyMemoryFull(MemoryFull)));
         assert_eq!(error.status(), StatusCode::SERVICE_UNAVAILABLE);
-        held.pop();
-        one_more().await.unwrap();
+        reservations.pop();
+        send_another().await.unwrap();
     }
 }

@@ -6,21 +6,21 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use tertulia_base::connections::Admitted;
-use tertulia_base::limits::{CONNECTION_BUFFER_BYTES_MAX, CONNECTION_BYTES};
+use tertulia_base::connections::ConnectionPermit;
+use tertulia_base::limits::{CONNECTION_BUFFER_BYTES_MAX, CONNECTION_OVERHEAD_BYTES};
 use tertulia_base::memory::Account;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Read buffers are charged in steps of so many bytes. Less than one step is within [`CONNECTION_BYTES`].
+/// Read buffers are charged in steps of so many bytes. Less than one step is within [`CONNECTION_OVERHEAD_BYTES`].
 const STEP_BYTES: usize = 8 << 10;
 
 /// A client's socket. Reads and writes fail when its address has no memory left for the buffers above it.
 pub(super) struct ChargedSocket<S> {
     socket: S,
-    place: Arc<Admitted>,
+    permit: Arc<ConnectionPermit>,
     account: Account,
     /// Bytes that were read since the last write.
-    burst: usize,
+    burst_bytes: usize,
     /// What the read buffers are charged.
     read_bytes: usize,
     /// The socket has not taken all that was written since the last flush.
@@ -30,18 +30,23 @@ pub(super) struct ChargedSocket<S> {
 impl<S> ChargedSocket<S> {
     /// # Errors
     /// The account has no room for one more connection.
-    pub(super) fn new(socket: S, place: Arc<Admitted>, account: Account) -> io::Result<Self> {
-        let socket = Self { socket, place, account, burst: 0, read_bytes: 0, is_blocked: false };
+    pub(super) fn new(
+        socket: S,
+        permit: Arc<ConnectionPermit>,
+        account: Account,
+    ) -> io::Result<Self> {
+        let socket =
+            Self { socket, permit, account, burst_bytes: 0, read_bytes: 0, is_blocked: false };
         socket.charge().map(|()| socket)
     }
 
     fn charge(&self) -> io::Result<()> {
-        let unwritten = if self.is_blocked { CONNECTION_BUFFER_BYTES_MAX } else { 0 };
-        let bytes = CONNECTION_BYTES + self.read_bytes + unwritten;
-        self.place.charge(&self.account, bytes).map_err(|full| {
+        let write_bytes = if self.is_blocked { CONNECTION_BUFFER_BYTES_MAX } else { 0 };
+        let bytes = CONNECTION_OVERHEAD_BYTES + self.read_bytes + write_bytes;
+        self.permit.charge(&self.account, bytes).map_err(|error| {
             metrics::counter!("tertulia_http_refused_total", "reason" => "memory_full")
                 .increment(1);
-            io::Error::other(full)
+            io::Error::other(error)
         })
     }
 
@@ -50,10 +55,10 @@ impl<S> ChargedSocket<S> {
         if was_blocked == is_blocked { Ok(()) } else { self.charge() }
     }
 
-    fn see_write(&mut self, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn record_write(&mut self, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         match poll {
             Poll::Pending => self.set_blocked(true)?,
-            Poll::Ready(_) => self.burst = 0,
+            Poll::Ready(_) => self.burst_bytes = 0,
         }
         poll
     }
@@ -67,9 +72,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for ChargedSocket<S> {
     ) -> Poll<io::Result<()>> {
         let before = out.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(cx, out))?;
-        self.burst = (self.burst + out.filled().len() - before).min(CONNECTION_BUFFER_BYTES_MAX);
+        self.burst_bytes =
+            (self.burst_bytes + out.filled().len() - before).min(CONNECTION_BUFFER_BYTES_MAX);
         // Twice: a buffer that is full doubles.
-        let needed = (self.burst / STEP_BYTES * STEP_BYTES * 2).min(CONNECTION_BUFFER_BYTES_MAX);
+        let needed =
+            (self.burst_bytes / STEP_BYTES * STEP_BYTES * 2).min(CONNECTION_BUFFER_BYTES_MAX);
         if needed > self.read_bytes {
             self.read_bytes = needed;
             // A read that fails must bring no bytes.
@@ -86,7 +93,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ChargedSocket<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.socket).poll_write(cx, bytes);
-        self.see_write(poll)
+        self.record_write(poll)
     }
 
     fn poll_write_vectored(
@@ -95,7 +102,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ChargedSocket<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.socket).poll_write_vectored(cx, slices);
-        self.see_write(poll)
+        self.record_write(poll)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -122,24 +129,28 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     #[tokio::test]
-    async fn the_charge_follows_what_arrives_in_one_go_and_what_cannot_leave() {
+    async fn charge_tracks_read_bursts_and_blocked_writes() {
         let (memory, address) = (Memory::default(), [192, 0, 2, 1].into());
-        let place = Arc::new(Connections::new(2).admit(address, false).unwrap());
-        let (mut far, near) = tokio::io::duplex(32 << 10);
-        let mut near =
-            ChargedSocket::new(near, place, memory.of_connections(address, false)).unwrap();
-        for (bytes, more) in [(2_000, 0), (7_000, 0), (20_000, 32 << 10), (10, 32 << 10)] {
-            far.write_all(&vec![0; bytes]).await.unwrap();
-            near.read_exact(&mut vec![0; bytes]).await.unwrap();
-            near.write_all(b"!").await.unwrap();
-            assert_eq!(memory.taken(), CONNECTION_BYTES + more, "after {bytes} bytes");
+        let permit = Arc::new(Connections::new(2).admit(address, false).unwrap());
+        let (mut client, server) = tokio::io::duplex(32 << 10);
+        let mut server =
+            ChargedSocket::new(server, permit, memory.connection_account(address, false)).unwrap();
+        for (bytes, extra_bytes) in [(2_000, 0), (7_000, 0), (20_000, 32 << 10), (10, 32 << 10)] {
+            client.write_all(&vec![0; bytes]).await.unwrap();
+            server.read_exact(&mut vec![0; bytes]).await.unwrap();
+            server.write_all(b"!").await.unwrap();
+            assert_eq!(
+                memory.used_bytes(),
+                CONNECTION_OVERHEAD_BYTES + extra_bytes,
+                "after {bytes} bytes"
+            );
         }
-        let before = memory.taken();
-        assert!(futures_util::poll!(Box::pin(near.write_all(&[0; 40_000]))).is_pending());
-        assert_eq!(memory.taken(), before + CONNECTION_BUFFER_BYTES_MAX);
-        near.flush().await.unwrap();
-        assert_eq!(memory.taken(), before);
-        drop(near);
-        assert_eq!(memory.taken(), 0);
+        let before = memory.used_bytes();
+        assert!(futures_util::poll!(Box::pin(server.write_all(&[0; 40_000]))).is_pending());
+        assert_eq!(memory.used_bytes(), before + CONNECTION_BUFFER_BYTES_MAX);
+        server.flush().await.unwrap();
+        assert_eq!(memory.used_bytes(), before);
+        drop(server);
+        assert_eq!(memory.used_bytes(), 0);
     }
 }

@@ -1,10 +1,10 @@
 //! One connection: handshake, protocol, requests, end.
 
-use super::answers::AnswerBody;
 use super::http2::Http2Connection;
-use super::io::{Answering, Guarded, Refuse};
-use super::upgraded::Upgrades;
-use super::{App, Options, refusal, tls};
+use super::io::{GuardedStream, HeadErrorHandler, RequestTracker};
+use super::response::ResponseBody;
+use super::upgrade::Upgrades;
+use super::{App, Options, head_error, tls};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
@@ -26,132 +26,137 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::connections::Admitted;
+use tertulia_base::connections::ConnectionPermit;
+use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::memory::Account;
-use tertulia_base::seams::{ByteStream, Spawn};
 use tokio::io::AsyncReadExt as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// What all connections of one listener share.
-pub(super) struct Door {
+pub(super) struct ListenerState {
     pub(super) app: App,
     pub(super) tls: Option<tokio_rustls::TlsAcceptor>,
     pub(super) options: Options,
     /// The header that tells HTTP/1.1 clients the idle time.
     pub(super) keep_alive: HeaderValue,
-    pub(super) local: SocketAddr,
+    pub(super) local_addr: SocketAddr,
     pub(super) spawn: Arc<dyn Spawn>,
     /// Connections, and the requests of HTTP/2 connections.
     pub(super) tasks: TaskTracker,
     /// Finish what runs, begin nothing new.
     pub(super) stop: CancellationToken,
     /// End now.
-    pub(super) cut: CancellationToken,
+    pub(super) abort: CancellationToken,
 }
 
 /// An open connection: counted, and holding one of the listener's places.
-struct OpenConnection(Arc<Admitted>);
+struct ConnectionGuard(Arc<ConnectionPermit>);
 
-impl OpenConnection {
-    fn new(admitted: Arc<Admitted>) -> Arc<Self> {
+impl ConnectionGuard {
+    fn new(permit: Arc<ConnectionPermit>) -> Arc<Self> {
         metrics::gauge!("tertulia_http_connections").increment(1.0);
-        Arc::new(Self(admitted))
+        Arc::new(Self(permit))
     }
 }
 
-impl Drop for OpenConnection {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         metrics::gauge!("tertulia_http_connections").decrement(1.0);
     }
 }
 
-impl Door {
+impl ListenerState {
     /// Serves one connection until it ends, or has to make room for another one.
     pub(super) async fn serve(
         self: Arc<Self>,
         stream: Box<dyn ByteStream>,
-        far: SocketAddr,
-        admitted: Arc<Admitted>,
+        peer: SocketAddr,
+        permit: Arc<ConnectionPermit>,
     ) {
-        let place = OpenConnection::new(admitted);
+        let guard = ConnectionGuard::new(permit);
         tokio::select! {
             biased;
-            () = self.talk(stream, far, &place) => {}
-            () = place.0.evicted() => {
+            () = self.serve_protocol(stream, peer, &guard) => {}
+            () = guard.0.evicted() => {
                 metrics::counter!("tertulia_http_refused_total", "reason" => "evicted").increment(1);
             }
         }
     }
 
-    async fn talk(
+    async fn serve_protocol(
         self: &Arc<Self>,
         stream: Box<dyn ByteStream>,
-        far: SocketAddr,
-        place: &Arc<OpenConnection>,
+        peer: SocketAddr,
+        guard: &Arc<ConnectionGuard>,
     ) {
         // Before its first bytes a connection has asked for nothing: a stop ends it at once.
-        let opened = tokio::select! {
-            opened = self.open(stream, far) => opened,
+        let negotiated = tokio::select! {
+            negotiated = self.negotiate(stream, peer) => negotiated,
             () = self.stop.cancelled() => return,
         };
-        let ended = match opened {
-            Ok((Protocol::Http1, stream)) => self.serve_http1(stream, far, place).await,
-            Ok((Protocol::Http2, stream)) => self.serve_http2(stream, far, place).await,
+        let result = match negotiated {
+            Ok((Protocol::Http1, stream)) => self.serve_http1(stream, peer, guard).await,
+            Ok((Protocol::Http2, stream)) => self.serve_http2(stream, peer, guard).await,
             Err(error) => {
                 let reason = if self.tls.is_some() { "handshake" } else { "silent" };
                 metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
                 Err(error.into())
             }
         };
-        if let Err(error) = ended {
-            tracing::debug!(%far, error, "the connection broke");
+        if let Err(error) = result {
+            tracing::debug!(%peer, error, "the connection broke");
         }
     }
 
-    async fn open(
+    async fn negotiate(
         &self,
         stream: Box<dyn ByteStream>,
-        far: SocketAddr,
+        peer: SocketAddr,
     ) -> io::Result<(Protocol, ClientStream)> {
         let stream = match &self.tls {
             Some(acceptor) => {
-                tls::shake_hands(acceptor, stream, self.options.handshake_time).await?
+                tls::handshake(acceptor, stream, self.options.handshake_timeout).await?
             }
             None => stream,
         };
         // hyper's own look at the first bytes has no time limit, and with HTTP/2 agreed on in the
         // handshake it waits for the preface without one.
-        let stranger = self.options.memory.of_stranger(far.ip());
-        let first = first_bytes(stream, self.options.stall_time, stranger);
-        tokio::time::timeout(self.options.header_time, first).await?
+        let account = self.options.memory.anonymous_account(peer.ip());
+        let detection = detect_protocol(stream, self.options.stall_timeout, account);
+        tokio::time::timeout(self.options.header_timeout, detection).await?
     }
 
     async fn serve_http1(
         self: &Arc<Self>,
         mut stream: ClientStream,
-        far: SocketAddr,
-        place: &Arc<OpenConnection>,
-    ) -> Ended {
-        let answering = Answering::default();
+        peer: SocketAddr,
+        guard: &Arc<ConnectionGuard>,
+    ) -> ConnectionResult {
+        let tracker = RequestTracker::default();
         let app = self.app.clone();
-        let refuse: Refuse = Box::new(move |bare| Box::pin(refusal::answer(app.clone(), bare)));
-        stream.watch_headers(self.options.header_time, answering.clone(), refuse);
+        let on_head_error: HeadErrorHandler =
+            Box::new(move |builtin| Box::pin(head_error::render_response(app.clone(), builtin)));
+        stream.watch_headers(self.options.header_timeout, tracker.clone(), on_head_error);
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
-            .header_read_timeout(self.options.idle_time)
+            .header_read_timeout(self.options.idle_timeout)
             .max_buf_size(self.options.header_bytes_max);
-        let (door, place) = (self.clone(), place.clone());
+        let (state, guard) = (self.clone(), guard.clone());
         let service = service_fn(move |request: hyper::Request<Incoming>| {
             // Shared with an upgraded connection, whose bytes are no header either.
-            let began = Arc::new(answering.begin());
-            let hold = Arc::new((place.clone(), place.0.busy(), began.clone()));
-            let (upgrades, busy) = (Upgrades { door: door.clone(), hold }, place.0.busy());
+            let response_guard = Arc::new(tracker.start());
+            let guards = Arc::new((guard.clone(), guard.0.start_request(), response_guard.clone()));
+            let (upgrades, request_guard) =
+                (Upgrades { state: state.clone(), guards }, guard.0.start_request());
             let request = request.map(|body| body.map_err(io::Error::other).boxed().into());
-            let answer = door.clone().answer(request, far, Some(upgrades));
-            answer.map(|answer| {
-                Ok::<_, Infallible>(answer.map(|body| AnswerBody::new(body, (busy, Some(began)))))
+            let response = state.clone().handle_request(request, peer, Some(upgrades));
+            response.map(|response| {
+                Ok::<_, Infallible>(
+                    response
+                        .map(|body| ResponseBody::new(body, (request_guard, Some(response_guard)))),
+                )
             })
         });
         let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
@@ -161,78 +166,80 @@ impl Door {
     async fn serve_http2(
         self: &Arc<Self>,
         mut stream: ClientStream,
-        far: SocketAddr,
-        place: &Arc<OpenConnection>,
-    ) -> Ended {
+        peer: SocketAddr,
+        guard: &Arc<ConnectionGuard>,
+    ) -> ConnectionResult {
         stream.watch_frames();
-        let door = self.clone();
-        let answer = move |request| {
-            let (answer, busy) = (door.clone().answer(request, far, None), place.0.busy());
-            answer.map(|answer| answer.map(|body| AnswerBody::new(body, (busy, None))))
+        let state = self.clone();
+        let response = move |request| {
+            let (response, request_guard) =
+                (state.clone().handle_request(request, peer, None), guard.0.start_request());
+            response
+                .map(|response| response.map(|body| ResponseBody::new(body, (request_guard, None))))
         };
-        let opening = Http2Connection::open(self, stream, answer);
-        let (connection, silence) =
-            tokio::time::timeout(self.options.header_time, opening).await??;
+        let handshake = Http2Connection::handshake(self, stream, response);
+        let (connection, ping_timeout) =
+            tokio::time::timeout(self.options.header_timeout, handshake).await??;
         tokio::select! {
             biased;
-            ended = self.drive(connection, Some(&place.0), Http2Connection::end_gracefully) => ended,
-            () = silence => Err("the client answers no ping".into()),
+            result = self.drive(connection, Some(&guard.0), Http2Connection::graceful_shutdown) => result,
+            () = ping_timeout => Err("the client answers no ping".into()),
         }
     }
 
-    /// Drives a connection to its end, its graceful end on `stop`, or until it is cut. `watched`: the
+    /// Drives a connection to its end, its graceful end on `stop`, or until it is cut. `idle_permit`: the
     /// connection also ends when it is idle; hyper sees to that only in HTTP/1.1.
     async fn drive<C, E>(
         &self,
         connection: C,
-        watched: Option<&Admitted>,
-        graceful: impl FnOnce(Pin<&mut C>),
-    ) -> Ended
+        idle_permit: Option<&ConnectionPermit>,
+        shut_down: impl FnOnce(Pin<&mut C>),
+    ) -> ConnectionResult
     where
         C: Future<Output = Result<(), E>>,
         E: std::error::Error + Send + Sync + 'static,
     {
-        let idle_for = async |time| match watched {
-            Some(admitted) => admitted.idle_for(time).await,
+        let idle_for = async |duration| match idle_permit {
+            Some(permit) => permit.idle_for(duration).await,
             None => std::future::pending().await,
         };
-        let (mut connection, idle_time) = (pin!(connection), self.options.idle_time);
+        let (mut connection, idle_timeout) = (pin!(connection), self.options.idle_timeout);
         tokio::select! {
-            ended = connection.as_mut() => return Ok(ended?),
-            () = self.stop.cancelled() => graceful(connection.as_mut()),
-            () = idle_for(idle_time) => graceful(connection.as_mut()),
+            result = connection.as_mut() => return Ok(result?),
+            () = self.stop.cancelled() => shut_down(connection.as_mut()),
+            () = idle_for(idle_timeout) => shut_down(connection.as_mut()),
         }
         tokio::select! {
-            ended = connection => Ok(ended?),
-            () = self.cut.cancelled() => Ok(()),
+            result = connection => Ok(result?),
+            () = self.abort.cancelled() => Ok(()),
             // A graceful end waits for the client, which may never answer.
-            () = idle_for(idle_time + self.options.header_time) => Ok(()),
+            () = idle_for(idle_timeout + self.options.header_timeout) => Ok(()),
         }
     }
 
     /// No `async fn`: its future would have room for the request in each of its forms.
-    fn answer(
+    fn handle_request(
         self: Arc<Self>,
         request: hyper::Request<Body>,
-        far: SocketAddr,
+        peer: SocketAddr,
         upgrades: Option<Upgrades>,
     ) -> impl Future<Output = hyper::Response<BoxBody<Bytes, io::Error>>> {
         let is_http2 = request.version() == Version::HTTP_2;
-        let local = LocalAddr(Addr::SocketAddr(self.local));
-        let remote = RemoteAddr(Addr::SocketAddr(far));
+        let local_addr = LocalAddr(Addr::SocketAddr(self.local_addr));
+        let remote = RemoteAddr(Addr::SocketAddr(peer));
         let scheme = if self.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
         let (head, body) = request.into_parts();
-        let mut request = Request::from_parts((head, local, remote, scheme).into(), body);
+        let mut request = Request::from_parts((head, local_addr, remote, scheme).into(), body);
         if let Some(upgrades) = upgrades {
             request.set_data(upgrades);
         }
-        if let Some(refused) = refusal::judge(&request, self.options.header_bytes_max) {
-            request.set_data(refused);
+        if let Some(error) = head_error::validate(&request, self.options.header_bytes_max) {
+            request.set_data(error);
         }
         let is_head = request.method() == Method::HEAD;
         async move {
-            let answered = DynEndpoint::call(&*self.app, request).await;
-            let mut response = answered.unwrap_or_else(poem::Error::into_response);
+            let result = DynEndpoint::call(&*self.app, request).await;
+            let mut response = result.unwrap_or_else(poem::Error::into_response);
             // hyper sees to that only in HTTP/1.1.
             if is_head && is_http2 {
                 drop(response.take_body());
@@ -248,8 +255,8 @@ impl Door {
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 
-pub(super) type ClientStream = Guarded<Box<dyn ByteStream>>;
-type Ended = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+pub(super) type ClientStream = GuardedStream<Box<dyn ByteStream>>;
+type ConnectionResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 enum Protocol {
     Http1,
@@ -259,23 +266,23 @@ enum Protocol {
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Reads until the bytes tell HTTP/1.1 from HTTP/2, and puts them back.
-async fn first_bytes(
+async fn detect_protocol(
     mut stream: Box<dyn ByteStream>,
-    stall_time: Duration,
-    stranger: Account,
+    stall_timeout: Duration,
+    account: Account,
 ) -> io::Result<(Protocol, ClientStream)> {
-    let mut seen = Vec::with_capacity(HTTP2_PREFACE.len());
+    let mut prefix = Vec::with_capacity(HTTP2_PREFACE.len());
     let protocol = loop {
-        let mut rest = [0; HTTP2_PREFACE.len()];
-        let n = stream.read(&mut rest[seen.len()..]).await?;
-        let at = seen.len();
-        seen.extend_from_slice(&rest[at..at + n]);
-        if n == 0 || !HTTP2_PREFACE.starts_with(&seen) {
+        let mut buffer = [0; HTTP2_PREFACE.len()];
+        let n = stream.read(&mut buffer[prefix.len()..]).await?;
+        let offset = prefix.len();
+        prefix.extend_from_slice(&buffer[offset..offset + n]);
+        if n == 0 || !HTTP2_PREFACE.starts_with(&prefix) {
             break Protocol::Http1;
         }
-        if seen.len() == HTTP2_PREFACE.len() {
+        if prefix.len() == HTTP2_PREFACE.len() {
             break Protocol::Http2;
         }
     };
-    Ok((protocol, Guarded::new(Bytes::from(seen), stream, stall_time, stranger)))
+    Ok((protocol, GuardedStream::new(Bytes::from(prefix), stream, stall_timeout, account)))
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::ids::UserId;
 use tertulia_base::limits;
 use tertulia_base::memory::Account;
-use tertulia_base::shares::{Share, Shares};
+use tertulia_base::shares::{FairPermit, FairPool};
 
 /// The client has its share of the requests that this node works on. Nothing was done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,13 +22,13 @@ impl ResponseError for TooManyRequests {
 
 /// The slots for requests, shared by user; all strangers count as one user. Clones are the same slots.
 #[derive(Clone)]
-pub struct RequestSlots(Shares<Option<UserId>>);
+pub struct RequestSlots(FairPool<Option<UserId>>);
 
 impl RequestSlots {
     /// A cap of `slots_max` requests.
     #[must_use]
     pub fn new(slots_max: usize) -> Self {
-        Self(Shares::new(slots_max))
+        Self(FairPool::new(slots_max))
     }
 
     /// Takes a slot for a request, which carries an [`InFlight`] to its handler from then on. A request without an
@@ -36,25 +36,25 @@ impl RequestSlots {
     ///
     /// # Errors
     /// [`TooManyRequests`], when the account's user has its share.
-    pub fn enter(
+    pub fn acquire(
         &self,
         request: &mut Request,
         account: Option<&Account>,
     ) -> Result<SlotGuard, TooManyRequests> {
-        let working = account.map(|account| self.take(account.user())).transpose()?;
-        let in_flight = InFlight { cap: self.clone(), slot: Arc::new(Mutex::new(working)) };
+        let permit = account.map(|account| self.acquire_permit(account.user())).transpose()?;
+        let in_flight = InFlight { slots: self.clone(), slot: Arc::new(Mutex::new(permit)) };
         request.set_data(in_flight.clone());
         Ok(SlotGuard(in_flight))
     }
 
-    fn take(&self, user: Option<UserId>) -> Result<Working, TooManyRequests> {
-        let Some(share) = self.0.take(user) else {
+    fn acquire_permit(&self, user: Option<UserId>) -> Result<SlotPermit, TooManyRequests> {
+        let Some(permit) = self.0.try_acquire(user) else {
             let reason = "too_many_requests";
             metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
             return Err(TooManyRequests);
         };
         metrics::gauge!("tertulia_http_requests_in_flight").increment(1.0);
-        Ok(Working { _share: share })
+        Ok(SlotPermit { _permit: permit })
     }
 }
 
@@ -67,8 +67,8 @@ impl Default for RequestSlots {
 /// A handler's hold on its own slot; extract it as `Data<&InFlight>` or `request.data()`.
 #[derive(Clone)]
 pub struct InFlight {
-    cap: RequestSlots,
-    slot: Arc<Mutex<Option<Working>>>,
+    slots: RequestSlots,
+    slot: Arc<Mutex<Option<SlotPermit>>>,
 }
 
 impl InFlight {
@@ -81,17 +81,17 @@ impl InFlight {
     ///
     /// # Errors
     /// [`TooManyRequests`], when the user has its share.
-    pub fn another(&self, user: UserId) -> Result<Working, TooManyRequests> {
-        self.cap.take(Some(user))
+    pub fn acquire_another(&self, user: UserId) -> Result<SlotPermit, TooManyRequests> {
+        self.slots.acquire_permit(Some(user))
     }
 }
 
 /// A slot, until it is dropped.
-pub struct Working {
-    _share: Share<Option<UserId>>,
+pub struct SlotPermit {
+    _permit: FairPermit<Option<UserId>>,
 }
 
-impl Drop for Working {
+impl Drop for SlotPermit {
     fn drop(&mut self) {
         metrics::gauge!("tertulia_http_requests_in_flight").decrement(1.0);
     }
@@ -113,36 +113,36 @@ mod tests {
     use tertulia_base::memory::Memory;
 
     /// The slot of a user's request, and what its handler gets.
-    fn enter(slots: &RequestSlots, user: u8) -> Result<(SlotGuard, InFlight), TooManyRequests> {
-        let account = Memory::default().of_user(UserId([user; 16]), [192, 0, 2, 1].into());
+    fn acquire(slots: &RequestSlots, user: u8) -> Result<(SlotGuard, InFlight), TooManyRequests> {
+        let account = Memory::default().user_account(UserId([user; 16]), [192, 0, 2, 1].into());
         let mut request = Request::default();
-        let slot = slots.enter(&mut request, Some(&account))?;
+        let slot = slots.acquire(&mut request, Some(&account))?;
         Ok((slot, request.data::<InFlight>().unwrap().clone()))
     }
 
     #[test]
-    fn above_its_share_a_user_is_refused_and_slots_come_back() {
+    fn user_over_share_is_rejected_until_slot_is_released() {
         let slots = RequestSlots::new(2);
-        let first = enter(&slots, 1).unwrap();
-        assert_eq!(enter(&slots, 1).err().unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
-        assert!(enter(&slots, 2).is_ok());
+        let first = acquire(&slots, 1).unwrap();
+        assert_eq!(acquire(&slots, 1).err().unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert!(acquire(&slots, 2).is_ok());
         drop(first);
-        assert!(enter(&slots, 1).is_ok() && enter(&slots, 1).is_ok());
+        assert!(acquire(&slots, 1).is_ok() && acquire(&slots, 1).is_ok());
     }
 
     #[test]
-    fn a_request_that_waits_lends_its_slot() {
+    fn waiting_request_releases_its_slot() {
         let slots = RequestSlots::new(1);
-        let (_slot, waiting) = enter(&slots, 1).unwrap();
+        let (_slot, waiting) = acquire(&slots, 1).unwrap();
         waiting.release();
-        assert!(enter(&slots, 1).is_ok());
+        assert!(acquire(&slots, 1).is_ok());
     }
 
     #[test]
-    fn a_slot_does_not_outlive_its_request() {
+    fn slot_does_not_outlive_its_request() {
         let slots = RequestSlots::new(1);
-        let (slot, _kept) = enter(&slots, 1).unwrap();
+        let (slot, _in_flight) = acquire(&slots, 1).unwrap();
         drop(slot);
-        assert!(enter(&slots, 1).is_ok());
+        assert!(acquire(&slots, 1).is_ok());
     }
 }

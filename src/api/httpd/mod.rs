@@ -3,26 +3,26 @@
 //! Knows: connections, TLS handshakes, HTTP/1.1 and HTTP/2, the time and the memory a client may
 //! take before its request is worth an answer.
 //! Must not know: routes, problems, users. Failures leave as typed errors, see [`body`] and
-//! [`in_flight`], refused heads as requests that carry a [`refusal::HeadRefused`]; `api::problem`
+//! [`in_flight`], refused heads as requests that carry a [`head_error::HeadError`]; `api::problem`
 //! puts them into words.
 //! Way in: [`Httpd::serve`]. Way out: the endpoint, which reads bodies with a [`body::BodyReader`] and takes its slots
 //! from [`in_flight::RequestSlots`].
 
-mod answers;
 pub mod body;
 mod buffers;
 mod connection;
 mod gzip;
+pub mod head_error;
 mod heads;
 mod http2;
 pub mod in_flight;
 mod io;
-pub mod refusal;
+mod response;
 mod tls;
-pub mod upgraded;
+pub mod upgrade;
 
 use buffers::ChargedSocket;
-use connection::Door;
+use connection::ListenerState;
 use ipnet::IpNet;
 use poem::Response;
 use poem::endpoint::DynEndpoint;
@@ -31,9 +31,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::connections::Connections;
+use tertulia_base::env::{ByteStream, Listener, Spawn};
 use tertulia_base::limits;
 use tertulia_base::memory::Memory;
-use tertulia_base::seams::{ByteStream, Listener, Spawn};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -53,13 +53,13 @@ pub struct Options {
     pub header_bytes_max: usize,
     /// Time for a request's header, from its first byte; for the first request from the
     /// connection's beginning.
-    pub header_time: Duration,
+    pub header_timeout: Duration,
     /// Time a connection may stay open between two requests.
-    pub idle_time: Duration,
+    pub idle_timeout: Duration,
     /// Time for the TLS handshake.
-    pub handshake_time: Duration,
+    pub handshake_timeout: Duration,
     /// Time for which a client may take none of the bytes that are ready for it.
-    pub stall_time: Duration,
+    pub stall_timeout: Duration,
     /// Requests at once on one HTTP/2 connection.
     pub http2_streams_max: u32,
 }
@@ -71,11 +71,11 @@ impl Default for Options {
             connections_max: limits::CONNECTIONS_MAX,
             proxies: Vec::new(),
             header_bytes_max: limits::HEADER_BYTES_MAX,
-            header_time: limits::HEADER_TIME,
-            idle_time: limits::IDLE_TIME,
-            handshake_time: limits::HANDSHAKE_TIME,
+            header_timeout: limits::HEADER_TIMEOUT,
+            idle_timeout: limits::IDLE_TIMEOUT,
+            handshake_timeout: limits::HANDSHAKE_TIMEOUT,
             // As long as the other direction gets for a body.
-            stall_time: limits::BODY_TIME,
+            stall_timeout: limits::BODY_TIMEOUT,
             http2_streams_max: limits::HTTP2_STREAMS_MAX,
         }
     }
@@ -98,69 +98,72 @@ impl Httpd {
         stop: CancellationToken,
         grace: Duration,
     ) {
-        let (tasks, cut) = (TaskTracker::new(), CancellationToken::new());
-        let door = Arc::new(Door {
+        let (tasks, abort) = (TaskTracker::new(), CancellationToken::new());
+        let state = Arc::new(ListenerState {
             app: endpoint.into(),
             tls: tls.map(tokio_rustls::TlsAcceptor::from),
-            keep_alive: HeaderValue::try_from(format!("timeout={}", options.idle_time.as_secs()))
-                .expect("digits are fine in a header"),
+            keep_alive: HeaderValue::try_from(format!(
+                "timeout={}",
+                options.idle_timeout.as_secs()
+            ))
+            .expect("digits are fine in a header"),
             options,
-            local: listener.local_addr(),
+            local_addr: listener.local_addr(),
             spawn,
             tasks: tasks.clone(),
             stop: stop.clone(),
-            cut: cut.clone(),
+            abort: abort.clone(),
         });
-        let accepting = accept_all(listener, &door);
+        let accept_future = accept_loop(listener, &state);
         tokio::select! {
-            () = accepting => {}
+            () = accept_future => {}
             () = stop.cancelled() => {}
         }
         tasks.close();
-        tracing::info!(at = %door.local, connections = tasks.len(), "no new connections");
+        tracing::info!(at = %state.local_addr, connections = tasks.len(), "no new connections");
         if tokio::time::timeout(grace, tasks.wait()).await.is_err() {
             tracing::warn!(connections = tasks.len(), "the grace period is over: cut");
-            cut.cancel();
+            abort.cancel();
             tasks.wait().await;
         }
     }
 }
 
 /// Accepts for ever. Owns the listener: it closes when this is dropped.
-async fn accept_all(listener: Box<dyn Listener>, door: &Arc<Door>) {
-    let connections = Connections::new(door.options.connections_max);
+async fn accept_loop(listener: Box<dyn Listener>, state: &Arc<ListenerState>) {
+    let connections = Connections::new(state.options.connections_max);
     loop {
-        let (stream, far) = next_stream(listener.as_ref()).await;
+        let (stream, peer) = accept_with_retry(listener.as_ref()).await;
         let is_proxy =
-            door.options.proxies.iter().any(|net| net.contains(&far.ip().to_canonical()));
-        let Some(admitted) = connections.admit(far.ip(), is_proxy) else {
+            state.options.proxies.iter().any(|net| net.contains(&peer.ip().to_canonical()));
+        let Some(permit) = connections.admit(peer.ip(), is_proxy) else {
             let reason = "too_many_connections";
             metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
             continue;
         };
-        let (admitted, account) =
-            (Arc::new(admitted), door.options.memory.of_connections(far.ip(), is_proxy));
-        let Ok(socket) = ChargedSocket::new(stream, admitted.clone(), account) else { continue };
-        let served = door.clone().serve(Box::new(socket), far, admitted);
-        door.spawn.task(Box::pin(door.tasks.track_future(served)));
+        let (permit, account) =
+            (Arc::new(permit), state.options.memory.connection_account(peer.ip(), is_proxy));
+        let Ok(socket) = ChargedSocket::new(stream, permit.clone(), account) else { continue };
+        let connection = state.clone().serve(Box::new(socket), peer, permit);
+        state.spawn.task(Box::pin(state.tasks.track_future(connection)));
     }
 }
 
-const ACCEPT_PAUSE_MIN: Duration = Duration::from_millis(10);
-const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
+const ACCEPT_BACKOFF_MIN: Duration = Duration::from_millis(10);
+const ACCEPT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The next connection. A failing accept (file descriptors used up, say) is tried again ever more
 /// slowly instead of burning a core.
-async fn next_stream(listener: &dyn Listener) -> (Box<dyn ByteStream>, SocketAddr) {
-    let mut pause = ACCEPT_PAUSE_MIN;
+async fn accept_with_retry(listener: &dyn Listener) -> (Box<dyn ByteStream>, SocketAddr) {
+    let mut backoff = ACCEPT_BACKOFF_MIN;
     loop {
         match listener.accept().await {
             Ok(accepted) => return accepted,
             Err(error) => {
                 metrics::counter!("tertulia_http_refused_total", "reason" => "accept").increment(1);
-                tracing::warn!(%error, pause_ms = pause.as_millis(), "no connection accepted");
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(ACCEPT_PAUSE_MAX);
+                tracing::warn!(%error, backoff_ms = backoff.as_millis(), "no connection accepted");
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(ACCEPT_BACKOFF_MAX);
             }
         }
     }

@@ -3,7 +3,7 @@
 use super::schemas;
 use super::table::{MomOperation, ROWS, Schema};
 use crate::spec;
-use crate::spec::assemble::{info, map, ordered};
+use crate::spec::assemble::{info, map, to_value};
 use serde_json::json;
 use serde_yaml_ng::{Mapping, Value};
 use std::sync::LazyLock;
@@ -24,13 +24,13 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(document);
 /// The document as JSON.
 #[must_use]
 pub fn json() -> String {
-    spec::json_of(&DOCUMENT)
+    spec::to_json(&DOCUMENT)
 }
 
 /// The document as YAML.
 #[must_use]
 pub fn yaml() -> String {
-    spec::yaml_of(&DOCUMENT)
+    spec::to_yaml(&DOCUMENT)
 }
 
 fn document() -> Value {
@@ -42,42 +42,47 @@ fn document() -> Value {
     map([
         ("openapi", "3.0.3".into()),
         ("info", info(TITLE, INTRODUCTION)),
-        ("servers", ordered(&json!([{ "url": "/" }]))),
+        ("servers", to_value(&json!([{ "url": "/" }]))),
         (
             "tags",
-            ordered(&json!([{ "name": "mom", "description": "The routes of the original." }])),
+            to_value(&json!([{ "name": "mom", "description": "The routes of the original." }])),
         ),
         ("paths", Value::Mapping(paths)),
-        ("components", map([("schemas", schemas::schemas()), ("securitySchemes", schemes())])),
+        (
+            "components",
+            map([("schemas", schemas::schemas()), ("securitySchemes", security_schemes())]),
+        ),
     ])
 }
 
 fn operation(row: &MomOperation) -> Value {
     let mut operation = Mapping::new();
-    operation.insert("tags".into(), ordered(&["mom"]));
+    operation.insert("tags".into(), to_value(&["mom"]));
     operation.insert("summary".into(), row.summary.into());
-    let needs = if row.is_private() { "Needs: a session." } else { "Public: needs no session." };
-    operation.insert("description".into(), [row.about, needs].join("\n\n").trim().into());
+    let requirement =
+        if row.requires_auth() { "Needs: a session." } else { "Public: needs no session." };
+    operation
+        .insert("description".into(), [row.description, requirement].join("\n\n").trim().into());
     operation.insert("operationId".into(), row.name.into());
-    let security = if row.is_private() {
+    let security = if row.requires_auth() {
         json!([{ "bearer": [] }, { "cookie": [] }, { "basic": [] }])
     } else {
         json!([])
     };
-    operation.insert("security".into(), ordered(&security));
+    operation.insert("security".into(), to_value(&security));
     let is_post = row.method == "POST";
     if !row.parameters.is_empty() {
         let parameters = row.parameters.iter().map(|parameter| {
             // What is secret has no example here: a page would put it into the URL.
             let is_secret = parameter.name == "password";
             let mut fields = json!({
-                "name": parameter.name, "in": "query", "description": parameter.about,
-                "required": !is_post, "schema": schemas::value(parameter),
+                "name": parameter.name, "in": "query", "description": parameter.description,
+                "required": !is_post, "schema": schemas::parameter_schema(parameter),
             });
             if !is_secret && !is_post {
                 fields["example"] = parameter.example.into();
             }
-            ordered(&fields)
+            to_value(&fields)
         });
         operation.insert("parameters".into(), Value::Sequence(parameters.collect()));
     }
@@ -92,7 +97,7 @@ fn operation(row: &MomOperation) -> Value {
 fn request_body(row: &MomOperation) -> Value {
     let content = map([
         ("schema", map([("$ref", format!("#/components/schemas/{}", request_name(row)).into())])),
-        ("example", ordered(&example_of(row))),
+        ("example", to_value(&request_example(row))),
     ]);
     map([
         ("description", "The parameters, where they are not in the query string.".into()),
@@ -112,18 +117,18 @@ pub(super) fn request_name(row: &MomOperation) -> String {
     format!("{}{rest}Request", first.to_uppercase())
 }
 
-fn example_of(row: &MomOperation) -> serde_json::Map<String, serde_json::Value> {
+fn request_example(row: &MomOperation) -> serde_json::Map<String, serde_json::Value> {
     row.parameters.iter().map(|p| (p.name.to_owned(), p.example.into())).collect()
 }
 
 fn responses(row: &MomOperation) -> Value {
     let (success, schema) = row.success;
     let mut responses = Mapping::new();
-    let mut add = |status: u16, about: &str, schema: Schema, example: serde_json::Value| {
+    let mut add = |status: u16, description: &str, schema: Schema, example: serde_json::Value| {
         let schema_ref = format!("#/components/schemas/Mom{schema:?}");
         let text = example["message"].as_str().unwrap_or_default().to_owned();
         let mut response = json!({
-            "description": about,
+            "description": description,
             "content": {
                 "application/json": { "schema": { "$ref": schema_ref }, "example": example },
                 "text/plain": { "schema": { "type": "string" }, "example": text },
@@ -135,22 +140,22 @@ fn responses(row: &MomOperation) -> Value {
                 "schema": { "type": "integer", "format": "int32" },
             }});
         }
-        responses.insert(status.to_string().into(), ordered(&response));
+        responses.insert(status.to_string().into(), to_value(&response));
     };
     add(success, "Done.", schema, example(schema));
-    let mut statuses = row.refused.to_vec();
-    if row.is_private() {
+    let mut statuses = row.errors.to_vec();
+    if row.requires_auth() {
         statuses.push((401, "There is no live session."));
     }
     if row.method == "POST" {
         statuses.push((413, "The request or the message is too large."));
         statuses.push((415, "The body is neither a form nor JSON."));
-        if !row.refused.iter().any(|(status, _)| *status == 400) {
+        if !row.errors.iter().any(|(status, _)| *status == 400) {
             statuses.push((400, "The body cannot be read."));
         }
         statuses.push((408, "The body did not arrive in time."));
     }
-    if row.is_private() && !row.refused.iter().any(|(status, _)| *status == 403) {
+    if row.requires_auth() && !row.errors.iter().any(|(status, _)| *status == 403) {
         statuses.push((403, "An API key with scopes is of no use here."));
     }
     if matches!(row.name, "createTopic" | "vinculateQueue" | "sendMessage" | "publishMessage") {
@@ -162,9 +167,9 @@ fn responses(row: &MomOperation) -> Value {
     statuses.push((503, "Not enough replicas, or too much work: try again."));
     statuses.sort_by_key(|(status, _)| *status);
     statuses.dedup_by_key(|(status, _)| *status);
-    for (status, about) in statuses {
-        let sentence = json!({ "message": "No se pudo: vuelva a intentarlo." });
-        add(status, about, Schema::Answer, sentence);
+    for (status, description) in statuses {
+        let body = json!({ "message": "No se pudo: vuelva a intentarlo." });
+        add(status, description, Schema::Answer, body);
     }
     Value::Mapping(responses)
 }
@@ -187,8 +192,8 @@ fn example(schema: Schema) -> serde_json::Value {
     }
 }
 
-fn schemes() -> Value {
-    ordered(&json!({
+fn security_schemes() -> Value {
+    to_value(&json!({
         "basic": { "type": "http", "scheme": "basic", "description": "Name and password." },
         "bearer": { "type": "http", "scheme": "bearer",
             "description": "The token of `registerUser` or `loginUser`." },

@@ -4,23 +4,23 @@
 //! Knows: `table` (a row per route, from which routing, answers and document are made). Answers
 //! carry a sentence in Spanish, errors too: they are no problems, because old clients show them.
 
-mod answers;
 mod bindings;
 mod document;
 mod handlers;
 mod parameters;
+mod responses;
 mod schemas;
 mod session;
 mod table;
 
 pub use document::{json, yaml};
 pub use parameters::{read_form, read_json};
-pub use table::{MomOperation, ROWS, row};
+pub use table::{MomOperation, ROWS, find_row};
 
-pub(super) use answers::speak;
+pub(super) use responses::problem_response;
 pub(super) use session::authenticate_cookie;
 
-use super::context::Here;
+use super::context::RequestContext;
 use poem::endpoint::make;
 use poem::error::MethodNotAllowedError;
 use poem::http::header::ACCEPT;
@@ -38,7 +38,7 @@ pub struct MomCall {
 impl MomCall {
     /// The call that a request makes, if it is for one of these routes.
     #[must_use]
-    pub fn of(request: &Request) -> Option<Self> {
+    pub fn from_request(request: &Request) -> Option<Self> {
         let path = request.uri().path();
         if !ROWS.iter().any(|row| row.path == path) {
             return None;
@@ -48,12 +48,12 @@ impl MomCall {
             let first = types.split(',').next().unwrap_or_default();
             first.split(';').next().is_some_and(|t| t.trim().eq_ignore_ascii_case("text/plain"))
         });
-        Some(Self { row: row(request.method().as_str(), path), is_plain })
+        Some(Self { row: find_row(request.method().as_str(), path), is_plain })
     }
 
     /// Whether it changes something.
     #[must_use]
-    pub fn writes(self) -> bool {
+    pub fn is_write(self) -> bool {
         self.row.is_some_and(|row| row.method != "GET")
     }
 }
@@ -63,13 +63,13 @@ pub(super) fn routes(route: Route) -> Route {
     ROWS.iter().fold(route, |route, row| match row.method {
         "GET" if row.is_safe() => route.at(row.path, get(MomEndpoint(row))),
         // Else `HEAD` would take a message too, and no client would see it.
-        "GET" => route.at(row.path, get(MomEndpoint(row)).head(make(no_head))),
+        "GET" => route.at(row.path, get(MomEndpoint(row)).head(make(reject_head))),
         "DELETE" => route.at(row.path, delete(MomEndpoint(row))),
         _ => route.at(row.path, post(MomEndpoint(row))),
     })
 }
 
-async fn no_head(_: Request) -> poem::Result<Response> {
+async fn reject_head(_: Request) -> poem::Result<Response> {
     Err(MethodNotAllowedError.into())
 }
 
@@ -81,11 +81,11 @@ impl Endpoint for MomEndpoint {
 
     async fn call(&self, request: Request) -> poem::Result<Response> {
         let (request, mut body) = request.split();
-        let here = Here::of(&request);
-        let is_plain = here.mom.is_some_and(|call| call.is_plain);
-        Ok(match Box::pin(handlers::answer(self.0, &request, &mut body, &here)).await {
-            Ok(said) => said.respond(is_plain),
-            Err(refused) => refused.respond(is_plain),
+        let context = RequestContext::from_extensions(&request);
+        let is_plain = context.mom.is_some_and(|call| call.is_plain);
+        Ok(match Box::pin(handlers::handle(self.0, &request, &mut body, &context)).await {
+            Ok(response) => response.into_http(is_plain),
+            Err(error) => error.into_http(is_plain),
         })
     }
 }

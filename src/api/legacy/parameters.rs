@@ -1,9 +1,9 @@
 //! Parameters: from the query string, and for `POST` also from a form or JSON body, which keeps
 //! passwords out of URLs.
 
-use super::answers::MomRefusal;
+use super::responses::MomError;
 use super::table::{MomOperation, Parameter};
-use crate::context::Here;
+use crate::context::RequestContext;
 use poem::http::Method;
 use poem::http::header::CONTENT_TYPE;
 use poem::{Request, RequestBody};
@@ -16,9 +16,9 @@ use zeroize::Zeroizing;
 type Pairs = Vec<(String, String)>;
 
 /// What a request says, by the parameter's name.
-pub struct Given(BTreeMap<&'static str, Zeroizing<String>>);
+pub struct Parameters(BTreeMap<&'static str, Zeroizing<String>>);
 
-impl Given {
+impl Parameters {
     /// The value of a parameter that the row has.
     pub fn text(&self, name: &str) -> &str {
         self.0.get(name).map_or("", |value| value.as_str())
@@ -38,52 +38,59 @@ pub async fn read(
     row: &'static MomOperation,
     request: &Request,
     body: &mut RequestBody,
-    here: &Here,
-) -> Result<Given, MomRefusal> {
-    let mut pairs = here.query.clone();
+    context: &RequestContext,
+) -> Result<Parameters, MomError> {
+    let mut pairs = context.query.clone();
     if request.method() == Method::POST {
-        pairs.extend(from_body(row, request, body, here).await?);
+        pairs.extend(read_body(row, request, body, context).await?);
     }
-    let mut given: BTreeMap<&'static str, Zeroizing<String>> = BTreeMap::new();
+    let mut values: BTreeMap<&'static str, Zeroizing<String>> = BTreeMap::new();
     for (name, value) in pairs {
         let value = Zeroizing::new(value);
-        let Some(known) = row.parameters.iter().find(|known| known.name == name) else { continue };
-        if given.get(known.name).is_some_and(|before| *before != value) {
-            return Err(MomRefusal::new(400, format!("El parámetro {name} viene dos veces.")));
+        let Some(parameter) = row.parameters.iter().find(|parameter| parameter.name == name) else {
+            continue;
+        };
+        if values.get(parameter.name).is_some_and(|previous| *previous != value) {
+            return Err(MomError::new(400, format!("El parámetro {name} viene dos veces.")));
         }
-        given.insert(known.name, value);
+        values.insert(parameter.name, value);
     }
     for Parameter { name, .. } in row.parameters {
-        if given.get(name).is_none_or(|value| value.is_empty()) {
-            return Err(MomRefusal::new(400, format!("Falta el parámetro {name}.")));
+        if values.get(name).is_none_or(|value| value.is_empty()) {
+            return Err(MomError::new(400, format!("Falta el parámetro {name}.")));
         }
     }
-    Ok(Given(given))
+    Ok(Parameters(values))
 }
 
-async fn from_body(
+async fn read_body(
     row: &'static MomOperation,
     request: &Request,
     body: &mut RequestBody,
-    here: &Here,
-) -> Result<Pairs, MomRefusal> {
-    let unreadable = || MomRefusal::new(400, "No se puede leer el cuerpo de la petición.");
+    context: &RequestContext,
+) -> Result<Pairs, MomError> {
+    let unreadable = || MomError::new(400, "No se puede leer el cuerpo de la petición.");
     let content_type = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let essence = content_type.unwrap_or_default().split(';').next().unwrap_or_default().trim();
+    let media_type = content_type.unwrap_or_default().split(';').next().unwrap_or_default().trim();
     let bytes = body.take().map_err(|_| unreadable())?.into_bytes();
-    let bytes = bytes.await.map_err(|error| MomRefusal::of_error(&error.into()))?;
+    let bytes = bytes.await.map_err(|error| MomError::from_poem(&error.into()))?;
     if bytes.is_empty() {
         return Ok(Vec::new());
     }
-    if essence.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
-        let pairs = here.app.parsers.run(bytes.len(), move || read_form(&bytes)).await;
+    if media_type.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
+        let pairs = context.app.parsers.run(bytes.len(), move || read_form(&bytes)).await;
         return pairs.ok_or_else(unreadable);
     }
-    if !essence.eq_ignore_ascii_case("application/json") {
-        return Err(MomRefusal::new(415, "El cuerpo tiene que ser un formulario o JSON."));
+    if !media_type.eq_ignore_ascii_case("application/json") {
+        return Err(MomError::new(415, "El cuerpo tiene que ser un formulario o JSON."));
     }
-    let unfit = || MomRefusal::new(400, "El cuerpo tiene que ser un objeto JSON de textos.");
-    here.app.parsers.run(bytes.len(), move || read_json(row, &bytes)).await.ok_or_else(unfit)
+    let invalid_json = || MomError::new(400, "El cuerpo tiene que ser un objeto JSON de textos.");
+    context
+        .app
+        .parsers
+        .run(bytes.len(), move || read_json(row, &bytes))
+        .await
+        .ok_or_else(invalid_json)
 }
 
 /// The fields of a form; `None`: it has more than [`PARAMETERS_MAX`].
@@ -99,13 +106,13 @@ pub fn read_form(bytes: &[u8]) -> Option<Pairs> {
 #[must_use]
 pub fn read_json(row: &MomOperation, bytes: &[u8]) -> Option<Pairs> {
     let mut reader = serde_json::Deserializer::from_slice(bytes);
-    let pairs = reader.deserialize_map(Fields(row)).ok()?;
+    let pairs = reader.deserialize_map(FieldsVisitor(row)).ok()?;
     reader.end().ok().map(|()| pairs)
 }
 
-struct Fields<'a>(&'a MomOperation);
+struct FieldsVisitor<'a>(&'a MomOperation);
 
-impl<'de> Visitor<'de> for Fields<'_> {
+impl<'de> Visitor<'de> for FieldsVisitor<'_> {
     type Value = Pairs;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -115,7 +122,7 @@ impl<'de> Visitor<'de> for Fields<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Pairs, A::Error> {
         let mut pairs = Vec::new();
         while let Some(name) = map.next_key::<String>()? {
-            if !self.0.parameters.iter().any(|known| known.name == name) {
+            if !self.0.parameters.iter().any(|parameter| parameter.name == name) {
                 map.next_value::<IgnoredAny>()?;
             } else if pairs.len() < PARAMETERS_MAX {
                 pairs.push((name, map.next_value()?));

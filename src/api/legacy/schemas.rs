@@ -1,40 +1,42 @@
 //! The schemas of the second document.
 
-use super::bindings::EXCHANGE;
+use super::bindings::EXCHANGE_PREFIX;
 use super::document::request_name;
 use super::table::{Parameter, ROWS};
-use crate::spec::assemble::ordered;
+use crate::spec::assemble::to_value;
 use serde_json::{Value as Json, json};
 use serde_yaml_ng::{Mapping, Value};
 use tertulia_base::names::NAME_PATTERN;
 
 /// All of them, by name.
 pub fn schemas() -> Value {
-    let all = answers().into_iter().chain(lists()).chain(requests());
-    Value::Mapping(all.map(|(name, schema)| (name.into(), ordered(&schema))).collect::<Mapping>())
+    let entries = response_schemas().into_iter().chain(list_schemas()).chain(request_schemas());
+    Value::Mapping(
+        entries.map(|(name, schema)| (name.into(), to_value(&schema))).collect::<Mapping>(),
+    )
 }
 
-fn text(about: &str) -> Json {
-    json!({ "type": "string", "description": about })
+fn string_schema(description: &str) -> Json {
+    json!({ "type": "string", "description": description })
 }
 
 /// What fits a parameter.
-pub fn value(parameter: &Parameter) -> Json {
-    let (most, pattern) = match parameter.name {
+pub fn parameter_schema(parameter: &Parameter) -> Json {
+    let (max_length, pattern) = match parameter.name {
         "message" | "password" => return json!({ "type": "string", "minLength": 1 }),
         // The end of a topic's name.
-        "nameExchange" => (128 - EXCHANGE.len(), "^[A-Za-z0-9._-]+$"),
+        "nameExchange" => (128 - EXCHANGE_PREFIX.len(), "^[A-Za-z0-9._-]+$"),
         _ => (128, NAME_PATTERN),
     };
-    json!({ "type": "string", "minLength": 1, "maxLength": most, "pattern": pattern })
+    json!({ "type": "string", "minLength": 1, "maxLength": max_length, "pattern": pattern })
 }
 
-fn message() -> Json {
-    text("A sentence.")
+fn message_schema() -> Json {
+    string_schema("A sentence.")
 }
 
-fn object(about: &str, required: &[&str], properties: Json) -> Json {
-    json!({ "type": "object", "description": about, "required": required,
+fn object_schema(description: &str, required: &[&str], properties: Json) -> Json {
+    json!({ "type": "object", "description": description, "required": required,
         "properties": properties })
 }
 
@@ -42,68 +44,70 @@ fn named(name: &str, schema: Json) -> (String, Json) {
     (name.to_owned(), schema)
 }
 
-fn answers() -> Vec<(String, Json)> {
-    let answer = object("What was done.", &["message"], json!({ "message": message() }));
-    let token = text("Proves the session: send it as Bearer.");
-    let session = json!({ "message": message(), "token": token });
+fn response_schemas() -> Vec<(String, Json)> {
+    let response =
+        object_schema("What was done.", &["message"], json!({ "message": message_schema() }));
+    let token = string_schema("Proves the session: send it as Bearer.");
+    let session = json!({ "message": message_schema(), "token": token });
     let count = json!({ "type": "integer", "format": "int32",
         "description": "How many subscriptions or queues it goes to." });
-    let sent = json!({ "message": message(), "id": text("The message's id."),
+    let sent = json!({ "message": message_schema(), "id": string_schema("The message's id."),
         "delivered_to": count });
-    let taken = json!({
-        "message": text("The message's text, or a sentence when there is none."),
-        "id": text("The message's id."),
-        "sender": text("Who sent it."),
+    let consumed = json!({
+        "message": string_schema("The message's text, or a sentence when there is none."),
+        "id": string_schema("The message's id."),
+        "sender": string_schema("Who sent it."),
         "empty": { "type": "boolean", "description": "Whether there was none." },
     });
     vec![
-        named("MomAnswer", answer),
-        named("MomSession", object("A session.", &["message", "token"], session)),
+        named("MomAnswer", response),
+        named("MomSession", object_schema("A session.", &["message", "token"], session)),
         named(
             "MomSent",
-            object("A message that is stored.", &["message", "id", "delivered_to"], sent),
+            object_schema("A message that is stored.", &["message", "id", "delivered_to"], sent),
         ),
-        named("MomMessage", object("A message, or none.", &["message", "empty"], taken)),
+        named("MomMessage", object_schema("A message, or none.", &["message", "empty"], consumed)),
     ]
 }
 
-fn lists() -> Vec<(String, Json)> {
-    let list = |of: &str| json!({ "type": "array", "items": { "$ref": format!("#/components/schemas/{of}") } });
+fn list_schemas() -> Vec<(String, Json)> {
+    let list = |item_schema: &str| json!({ "type": "array", "items": { "$ref": format!("#/components/schemas/{item_schema}") } });
     let queue = json!({
-        "nameQueue": text("Its name."),
-        "associated": text("The exchange or topic it is associated with, or nothing."),
-        "type": text("`direct` (an exchange), `topic`, or nothing."),
+        "nameQueue": string_schema("Its name."),
+        "associated": string_schema("The exchange or topic it is associated with, or nothing."),
+        "type": string_schema("`direct` (an exchange), `topic`, or nothing."),
         "messages": { "type": "integer", "format": "int64",
             "description": "Messages waiting, delayed or leased." },
     });
     let topic = json!({
-        "nameTopic": text("Its name."),
+        "nameTopic": string_schema("Its name."),
         "subscribers": { "type": "array", "items": { "type": "string" },
             "description": "Its subscriptions; those made here are named like their queues." },
     });
-    let queues = json!({ "message": message(), "queues": list("MomQueue") });
-    let topics = json!({ "message": message(), "topics": list("MomTopic") });
+    let queues = json!({ "message": message_schema(), "queues": list("MomQueue") });
+    let topics = json!({ "message": message_schema(), "topics": list("MomTopic") });
     let fields = ["nameQueue", "associated", "type", "messages"];
     vec![
-        named("MomQueue", object("A queue.", &fields, queue)),
-        named("MomQueues", object("Your queues.", &["message", "queues"], queues)),
-        named("MomTopic", object("A topic.", &["nameTopic", "subscribers"], topic)),
-        named("MomTopics", object("Your topics.", &["message", "topics"], topics)),
+        named("MomQueue", object_schema("A queue.", &fields, queue)),
+        named("MomQueues", object_schema("Your queues.", &["message", "queues"], queues)),
+        named("MomTopic", object_schema("A topic.", &["nameTopic", "subscribers"], topic)),
+        named("MomTopics", object_schema("Your topics.", &["message", "topics"], topics)),
     ]
 }
 
 /// The bodies of `POST`: nothing in them is needed, the query string may have it.
-fn requests() -> Vec<(String, Json)> {
+fn request_schemas() -> Vec<(String, Json)> {
     let rows = ROWS.iter().filter(|row| row.method == "POST" && !row.parameters.is_empty());
     let request = |row: &super::MomOperation| {
         let property = |parameter: &Parameter| {
-            let mut property = value(parameter);
-            property["description"] = parameter.about.into();
+            let mut property = parameter_schema(parameter);
+            property["description"] = parameter.description.into();
             (parameter.name.to_owned(), property)
         };
         let properties: serde_json::Map<_, _> = row.parameters.iter().map(property).collect();
-        let about = format!("The parameters of `{}`.", row.name);
-        let schema = json!({ "type": "object", "description": about, "properties": properties });
+        let description = format!("The parameters of `{}`.", row.name);
+        let schema =
+            json!({ "type": "object", "description": description, "properties": properties });
         (request_name(row), schema)
     };
     rows.map(request).collect()

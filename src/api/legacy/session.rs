@@ -1,8 +1,8 @@
 //! The caller of a request: by the credentials of all routes, or by the cookie that a login sets. Only
 //! these routes read the cookie.
 
-use super::answers::MomRefusal;
-use crate::context::Here;
+use super::responses::MomError;
+use crate::context::RequestContext;
 use crate::problem::Problem;
 use crate::{auth, site};
 use poem::Request;
@@ -12,16 +12,16 @@ use tertulia_broker::Caller;
 use zeroize::Zeroizing;
 
 /// The cookie's name. With this prefix, browsers let no other host set it.
-const NAME: &str = "__Host-tertulia_session";
+const COOKIE_NAME: &str = "__Host-tertulia_session";
 
 /// The header that sets the cookie; an empty token takes it away.
 ///
 /// # Panics
 /// Never: a token is visible ASCII.
 pub fn set_cookie(token: &str) -> HeaderValue {
-    let seconds = if token.is_empty() { 0 } else { limits::SESSION_SECONDS_DEFAULT };
+    let max_age = if token.is_empty() { 0 } else { limits::SESSION_SECONDS_DEFAULT };
     let text = Zeroizing::new(format!(
-        "{NAME}={token}; Path=/; Max-Age={seconds}; Secure; HttpOnly; SameSite=Strict"
+        "{COOKIE_NAME}={token}; Path=/; Max-Age={max_age}; Secure; HttpOnly; SameSite=Strict"
     ));
     let mut value = HeaderValue::try_from(text.as_str()).expect("a token is visible ASCII");
     value.set_sensitive(true);
@@ -30,13 +30,14 @@ pub fn set_cookie(token: &str) -> HeaderValue {
 
 /// The token in the request's cookie. Browsers also send it for pages at other ports of the host: those have
 /// to bring credentials of their own.
-fn cookie(request: &Request) -> Option<Zeroizing<String>> {
+fn cookie_token(request: &Request) -> Option<Zeroizing<String>> {
     if site::is_cross_origin(request) {
         return None;
     }
     let headers = request.headers().get_all(COOKIE).iter();
     let pairs = headers.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(';'));
-    let mut values = pairs.filter_map(|pair| pair.trim().strip_prefix(NAME)?.strip_prefix('='));
+    let mut values =
+        pairs.filter_map(|pair| pair.trim().strip_prefix(COOKIE_NAME)?.strip_prefix('='));
     values.next().filter(|value| !value.is_empty()).map(|value| Zeroizing::new(value.to_owned()))
 }
 
@@ -46,11 +47,11 @@ fn cookie(request: &Request) -> Option<Zeroizing<String>> {
 /// 401 for a session that has ended.
 pub async fn authenticate_cookie(
     request: &Request,
-    here: &Here,
+    context: &RequestContext,
 ) -> Result<Option<Caller>, Problem> {
-    let Some(token) = cookie(request) else { return Ok(None) };
-    let caller = here.app.broker.access.authenticate_bearer(&token, here.origin()).await?;
-    let _ = here.user.set(caller.name.to_string());
+    let Some(token) = cookie_token(request) else { return Ok(None) };
+    let caller = context.app.broker.access.authenticate_bearer(&token, context.origin()).await?;
+    let _ = context.user.set(caller.name.to_string());
     Ok(Some(caller))
 }
 
@@ -59,13 +60,16 @@ pub async fn authenticate_cookie(
 /// # Errors
 /// 401 for credentials that are no good, 403 for an API key with scopes: these routes do more
 /// than a key is limited to.
-pub async fn caller(request: &Request, here: &Here) -> Result<Option<Caller>, MomRefusal> {
-    let caller = match auth::identify(request, here).await? {
+pub async fn identify_caller(
+    request: &Request,
+    context: &RequestContext,
+) -> Result<Option<Caller>, MomError> {
+    let caller = match auth::identify(request, context).await? {
         Some(caller) => Some(caller),
-        None => authenticate_cookie(request, here).await?,
+        None => authenticate_cookie(request, context).await?,
     };
     if caller.as_ref().is_some_and(|caller| caller.scopes().is_some()) {
-        return Err(MomRefusal::new(403, "Una clave limitada no vale para estas rutas."));
+        return Err(MomError::new(403, "Una clave limitada no vale para estas rutas."));
     }
     Ok(caller)
 }

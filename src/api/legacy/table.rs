@@ -16,32 +16,32 @@ pub struct MomOperation {
     /// The status of a success, and what its body is.
     pub success: (u16, Schema),
     /// The other statuses it answers of itself, with their meaning, in the order they are checked.
-    pub refused: &'static [(u16, &'static str)],
+    pub errors: &'static [(u16, &'static str)],
     /// What it does, in a line.
     pub summary: &'static str,
     /// What else is to be known.
-    pub about: &'static str,
+    pub description: &'static str,
 }
 
 impl MomOperation {
     /// Whether it needs a session (or other credentials).
     #[must_use]
-    pub fn is_private(&self) -> bool {
-        matches!(self.route, MomRoute::Of(_))
+    pub fn requires_auth(&self) -> bool {
+        matches!(self.route, MomRoute::User(_))
     }
 
     /// Whether it changes nothing: `HEAD` goes the way of `GET` there alone.
     #[must_use]
     pub fn is_safe(&self) -> bool {
-        self.method == "GET" && self.route != MomRoute::Of(UserRoute::ConsumeMessage)
+        self.method == "GET" && self.route != MomRoute::User(UserRoute::ConsumeMessage)
     }
 
     /// Whether it is called for every message.
     #[must_use]
-    pub fn is_about_messages(&self) -> bool {
+    pub fn is_message_operation(&self) -> bool {
         matches!(
             self.route,
-            MomRoute::Of(
+            MomRoute::User(
                 UserRoute::PublishMessage | UserRoute::SendMessage | UserRoute::ConsumeMessage
             )
         )
@@ -58,7 +58,7 @@ pub enum MomRoute {
     /// Logs a user out, if one is in.
     LogoutUser,
     /// Something for a user.
-    Of(UserRoute),
+    User(UserRoute),
 }
 
 /// What a route does for a user: what its name says.
@@ -83,7 +83,7 @@ pub struct Parameter {
     /// Its name.
     pub name: &'static str,
     /// What it is.
-    pub about: &'static str,
+    pub description: &'static str,
     /// An example that works.
     pub example: &'static str,
 }
@@ -99,8 +99,12 @@ pub enum Schema {
     Message,
 }
 
-const fn parameter(name: &'static str, about: &'static str, example: &'static str) -> Parameter {
-    Parameter { name, about, example }
+const fn parameter(
+    name: &'static str,
+    description: &'static str,
+    example: &'static str,
+) -> Parameter {
+    Parameter { name, description, example }
 }
 
 const USERNAME: Parameter = parameter("username", "The user's name.", "alice");
@@ -111,7 +115,7 @@ const TOPIC: Parameter = parameter("nameTopic", "The topic's name.", "news");
 const EXCHANGE: Parameter = parameter("nameExchange", "The exchange's name.", "sales");
 const MESSAGE: Parameter = parameter("message", "The message, as text.", "hello");
 
-const MISSING: (u16, &str) = (400, "A parameter is missing or unfit.");
+const INVALID_PARAMETER: (u16, &str) = (400, "A parameter is missing or unfit.");
 
 /// The routes, in the document's order.
 pub static ROWS: &[MomOperation] = &[
@@ -122,9 +126,9 @@ pub static ROWS: &[MomOperation] = &[
         route: MomRoute::RegisterUser,
         parameters: &[USERNAME, PASSWORD],
         success: (201, Schema::Session),
-        refused: &[MISSING, (403, "Registration is closed."), (409, "The name is taken.")],
+        errors: &[INVALID_PARAMETER, (403, "Registration is closed."), (409, "The name is taken.")],
         summary: "Register and log in",
-        about: "Answers a session token, which is also set as the cookie `__Host-tertulia_session`.",
+        description: "Answers a session token, which is also set as the cookie `__Host-tertulia_session`.",
     },
     MomOperation {
         name: "loginUser",
@@ -133,9 +137,9 @@ pub static ROWS: &[MomOperation] = &[
         route: MomRoute::LoginUser,
         parameters: &[USERNAME, PASSWORD],
         success: (200, Schema::Session),
-        refused: &[MISSING, (401, "The name or the password is wrong.")],
+        errors: &[INVALID_PARAMETER, (401, "The name or the password is wrong.")],
         summary: "Log in",
-        about: "Answers a session token, which is also set as the cookie `__Host-tertulia_session`.",
+        description: "Answers a session token, which is also set as the cookie `__Host-tertulia_session`.",
     },
     MomOperation {
         name: "logoutUser",
@@ -144,61 +148,61 @@ pub static ROWS: &[MomOperation] = &[
         route: MomRoute::LogoutUser,
         parameters: &[],
         success: (200, Schema::Answer),
-        refused: &[],
+        errors: &[],
         summary: "Log out",
-        about: "Ends the session that the request carries. Without one it succeeds too.",
+        description: "Ends the session that the request carries. Without one it succeeds too.",
     },
     MomOperation {
         name: "createQueue",
         method: "POST",
         path: "/createQueue",
-        route: MomRoute::Of(UserRoute::CreateQueue),
+        route: MomRoute::User(UserRoute::CreateQueue),
         parameters: &[QUEUE],
         success: (200, Schema::Answer),
-        refused: &[(400, "A parameter is missing or unfit, or the name is taken.")],
+        errors: &[(400, "A parameter is missing or unfit, or the name is taken.")],
         summary: "Create a queue",
-        about: "",
+        description: "",
     },
     MomOperation {
         name: "createTopic",
         method: "POST",
         path: "/createTopic",
-        route: MomRoute::Of(UserRoute::CreateTopic),
+        route: MomRoute::User(UserRoute::CreateTopic),
         parameters: &[TOPIC],
         success: (200, Schema::Answer),
-        refused: &[MISSING, (403, "The name is taken.")],
+        errors: &[INVALID_PARAMETER, (403, "The name is taken.")],
         summary: "Create a topic",
-        about: "",
+        description: "",
     },
     MomOperation {
         name: "subscribeToTopic",
         method: "POST",
         path: "/subscribeToTopic",
-        route: MomRoute::Of(UserRoute::SubscribeToTopic),
+        route: MomRoute::User(UserRoute::SubscribeToTopic),
         parameters: &[TOPIC, QUEUE],
         success: (200, Schema::Answer),
-        refused: &[
+        errors: &[
             (400, "A parameter is missing, there is no such topic, or you own no such queue."),
             (403, "You lack the right `subscribe`."),
             (409, "The queue has an association already."),
         ],
         summary: "Let a queue receive what is published on a topic",
-        about: "In `/v1` terms: a subscription named like the queue, with `deliver_to`.",
+        description: "In `/v1` terms: a subscription named like the queue, with `deliver_to`.",
     },
     MomOperation {
         name: "vinculateQueue",
         method: "POST",
         path: "/vinculateQueue",
-        route: MomRoute::Of(UserRoute::VinculateQueue),
+        route: MomRoute::User(UserRoute::VinculateQueue),
         parameters: &[EXCHANGE, QUEUE],
         success: (200, Schema::Answer),
-        refused: &[
+        errors: &[
             (400, "A parameter is missing or unfit, or you own no such queue."),
             (403, "The exchange's owner lets you not bind to it."),
             (409, "The queue has an association already."),
         ],
         summary: "Bind a queue to an exchange",
-        about: "The first binding makes the exchange. In `/v1` terms exchange `e` is the topic \
+        description: "The first binding makes the exchange. In `/v1` terms exchange `e` is the topic \
             `exchange.e`, on which everyone may publish and subscribe until its owner says \
             otherwise.",
     },
@@ -206,93 +210,93 @@ pub static ROWS: &[MomOperation] = &[
         name: "publishMessage",
         method: "POST",
         path: "/publishMessage",
-        route: MomRoute::Of(UserRoute::PublishMessage),
+        route: MomRoute::User(UserRoute::PublishMessage),
         parameters: &[TOPIC, MESSAGE],
         success: (200, Schema::Sent),
-        refused: &[
+        errors: &[
             (400, "A parameter is missing, or there is no such topic."),
             (403, "You lack the right `publish`."),
         ],
         summary: "Publish a message on a topic",
-        about: "Answered once a majority of replicas has it on disk. `delivered_to` counts the \
+        description: "Answered once a majority of replicas has it on disk. `delivered_to` counts the \
             subscriptions that want it.",
     },
     MomOperation {
         name: "sendMessage",
         method: "POST",
         path: "/sendMessage",
-        route: MomRoute::Of(UserRoute::SendMessage),
+        route: MomRoute::User(UserRoute::SendMessage),
         parameters: &[EXCHANGE, MESSAGE],
         success: (200, Schema::Sent),
-        refused: &[
+        errors: &[
             (400, "A parameter is missing, or no queue is bound to that exchange."),
             (403, "The exchange's owner lets you not send to it."),
         ],
         summary: "Send a message to every queue of an exchange",
-        about: "Answered once a majority of replicas has it on disk: every bound queue gets it, \
+        description: "Answered once a majority of replicas has it on disk: every bound queue gets it, \
             or none.",
     },
     MomOperation {
         name: "getQueues",
         method: "GET",
         path: "/getQueues",
-        route: MomRoute::Of(UserRoute::GetQueues),
+        route: MomRoute::User(UserRoute::GetQueues),
         parameters: &[],
         success: (200, Schema::Queues),
-        refused: &[],
+        errors: &[],
         summary: "List your queues",
-        about: "",
+        description: "",
     },
     MomOperation {
         name: "getTopics",
         method: "GET",
         path: "/getTopics",
-        route: MomRoute::Of(UserRoute::GetTopics),
+        route: MomRoute::User(UserRoute::GetTopics),
         parameters: &[],
         success: (200, Schema::Topics),
-        refused: &[],
+        errors: &[],
         summary: "List your topics",
-        about: "",
+        description: "",
     },
     MomOperation {
         name: "consumeMessage",
         method: "GET",
         path: "/consumeMessage",
-        route: MomRoute::Of(UserRoute::ConsumeMessage),
+        route: MomRoute::User(UserRoute::ConsumeMessage),
         parameters: &[QUEUE],
         success: (200, Schema::Message),
-        refused: &[MISSING, (403, "The queue is unknown or not yours.")],
+        errors: &[INVALID_PARAMETER, (403, "The queue is unknown or not yours.")],
         summary: "Take the first message of a queue",
-        about: "It is acknowledged at once: an answer that gets lost loses the message. Use \
+        description: "It is acknowledged at once: an answer that gets lost loses the message. Use \
             `/v1` where that matters.",
     },
     MomOperation {
         name: "deleteQueue",
         method: "DELETE",
         path: "/deleteQueue",
-        route: MomRoute::Of(UserRoute::DeleteQueue),
+        route: MomRoute::User(UserRoute::DeleteQueue),
         parameters: &[QUEUE],
         success: (200, Schema::Answer),
-        refused: &[MISSING, (403, "The queue is unknown or not yours.")],
+        errors: &[INVALID_PARAMETER, (403, "The queue is unknown or not yours.")],
         summary: "Delete a queue with its messages",
-        about: "Its association goes with it.",
+        description: "Its association goes with it.",
     },
     MomOperation {
         name: "deleteTopic",
         method: "DELETE",
         path: "/deleteTopic",
-        route: MomRoute::Of(UserRoute::DeleteTopic),
+        route: MomRoute::User(UserRoute::DeleteTopic),
         parameters: &[TOPIC],
         success: (200, Schema::Answer),
-        refused: &[MISSING, (403, "The topic is unknown or not yours.")],
+        errors: &[INVALID_PARAMETER, (403, "The topic is unknown or not yours.")],
         summary: "Delete a topic with its associations",
-        about: "Its queues stay.",
+        description: "Its queues stay.",
     },
 ];
 
 /// The row of a request.
 #[must_use]
-pub fn row(method: &str, path: &str) -> Option<&'static MomOperation> {
+pub fn find_row(method: &str, path: &str) -> Option<&'static MomOperation> {
     let method = if method == "HEAD" { "GET" } else { method };
     ROWS.iter().find(|row| row.path == path && row.method == method)
 }

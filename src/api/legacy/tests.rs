@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::{Api, Readiness, endpoint as whole};
+use crate::{ApiDeps, Readiness, endpoint as whole};
 use poem::endpoint::BoxEndpoint;
 use poem::http::{Method, Uri};
 use serde_json::Value;
@@ -20,8 +20,8 @@ struct Client {
 }
 
 impl Client {
-    fn stranger() -> Self {
-        let api = Api {
+    fn anonymous() -> Self {
+        let api = ApiDeps {
             broker: tertulia_broker::testing::broker(),
             node: NodeId(7),
             ready: watch::channel(Readiness::Ready).1,
@@ -32,19 +32,19 @@ impl Client {
             metrics_access: crate::MetricsAccess::Local,
             cors_origins: Vec::new(),
             trusted_proxies: Vec::new(),
-            spawn: Arc::new(tertulia_base::seams::SystemSpawn),
+            spawn: Arc::new(tertulia_base::env::SystemSpawn),
         };
         Self { api: Arc::new(whole(api)), credentials: None }
     }
 
     /// Another user of the same node.
-    async fn user(&self, name: &str) -> Self {
-        let nobody = Self { api: self.api.clone(), credentials: None };
+    async fn register(&self, name: &str) -> Self {
+        let client = Self { api: self.api.clone(), credentials: None };
         let (status, body) =
-            nobody.post(&format!("/registerUser?username={name}&password={PASSWORD}")).await;
+            client.post(&format!("/registerUser?username={name}&password={PASSWORD}")).await;
         assert_eq!(status, 201, "{body}");
         let token = body["token"].as_str().unwrap();
-        Self { credentials: Some(("authorization", format!("Bearer {token}"))), ..nobody }
+        Self { credentials: Some(("authorization", format!("Bearer {token}"))), ..client }
     }
 
     fn request(&self, method: Method, path: &str) -> poem::RequestBuilder {
@@ -55,13 +55,13 @@ impl Client {
         }
     }
 
-    async fn answer(&self, request: Request) -> (u16, Response) {
+    async fn send(&self, request: Request) -> (u16, Response) {
         let response = self.api.call(request).await.unwrap();
         (response.status().as_u16(), response)
     }
 
-    async fn ask(&self, request: Request) -> (u16, Value) {
-        let (status, mut response) = self.answer(request).await;
+    async fn send_json(&self, request: Request) -> (u16, Value) {
+        let (status, mut response) = self.send(request).await;
         assert_eq!(response.header("content-type").unwrap(), "application/json");
         let body = response.take_body().into_string().await.unwrap();
         let body: Value = serde_json::from_str(&body).unwrap();
@@ -70,22 +70,22 @@ impl Client {
     }
 
     async fn post(&self, path: &str) -> (u16, Value) {
-        self.ask(self.request(Method::POST, path).finish()).await
+        self.send_json(self.request(Method::POST, path).finish()).await
     }
 
     async fn get(&self, path: &str) -> (u16, Value) {
-        self.ask(self.request(Method::GET, path).finish()).await
+        self.send_json(self.request(Method::GET, path).finish()).await
     }
 
     async fn delete(&self, path: &str) -> (u16, Value) {
-        self.ask(self.request(Method::DELETE, path).finish()).await
+        self.send_json(self.request(Method::DELETE, path).finish()).await
     }
 }
 
 #[tokio::test]
-async fn an_old_client_goes_through_everything() {
-    let node = Client::stranger();
-    let (alice, bob) = (node.user("alice").await, node.user("bob").await);
+async fn legacy_client_workflow_succeeds() {
+    let node = Client::anonymous();
+    let (alice, bob) = (node.register("alice").await, node.register("bob").await);
     for path in ["/createQueue?nameQueue=orders", "/createTopic?nameTopic=news"] {
         assert_eq!(alice.post(path).await.0, 200, "{path}");
     }
@@ -111,11 +111,11 @@ async fn an_old_client_goes_through_everything() {
     assert_eq!(topics["topics"][0]["subscribers"][0], "orders");
     assert_eq!(bob.get("/getTopics").await.1["topics"].as_array().unwrap().len(), 0);
 
-    let (status, got) = bob.get("/consumeMessage?nameQueue=parcels").await;
-    assert_eq!((status, &got["message"]), (200, &"for bob".into()));
-    assert_eq!((&got["sender"], &got["empty"]), (&"alice".into(), &false.into()));
-    let (status, none) = bob.get("/consumeMessage?nameQueue=parcels").await;
-    assert_eq!((status, &none["empty"]), (200, &true.into()));
+    let (status, consumed) = bob.get("/consumeMessage?nameQueue=parcels").await;
+    assert_eq!((status, &consumed["message"]), (200, &"for bob".into()));
+    assert_eq!((&consumed["sender"], &consumed["empty"]), (&"alice".into(), &false.into()));
+    let (status, empty) = bob.get("/consumeMessage?nameQueue=parcels").await;
+    assert_eq!((status, &empty["empty"]), (200, &true.into()));
 
     assert_eq!(alice.delete("/deleteQueue?nameQueue=orders").await.0, 200);
     let (_, topics) = alice.get("/getTopics").await;
@@ -132,55 +132,55 @@ async fn an_old_client_goes_through_everything() {
 }
 
 #[tokio::test]
-async fn what_is_refused_has_the_status_of_the_table() {
-    let node = Client::stranger();
-    let (alice, bob) = (node.user("alice").await, node.user("bob").await);
+async fn errors_have_documented_statuses() {
+    let node = Client::anonymous();
+    let (alice, bob) = (node.register("alice").await, node.register("bob").await);
     alice.post("/createQueue?nameQueue=orders").await;
     alice.post("/createTopic?nameTopic=news").await;
-    let refused = |who: &'static str, method: &'static str, path: &'static str, status: u16| {
-        (who, method, path, status)
+    let case = |user: &'static str, method: &'static str, path: &'static str, status: u16| {
+        (user, method, path, status)
     };
-    let rows = [
-        refused("nobody", "POST", "/registerUser?username=carol", 400),
-        refused("nobody", "POST", "/registerUser?username=carol&password=short", 400),
-        refused("nobody", "POST", "/registerUser?username=a%20b&password=correct-horse", 400),
-        refused("nobody", "POST", "/registerUser?username=alice&password=correct-horse", 409),
-        refused("nobody", "POST", "/loginUser?username=alice", 400),
-        refused("nobody", "POST", "/loginUser?username=alice&password=wrong-horse", 401),
-        refused("nobody", "POST", "/createQueue", 401),
-        refused("alice", "POST", "/createQueue", 400),
-        refused("alice", "POST", "/createQueue?nameQueue=a%20b", 400),
-        refused("alice", "POST", "/createQueue?nameQueue=orders", 400),
-        refused("bob", "POST", "/createQueue?nameQueue=orders", 400),
-        refused("bob", "POST", "/createTopic", 400),
-        refused("bob", "POST", "/createTopic?nameTopic=news", 403),
-        refused("alice", "POST", "/subscribeToTopic?nameTopic=news", 400),
-        refused("alice", "POST", "/subscribeToTopic?nameTopic=none&nameQueue=orders", 400),
-        refused("alice", "POST", "/subscribeToTopic?nameTopic=news&nameQueue=none", 400),
-        refused("bob", "POST", "/subscribeToTopic?nameTopic=news&nameQueue=orders", 400),
-        refused("bob", "POST", "/vinculateQueue?nameExchange=e&nameQueue=orders", 400),
-        refused("alice", "POST", "/publishMessage?nameTopic=news", 400),
-        refused("alice", "POST", "/publishMessage?nameTopic=none&message=x", 400),
-        refused("bob", "POST", "/publishMessage?nameTopic=news&message=x", 403),
-        refused("bob", "POST", "/sendMessage?nameExchange=none&message=x", 400),
-        refused("bob", "GET", "/consumeMessage", 400),
-        refused("bob", "GET", "/consumeMessage?nameQueue=orders", 403),
-        refused("bob", "GET", "/consumeMessage?nameQueue=none", 403),
-        refused("bob", "DELETE", "/deleteQueue?nameQueue=orders", 403),
-        refused("bob", "DELETE", "/deleteQueue?nameQueue=none", 403),
-        refused("bob", "DELETE", "/deleteTopic?nameTopic=news", 403),
-        refused("alice", "DELETE", "/deleteTopic", 400),
-        refused("alice", "GET", "/createQueue?nameQueue=x", 405),
+    let cases = [
+        case("nobody", "POST", "/registerUser?username=carol", 400),
+        case("nobody", "POST", "/registerUser?username=carol&password=short", 400),
+        case("nobody", "POST", "/registerUser?username=a%20b&password=correct-horse", 400),
+        case("nobody", "POST", "/registerUser?username=alice&password=correct-horse", 409),
+        case("nobody", "POST", "/loginUser?username=alice", 400),
+        case("nobody", "POST", "/loginUser?username=alice&password=wrong-horse", 401),
+        case("nobody", "POST", "/createQueue", 401),
+        case("alice", "POST", "/createQueue", 400),
+        case("alice", "POST", "/createQueue?nameQueue=a%20b", 400),
+        case("alice", "POST", "/createQueue?nameQueue=orders", 400),
+        case("bob", "POST", "/createQueue?nameQueue=orders", 400),
+        case("bob", "POST", "/createTopic", 400),
+        case("bob", "POST", "/createTopic?nameTopic=news", 403),
+        case("alice", "POST", "/subscribeToTopic?nameTopic=news", 400),
+        case("alice", "POST", "/subscribeToTopic?nameTopic=none&nameQueue=orders", 400),
+        case("alice", "POST", "/subscribeToTopic?nameTopic=news&nameQueue=none", 400),
+        case("bob", "POST", "/subscribeToTopic?nameTopic=news&nameQueue=orders", 400),
+        case("bob", "POST", "/vinculateQueue?nameExchange=e&nameQueue=orders", 400),
+        case("alice", "POST", "/publishMessage?nameTopic=news", 400),
+        case("alice", "POST", "/publishMessage?nameTopic=none&message=x", 400),
+        case("bob", "POST", "/publishMessage?nameTopic=news&message=x", 403),
+        case("bob", "POST", "/sendMessage?nameExchange=none&message=x", 400),
+        case("bob", "GET", "/consumeMessage", 400),
+        case("bob", "GET", "/consumeMessage?nameQueue=orders", 403),
+        case("bob", "GET", "/consumeMessage?nameQueue=none", 403),
+        case("bob", "DELETE", "/deleteQueue?nameQueue=orders", 403),
+        case("bob", "DELETE", "/deleteQueue?nameQueue=none", 403),
+        case("bob", "DELETE", "/deleteTopic?nameTopic=news", 403),
+        case("alice", "DELETE", "/deleteTopic", 400),
+        case("alice", "GET", "/createQueue?nameQueue=x", 405),
     ];
-    for (who, method, path, wanted) in rows {
-        let client = match who {
+    for (user, method, path, expected) in cases {
+        let client = match user {
             "alice" => &alice,
             "bob" => &bob,
             _ => &node,
         };
         let method = Method::from_bytes(method.as_bytes()).unwrap();
-        let (status, body) = client.ask(client.request(method, path).finish()).await;
-        assert_eq!(status, wanted, "{who} {path}: {body}");
+        let (status, body) = client.send_json(client.request(method, path).finish()).await;
+        assert_eq!(status, expected, "{user} {path}: {body}");
     }
     // One association at a time.
     alice.post("/subscribeToTopic?nameTopic=news&nameQueue=orders").await;
@@ -197,59 +197,59 @@ async fn what_is_refused_has_the_status_of_the_table() {
 }
 
 #[tokio::test]
-async fn parameters_come_in_three_ways_and_sessions_in_three() {
-    let node = Client::stranger();
-    node.user("alice").await;
+async fn all_parameter_and_credential_formats_are_accepted() {
+    let node = Client::anonymous();
+    node.register("alice").await;
     let login = |content_type: &str, body: &str| {
         let request = node.request(Method::POST, "/loginUser");
         request.content_type(content_type).body(body.to_owned())
     };
     let form = login("application/x-www-form-urlencoded", "username=alice&password=correct-horse");
-    assert_eq!(node.ask(form).await.0, 200);
+    assert_eq!(node.send_json(form).await.0, 200);
     let json = login("application/json", r#"{"username":"alice","password":"correct-horse"}"#);
-    let (status, response) = node.answer(json).await;
+    let (status, response) = node.send(json).await;
     assert_eq!(status, 200);
     let cookie = response.header("set-cookie").unwrap().to_owned();
     for part in ["Secure", "HttpOnly", "SameSite=Strict", "Max-Age=43200", "Path=/"] {
         assert!(cookie.contains(part), "{cookie}");
     }
-    for (content_type, body, wanted) in [
+    for (content_type, body, expected) in [
         ("application/json", r#"{"username":1}"#, 400),
         ("application/json", r#"{"username":"alice","password":"correct-horse","more":1}"#, 200),
         ("application/json", "{", 400),
         ("text/xml", "<a/>", 415),
     ] {
-        assert_eq!(node.ask(login(content_type, body)).await.0, wanted, "{body}");
+        assert_eq!(node.send_json(login(content_type, body)).await.0, expected, "{body}");
     }
-    let two = node.request(Method::POST, "/loginUser?username=bob");
-    let two = two.content_type("application/json");
-    let two = two.body(r#"{"username":"alice","password":"correct-horse"}"#);
-    assert_eq!(node.ask(two).await.0, 400, "two names");
+    let conflicting = node.request(Method::POST, "/loginUser?username=bob");
+    let conflicting = conflicting.content_type("application/json");
+    let conflicting = conflicting.body(r#"{"username":"alice","password":"correct-horse"}"#);
+    assert_eq!(node.send_json(conflicting).await.0, 400, "two names");
 
     let pair = cookie.split(';').next().unwrap().to_owned();
     let browser = Client { api: node.api.clone(), credentials: Some(("cookie", pair)) };
     assert_eq!(browser.get("/getQueues").await.0, 200);
     // The main API ignores cookies.
-    let main = browser.answer(browser.request(Method::GET, "/v1/queues").finish()).await;
+    let main = browser.send(browser.request(Method::GET, "/v1/queues").finish()).await;
     assert_eq!(main.0, 401);
     let basic = "Basic YWxpY2U6Y29ycmVjdC1ob3JzZQ==".to_owned();
     let plain = Client { api: node.api.clone(), credentials: Some(("authorization", basic)) };
     let request = plain.request(Method::GET, "/getQueues").header("accept", "text/plain");
-    let (status, mut response) = plain.answer(request.finish()).await;
+    let (status, mut response) = plain.send(request.finish()).await;
     assert_eq!(
         (status, response.header("content-type").unwrap()),
         (200, "text/plain; charset=utf-8")
     );
     assert_eq!(response.take_body().into_string().await.unwrap(), "No tiene colas.");
     let (status, response) =
-        browser.answer(browser.request(Method::POST, "/logoutUser").finish()).await;
+        browser.send(browser.request(Method::POST, "/logoutUser").finish()).await;
     assert_eq!(status, 200);
     assert!(response.header("set-cookie").unwrap().contains("Max-Age=0"));
     assert_eq!(browser.get("/getQueues").await.0, 401);
 }
 
 #[test]
-fn the_document_has_every_route_once() {
+fn document_lists_every_route_once() {
     let document: Value = serde_json::from_str(&json()).unwrap();
     for row in ROWS {
         let operation = &document["paths"][row.path][row.method.to_lowercase()];
@@ -263,13 +263,13 @@ fn the_document_has_every_route_once() {
 }
 
 #[tokio::test]
-async fn a_head_request_consumes_no_message() {
-    let alice = Client::stranger().user("alice").await;
+async fn head_request_does_not_consume_message() {
+    let alice = Client::anonymous().register("alice").await;
     assert_eq!(alice.post("/createQueue?nameQueue=orders").await.0, 200);
     assert_eq!(alice.post("/vinculateQueue?nameExchange=sales&nameQueue=orders").await.0, 200);
     assert_eq!(alice.post("/sendMessage?nameExchange=sales&message=hello").await.0, 200);
     let path = "/consumeMessage?nameQueue=orders";
-    let (status, response) = alice.answer(alice.request(Method::HEAD, path).finish()).await;
+    let (status, response) = alice.send(alice.request(Method::HEAD, path).finish()).await;
     assert_eq!((status, response.header("allow")), (405, Some("GET")));
     let (status, body) = alice.get(path).await;
     assert_eq!(status, 200);

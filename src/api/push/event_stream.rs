@@ -13,11 +13,11 @@ use futures_util::Stream;
 use poem::Body;
 use poem_openapi::OpenApi;
 use std::io;
+use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits;
-use tertulia_base::memory::charged;
-use tertulia_base::seams::long_work;
-use tertulia_broker::messages::consumers::ConsumerTerms;
-use tertulia_broker::{Consumer, End, Farewell, FlowControl, SourceName};
+use tertulia_base::memory::attach_reservation;
+use tertulia_broker::messages::consumers::ConsumerOptions;
+use tertulia_broker::{CloseMode, Consumer, FlowControl, SourceName, StopReason};
 
 /// The handlers of `…/stream`.
 pub struct Streams;
@@ -36,7 +36,7 @@ impl Streams {
         /// Unsettled messages at a time. Default: 10.
         max_in_flight: Query<InFlightMax>,
     ) -> Result<EventStream, Problem> {
-        open(&auth, SourceName::Queue(queue.0.0), &lease_seconds, &max_in_flight).await
+        open_stream(&auth, SourceName::Queue(queue.0.0), &lease_seconds, &max_in_flight).await
     }
 
     /// Receive messages of a subscription as they come
@@ -58,38 +58,38 @@ impl Streams {
         max_in_flight: Query<InFlightMax>,
     ) -> Result<EventStream, Problem> {
         let source = SourceName::Subscription { topic: topic.0.0, name: subscription.0.0 };
-        open(&auth, source, &lease_seconds, &max_in_flight).await
+        open_stream(&auth, source, &lease_seconds, &max_in_flight).await
     }
 }
 
-async fn open(
+async fn open_stream(
     auth: &Auth,
     source: SourceName,
     lease_seconds: &Query<LeaseSeconds>,
     max_in_flight: &Query<InFlightMax>,
 ) -> Result<EventStream, Problem> {
-    let default = limits::STREAM_IN_FLIGHT_DEFAULT;
-    let max = max_in_flight.0.as_ref().map_or(default, |max| max.get());
-    let terms = ConsumerTerms {
+    let default = limits::SSE_IN_FLIGHT_DEFAULT;
+    let limit = max_in_flight.0.as_ref().map_or(default, |limit| limit.get());
+    let options = ConsumerOptions {
         source,
         lease_seconds: lease_seconds.0.as_ref().map(|seconds| seconds.get()),
-        window: FlowControl::Unsettled(usize::try_from(max).unwrap_or(1)),
+        flow_control: FlowControl::Unsettled(usize::try_from(limit).unwrap_or(1)),
     };
     let broker = &auth.app.broker;
-    let consumer = broker.messages.consume(auth.caller.clone(), terms).await?;
-    let place = auth.app.places.take(auth.caller.user, "event_stream")?;
-    let feed = EventFeed { consumer, at: At::Beginning, _place: place };
+    let consumer = broker.messages.consume(auth.caller.clone(), options).await?;
+    let slot = auth.app.push_slots.acquire(auth.caller.user, "event_stream")?;
+    let feed = EventFeed { consumer, state: FeedState::Initial, _slot: slot };
     Ok(EventStream(Body::from_bytes_stream(events(feed))))
 }
 
 struct EventFeed {
     consumer: Consumer,
-    at: At,
-    _place: PushSlot,
+    state: FeedState,
+    _slot: PushSlot,
 }
 
-enum At {
-    Beginning,
+enum FeedState {
+    Initial,
     Open,
     /// The client was told that the stream ends.
     Closing,
@@ -99,32 +99,32 @@ enum At {
 fn events(feed: EventFeed) -> impl Stream<Item = io::Result<Bytes>> + Send {
     futures_util::stream::unfold(feed, |mut feed| async move {
         let mut memory = None;
-        let text = match feed.at {
+        let text = match feed.state {
             // Something at once, so that the client sees the header's end through any proxy.
-            At::Beginning => {
-                feed.at = At::Open;
+            FeedState::Initial => {
+                feed.state = FeedState::Open;
                 ": open\n\n".to_owned()
             }
-            At::Open => {
-                let period = limits::STREAM_COMMENT_PERIOD;
-                match tokio::time::timeout(period, feed.consumer.next()).await {
+            FeedState::Open => {
+                let interval = limits::SSE_KEEPALIVE_INTERVAL;
+                match tokio::time::timeout(interval, feed.consumer.next()).await {
                     Err(_) => ":\n\n".to_owned(),
                     Ok(Ok(mut message)) => {
                         memory = message.memory.take();
-                        long_work(message.content.size(), || message_event(&message.into()))
+                        run_cpu_bound(message.content.size(), || message_event(&message.into()))
                     }
-                    Ok(Err(end)) => {
-                        feed.at = At::Closing;
-                        closing_event(end)
+                    Ok(Err(stop_reason)) => {
+                        feed.state = FeedState::Closing;
+                        closing_event(stop_reason)
                     }
                 }
             }
-            At::Closing => {
-                feed.consumer.end(Farewell::Failed).await;
+            FeedState::Closing => {
+                feed.consumer.close(CloseMode::Failed).await;
                 return None;
             }
         };
-        Some((Ok(charged(Bytes::from(text), memory)), feed))
+        Some((Ok(attach_reservation(Bytes::from(text), memory)), feed))
     })
 }
 
@@ -133,19 +133,20 @@ fn message_event(message: &ReceivedMessage) -> String {
     let json = serde_json::to_string(message).expect("a message is plain data");
     let mut event = format!("event: message\nid: {}\ndata: {json}\n\n", message.id);
     // Some clients also split lines at these characters, which JSON leaves as they are.
-    for (end, escaped) in [("\u{85}", "\\u0085"), ("\u{2028}", "\\u2028"), ("\u{2029}", "\\u2029")]
+    for (separator, escaped) in
+        [("\u{85}", "\\u0085"), ("\u{2028}", "\\u2028"), ("\u{2029}", "\\u2029")]
     {
-        if event.contains(end) {
-            event = event.replace(end, escaped);
+        if event.contains(separator) {
+            event = event.replace(separator, escaped);
         }
     }
     event
 }
 
-pub(super) fn closing_event(end: End) -> String {
-    let reason = match end {
-        End::Stopping | End::Cancelled => "stopping".to_owned(),
-        End::Refused(refusal) => Problem::from(refusal).code,
+pub(super) fn closing_event(stop_reason: StopReason) -> String {
+    let reason = match stop_reason {
+        StopReason::Stopping | StopReason::Cancelled => "stopping".to_owned(),
+        StopReason::Rejected(error) => Problem::from(error).code,
     };
     format!("event: closing\ndata: {{\"reason\":\"{reason}\"}}\n\n")
 }

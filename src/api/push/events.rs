@@ -4,15 +4,15 @@ use super::PushSlot;
 use super::event_stream::closing_event;
 use crate::auth::Auth;
 use crate::body::EventStream;
-use crate::dto::backlogs::Sample;
 use crate::dto::operations::ClusterView;
+use crate::dto::stats::StatsSample;
 use crate::problem::Problem;
 use bytes::Bytes;
 use poem::Body;
 use poem_openapi::OpenApi;
 use serde::Serialize;
-use tertulia_broker::End;
-use tertulia_broker::backlogs::Watcher;
+use tertulia_broker::StopReason;
+use tertulia_broker::stats::Watcher;
 
 /// The handler of `/events`.
 pub struct Events;
@@ -22,37 +22,38 @@ impl Events {
     /// Follow the totals and the cluster
     #[oai(path = "/events", method = "get", operation_id = "stream_events")]
     async fn stream(&self, auth: Auth) -> Result<EventStream, Problem> {
-        let watcher = auth.app.broker.backlogs.watch(auth.caller.clone())?;
-        let place = auth.app.places.take(auth.caller.user, "events")?;
-        let feed = RoundFeed { watcher, cluster: String::new(), _place: place };
-        let pieces = futures_util::stream::unfold(Some(feed), async |feed| {
+        let watcher = auth.app.broker.stats.watch(auth.caller.clone())?;
+        let slot = auth.app.push_slots.acquire(auth.caller.user, "events")?;
+        let feed = StatsFeed { watcher, last_cluster_event: String::new(), _slot: slot };
+        let chunks = futures_util::stream::unfold(Some(feed), async |feed| {
             let mut feed = feed?;
             let (text, feed) = match feed.next().await {
                 Ok(text) => (text, Some(feed)),
-                Err(end) => (closing_event(end), None),
+                Err(stop_reason) => (closing_event(stop_reason), None),
             };
             Some((std::io::Result::Ok(Bytes::from(text)), feed))
         });
-        Ok(EventStream(Body::from_bytes_stream(pieces)))
+        Ok(EventStream(Body::from_bytes_stream(chunks)))
     }
 }
 
-struct RoundFeed {
+struct StatsFeed {
     watcher: Watcher,
     /// The last event about the cluster.
-    cluster: String,
-    _place: PushSlot,
+    last_cluster_event: String,
+    _slot: PushSlot,
 }
 
-impl RoundFeed {
+impl StatsFeed {
     /// The events of the next round.
-    async fn next(&mut self) -> Result<String, End> {
-        let totals = self.watcher.next().await.map_err(End::Refused)?.ok_or(End::Stopping)?;
-        let mut text = event("counts", &Sample::from(totals));
+    async fn next(&mut self) -> Result<String, StopReason> {
+        let totals =
+            self.watcher.next().await.map_err(StopReason::Rejected)?.ok_or(StopReason::Stopping)?;
+        let mut text = event("counts", &StatsSample::from(totals));
         let cluster = event("cluster", &ClusterView::from(self.watcher.cluster().await));
-        if cluster != self.cluster {
+        if cluster != self.last_cluster_event {
             text.push_str(&cluster);
-            self.cluster = cluster;
+            self.last_cluster_event = cluster;
         }
         Ok(text)
     }

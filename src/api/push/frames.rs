@@ -4,11 +4,11 @@
 use crate::body::decode;
 use crate::codes;
 use crate::dto::messages::{OutgoingMessage, ReceivedMessage, SendRequest};
+use crate::dto::non_null;
 use crate::dto::objects::objects;
-use crate::dto::present;
 use crate::dto::scalars::Secret;
 use crate::dto::settlements::{REASON, ReleaseOutcome};
-use crate::dto::validate::{Bound, Constraint, Faults, Validate, bound};
+use crate::dto::validate::{Bound, Constraint, Validate, Violations, bound};
 use crate::params::IdempotencyKey;
 use crate::problem::Problem;
 use serde::de::{self, DeserializeOwned, IgnoredAny, Unexpected, Visitor};
@@ -64,15 +64,15 @@ impl Visitor<'_> for ReferenceVisitor {
 
 /// What every frame has.
 #[derive(Deserialize)]
-struct Head {
-    #[serde(default, deserialize_with = "present")]
+struct Envelope {
+    #[serde(default, deserialize_with = "non_null")]
     op: Option<String>,
     #[serde(rename = "ref")]
     reference: Reference,
 }
 
-impl Validate for Head {
-    fn validate(&self, _faults: &mut Faults) {}
+impl Validate for Envelope {
+    fn validate(&self, _violations: &mut Violations) {}
 }
 
 /// What a client asks for.
@@ -89,35 +89,38 @@ pub(super) enum Op {
 }
 
 /// Reads a frame: its `ref`, as far as it has a fit one, and the rest.
-pub(super) fn read(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
-    let head = match decode::<Head>(text.as_bytes()) {
-        Ok(head) => head,
+pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
+    let envelope = match decode::<Envelope>(text.as_bytes()) {
+        Ok(envelope) => envelope,
         Err(problem) => return (None, Err(problem)),
     };
-    let op = match head.op.as_deref() {
-        Some("hello") => of(text, Op::Hello),
-        Some("send") => of(text, Op::Send),
-        Some("publish") => of(text, Op::Publish),
-        Some("subscribe") => of(text, Op::Subscribe),
-        Some("credit") => of(text, Op::Credit),
-        Some("unsubscribe") => of(text, Op::Unsubscribe),
-        Some("ack") => of(text, Op::Ack),
-        Some("extend") => of(text, Op::Extend),
-        Some("release") => of(text, Op::Release),
+    let op = match envelope.op.as_deref() {
+        Some("hello") => decode_op(text, Op::Hello),
+        Some("send") => decode_op(text, Op::Send),
+        Some("publish") => decode_op(text, Op::Publish),
+        Some("subscribe") => decode_op(text, Op::Subscribe),
+        Some("credit") => decode_op(text, Op::Credit),
+        Some("unsubscribe") => decode_op(text, Op::Unsubscribe),
+        Some("ack") => decode_op(text, Op::Ack),
+        Some("extend") => decode_op(text, Op::Extend),
+        Some("release") => decode_op(text, Op::Release),
         Some(_) => Err(Problem::invalid("op", "there is no such operation here", "unknown")),
         None => Err(Problem::invalid("op", "it is required", "required")),
     };
-    (Some(head.reference), op)
+    (Some(envelope.reference), op)
 }
 
-fn of<T: DeserializeOwned + Validate>(text: &str, op: impl Fn(T) -> Op) -> Result<Op, Problem> {
+fn decode_op<T: DeserializeOwned + Validate>(
+    text: &str,
+    op: impl Fn(T) -> Op,
+) -> Result<Op, Problem> {
     decode(text.as_bytes()).map(op)
 }
 
 /// Defines a frame's fields beside `op` and `ref`.
 macro_rules! frame {
     ($name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty),* $(,)? }
-        [$($bound:expr),*] |$this:ident, $faults:ident| $check:block) => {
+        [$($bound:expr),*] |$this:ident, $violations:ident| $check:block) => {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         pub(super) struct $name {
@@ -131,7 +134,7 @@ macro_rules! frame {
         impl Validate for $name {
             const BOUNDS: &'static [Bound] = &[$($bound),*];
 
-            fn validate(&self, $faults: &mut Faults) {
+            fn validate(&self, $violations: &mut Violations) {
                 let $this = self;
                 $check
             }
@@ -147,52 +150,52 @@ const LEASE: Bound =
 const DELAY: Bound =
     bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64));
 
-fn queue(faults: &mut Faults, name: &str) {
+fn validate_queue(violations: &mut Violations, name: &str) {
     if let Err(error) = QueueName::parse(name) {
-        faults.add("queue", error.to_string(), "name");
+        violations.add("queue", error.to_string(), "name");
     }
 }
 
-fn topic(faults: &mut Faults, name: &str) {
+fn validate_topic(violations: &mut Violations, name: &str) {
     if let Err(error) = TopicName::parse(name) {
-        faults.add("topic", error.to_string(), "name");
+        violations.add("topic", error.to_string(), "name");
     }
 }
 
-fn batch(faults: &mut Faults, messages: &[OutgoingMessage]) {
-    faults.items::<SendRequest>("messages", messages.len());
+fn validate_batch(violations: &mut Violations, messages: &[OutgoingMessage]) {
+    violations.check_count::<SendRequest>("messages", messages.len());
     if messages.len() <= limits::SEND_BATCH_MAX {
-        faults.each("messages", messages);
+        violations.check_each("messages", messages);
     }
 }
 
 /// What a route takes as the header `Idempotency-Key`.
-fn key(faults: &mut Faults, key: Option<&str>) {
-    if key.is_some_and(|key| !IdempotencyKey::is_fit(key.as_bytes())) {
-        faults.add("idempotency_key", IdempotencyKey::rule(), "pattern");
+fn validate_key(violations: &mut Violations, key: Option<&str>) {
+    if key.is_some_and(|key| !IdempotencyKey::is_valid(key.as_bytes())) {
+        violations.add("idempotency_key", IdempotencyKey::error_message(), "pattern");
     }
 }
 
 /// Either a queue, or a topic and a subscription.
-fn source(faults: &mut Faults, it: &Subscribe) {
-    let wrong = match (&it.queue, &it.topic, &it.subscription) {
+fn validate_source(violations: &mut Violations, frame: &Subscribe) {
+    let invalid_field = match (&frame.queue, &frame.topic, &frame.subscription) {
         (Some(_), None, None) | (None, Some(_), Some(_)) => None,
         (None, Some(_), None) => Some("subscription"),
         (None, None, Some(_)) => Some("topic"),
         (None, None, None) | (Some(_), _, _) => Some("queue"),
     };
-    if let Some(field) = wrong {
+    if let Some(field) = invalid_field {
         let message = "either `queue`, or `topic` and `subscription`";
-        faults.add(field, message.to_owned(), "required");
+        violations.add(field, message.to_owned(), "required");
     }
-    if let Some(name) = &it.queue {
-        queue(faults, name);
+    if let Some(name) = &frame.queue {
+        validate_queue(violations, name);
     }
-    if let Some(name) = &it.topic {
-        topic(faults, name);
+    if let Some(name) = &frame.topic {
+        validate_topic(violations, name);
     }
-    if let Some(Err(error)) = it.subscription.as_deref().map(SubscriptionName::parse) {
-        faults.add("subscription", error.to_string(), "name");
+    if let Some(Err(error)) = frame.subscription.as_deref().map(SubscriptionName::parse) {
+        violations.add("subscription", error.to_string(), "name");
     }
 }
 
@@ -208,19 +211,19 @@ impl Subscribe {
 }
 
 frame! {
-    Hello { token: Secret } [] |_it, _faults| {}
+    Hello { token: Secret } [] |_it, _violations| {}
 }
 frame! {
     Send {
         queue: String,
         #[serde(deserialize_with = "objects::<_, _, { limits::SEND_BATCH_MAX }>")]
         messages: Vec<OutgoingMessage>,
-        #[serde(default, deserialize_with = "present")]
+        #[serde(default, deserialize_with = "non_null")]
         idempotency_key: Option<String>,
-    } [] |it, faults| {
-        queue(faults, &it.queue);
-        batch(faults, &it.messages);
-        key(faults, it.idempotency_key.as_deref());
+    } [] |it, violations| {
+        validate_queue(violations, &it.queue);
+        validate_batch(violations, &it.messages);
+        validate_key(violations, it.idempotency_key.as_deref());
     }
 }
 frame! {
@@ -228,69 +231,69 @@ frame! {
         topic: String,
         #[serde(deserialize_with = "objects::<_, _, { limits::SEND_BATCH_MAX }>")]
         messages: Vec<OutgoingMessage>,
-        #[serde(default, deserialize_with = "present")]
+        #[serde(default, deserialize_with = "non_null")]
         idempotency_key: Option<String>,
-    } [] |it, faults| {
-        topic(faults, &it.topic);
-        batch(faults, &it.messages);
-        key(faults, it.idempotency_key.as_deref());
+    } [] |it, violations| {
+        validate_topic(violations, &it.topic);
+        validate_batch(violations, &it.messages);
+        validate_key(violations, it.idempotency_key.as_deref());
     }
 }
 frame! {
     Subscribe {
-        #[serde(default, deserialize_with = "present")]
+        #[serde(default, deserialize_with = "non_null")]
         queue: Option<String>,
-        #[serde(default, deserialize_with = "present")]
+        #[serde(default, deserialize_with = "non_null")]
         topic: Option<String>,
-        #[serde(default, deserialize_with = "present")]
+        #[serde(default, deserialize_with = "non_null")]
         subscription: Option<String>,
         credit: i32,
-        #[serde(default, deserialize_with = "present")]
+        #[serde(default, deserialize_with = "non_null")]
         lease_seconds: Option<i32>,
-    } [CREDIT, LEASE] |it, faults| {
-        source(faults, it);
-        faults.number::<Self>("credit", Some(it.credit));
-        faults.number::<Self>("lease_seconds", it.lease_seconds);
+    } [CREDIT, LEASE] |it, violations| {
+        validate_source(violations, it);
+        violations.check_number::<Self>("credit", Some(it.credit));
+        violations.check_number::<Self>("lease_seconds", it.lease_seconds);
     }
 }
 frame! {
-    Credit { consumer: String, credit: i32 } [CREDIT] |it, faults| {
-        faults.number::<Self>("credit", Some(it.credit));
+    Credit { consumer: String, credit: i32 } [CREDIT] |it, violations| {
+        violations.check_number::<Self>("credit", Some(it.credit));
     }
 }
 frame! {
-    Unsubscribe { consumer: String } [] |_it, _faults| {}
+    Unsubscribe { consumer: String } [] |_it, _violations| {}
 }
 frame! {
-    Ack { receipt: String } [RECEIPT] |it, faults| {
-        faults.text::<Self>("receipt", Some(&it.receipt));
+    Ack { receipt: String } [RECEIPT] |it, violations| {
+        violations.check_text::<Self>("receipt", Some(&it.receipt));
     }
 }
 frame! {
-    Extend { receipt: String, lease_seconds: i32 } [RECEIPT, LEASE] |it, faults| {
-        faults.text::<Self>("receipt", Some(&it.receipt));
-        faults.number::<Self>("lease_seconds", Some(it.lease_seconds));
+    Extend { receipt: String, lease_seconds: i32 } [RECEIPT, LEASE] |it, violations| {
+        violations.check_text::<Self>("receipt", Some(&it.receipt));
+        violations.check_number::<Self>("lease_seconds", Some(it.lease_seconds));
     }
 }
 frame! {
     Release {
         receipt: String,
-        #[serde(default, deserialize_with = "present")]
+        #[serde(default, deserialize_with = "non_null")]
         outcome: Option<ReleaseOutcome>,
-        #[serde(default, deserialize_with = "present")]
+        #[serde(default, deserialize_with = "non_null")]
         delay_seconds: Option<i32>,
-        #[serde(default, deserialize_with = "present")]
+        #[serde(default, deserialize_with = "non_null")]
         reason: Option<String>,
-    } [RECEIPT, DELAY, bound("reason", REASON)] |it, faults| {
-        faults.text::<Self>("receipt", Some(&it.receipt));
-        faults.number::<Self>("delay_seconds", it.delay_seconds);
-        faults.text::<Self>("reason", it.reason.as_deref());
+    } [RECEIPT, DELAY, bound("reason", REASON)] |it, violations| {
+        violations.check_text::<Self>("receipt", Some(&it.receipt));
+        violations.check_number::<Self>("delay_seconds", it.delay_seconds);
+        violations.check_text::<Self>("reason", it.reason.as_deref());
     }
 }
 
 /// An answer to a frame.
 #[derive(Serialize)]
-struct AnswerFrame<'a, T> {
+struct ResponseFrame<'a, T> {
     #[serde(rename = "ref", skip_serializing_if = "Option::is_none")]
     reference: Option<&'a Reference>,
     status: i32,
@@ -300,7 +303,7 @@ struct AnswerFrame<'a, T> {
 
 /// What an operation answers: a status and its body's JSON type.
 pub(super) enum FrameResult {
-    Done,
+    NoContent,
     Sent(crate::dto::messages::SendResponse),
     Published(crate::dto::publish::PublishResponse),
     Consumer(ConsumerName),
@@ -314,71 +317,73 @@ pub(super) struct ConsumerName {
 }
 
 /// The text of an answer.
-pub(super) fn answer(
+pub(super) fn encode_response(
     reference: Option<&Reference>,
-    outcome: &Result<FrameResult, Problem>,
+    result: &Result<FrameResult, Problem>,
 ) -> String {
-    match outcome {
-        Ok(FrameResult::Done) => write(&AnswerFrame::<()> { reference, status: 204, body: None }),
+    match result {
+        Ok(FrameResult::NoContent) => {
+            to_json(&ResponseFrame::<()> { reference, status: 204, body: None })
+        }
         Ok(FrameResult::Sent(body)) => {
-            write(&AnswerFrame { reference, status: 201, body: Some(body) })
+            to_json(&ResponseFrame { reference, status: 201, body: Some(body) })
         }
         Ok(FrameResult::Published(body)) => {
-            write(&AnswerFrame { reference, status: 201, body: Some(body) })
+            to_json(&ResponseFrame { reference, status: 201, body: Some(body) })
         }
         Ok(FrameResult::Consumer(body)) => {
-            write(&AnswerFrame { reference, status: 200, body: Some(body) })
+            to_json(&ResponseFrame { reference, status: 200, body: Some(body) })
         }
         Ok(FrameResult::Lease(body)) => {
-            write(&AnswerFrame { reference, status: 200, body: Some(body) })
+            to_json(&ResponseFrame { reference, status: 200, body: Some(body) })
         }
         Err(problem) => {
-            write(&AnswerFrame { reference, status: problem.status, body: Some(problem) })
+            to_json(&ResponseFrame { reference, status: problem.status, body: Some(problem) })
         }
     }
 }
 
-fn write(value: &impl Serialize) -> String {
+fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("answers are plain data")
 }
 
 /// A pushed message.
-pub(super) fn message(consumer: &str, message: &ReceivedMessage) -> String {
+pub(super) fn encode_message(consumer: &str, message: &ReceivedMessage) -> String {
     #[derive(Serialize)]
-    struct Push<'a> {
+    struct MessageFrame<'a> {
         event: &'static str,
         consumer: &'a str,
         message: &'a ReceivedMessage,
     }
-    write(&Push { event: "message", consumer, message })
+    to_json(&MessageFrame { event: "message", consumer, message })
 }
 
 /// A consumer that ended by itself.
-pub(super) fn ended(consumer: &str, problem: &Problem) -> String {
+pub(super) fn encode_ended(consumer: &str, problem: &Problem) -> String {
     #[derive(Serialize)]
     struct EndedFrame<'a> {
         event: &'static str,
         consumer: &'a str,
         problem: &'a Problem,
     }
-    write(&EndedFrame { event: "ended", consumer, problem })
+    to_json(&EndedFrame { event: "ended", consumer, problem })
 }
 
 /// The node stops.
 pub(super) const CLOSING: &str = r#"{"event":"closing"}"#;
 
 /// The problem of an operation that took too long: it may have happened.
-pub(super) fn too_late() -> Problem {
-    Problem::not_enough_replicas(Some(tertulia_broker::refusal::Outcome::Unknown))
+pub(super) fn operation_timeout() -> Problem {
+    Problem::not_enough_replicas(Some(tertulia_broker::error::Outcome::Unknown))
 }
 
 /// A consumer that this connection does not have.
-pub(super) fn no_consumer() -> Problem {
+pub(super) fn unknown_consumer() -> Problem {
     Problem::invalid("consumer", "this connection has no such consumer", "unknown")
 }
 
 /// A fault of this node.
-pub(super) fn internal() -> Problem {
+pub(super) fn internal_error() -> Problem {
     Problem::new(codes::INTERNAL, "internal error")
 }
 
@@ -387,28 +392,28 @@ mod tests {
     use super::*;
 
     /// The answer to a frame that is in order but for its `ref`.
-    fn answer_to(reference: &str) -> String {
-        let (reference, op) = read(&format!(r#"{{"op":"hello","token":"t","ref":{reference}}}"#));
-        answer(reference.as_ref(), &op.map(|_| FrameResult::Done))
+    fn response_to(reference: &str) -> String {
+        let (reference, op) = parse(&format!(r#"{{"op":"hello","token":"t","ref":{reference}}}"#));
+        encode_response(reference.as_ref(), &op.map(|_| FrameResult::NoContent))
     }
 
     #[test]
-    fn a_ref_is_a_whole_number_or_a_short_text() {
+    fn ref_must_be_integer_or_short_string() {
         let text = |chars| format!(r#""{}""#, "ñ".repeat(chars));
-        for fit in ["7", "-7", &text(REF_CHARS_MAX)] {
-            assert_eq!(answer_to(fit), format!(r#"{{"ref":{fit},"status":204}}"#));
+        for valid in ["7", "-7", &text(REF_CHARS_MAX)] {
+            assert_eq!(response_to(valid), format!(r#"{{"ref":{valid},"status":204}}"#));
         }
-        for unfit in ["null", "1.5", "9223372036854775808", "{}", &text(REF_CHARS_MAX + 1)] {
-            let answer = answer_to(unfit);
-            assert!(answer.starts_with(r#"{"status":422"#), "{answer}");
-            assert!(answer.contains(r#""field":"ref""#), "{answer}");
+        for invalid in ["null", "1.5", "9223372036854775808", "{}", &text(REF_CHARS_MAX + 1)] {
+            let response = response_to(invalid);
+            assert!(response.starts_with(r#"{"status":422"#), "{response}");
+            assert!(response.contains(r#""field":"ref""#), "{response}");
         }
     }
 
     /// A parser that built the array would stop at the number, which is out of range, and name `ref[0]`.
     #[test]
-    fn an_array_as_ref_is_refused_before_its_items_are_built() {
-        let answer = answer_to("[1e999]");
-        assert!(answer.contains(r#""field":"ref""#), "{answer}");
+    fn array_ref_is_rejected_before_items_are_parsed() {
+        let response = response_to("[1e999]");
+        assert!(response.contains(r#""field":"ref""#), "{response}");
     }
 }

@@ -7,39 +7,42 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// The last send of each group that is under way on a connection.
 #[derive(Default)]
-pub(super) struct Groups(BTreeMap<String, CancellationToken>);
+pub(super) struct GroupSequencer(BTreeMap<String, CancellationToken>);
 
 /// A send's place behind others.
-pub(super) struct GroupTurn {
-    before: Vec<CancellationToken>,
-    own: DropGuard,
+pub(super) struct GroupTicket {
+    predecessors: Vec<CancellationToken>,
+    guard: DropGuard,
 }
 
-impl Groups {
+impl GroupSequencer {
     /// Lines an operation up. Called in the order of the frames.
-    pub(super) fn turn(&mut self, op: &Op) -> GroupTurn {
+    pub(super) fn enqueue(&mut self, op: &Op) -> GroupTicket {
         let messages = match op {
             Op::Send(it) => it.messages.as_slice(),
             Op::Publish(it) => it.messages.as_slice(),
             _ => &[],
         };
-        self.0.retain(|_, ended| !ended.is_cancelled());
+        self.0.retain(|_, finished| !finished.is_cancelled());
         let groups: BTreeSet<&String> =
-            messages.iter().filter_map(|it| it.group.as_ref()).collect();
-        let ended = CancellationToken::new();
-        let join = |group: &String| self.0.insert(group.clone(), ended.clone());
-        GroupTurn { before: groups.into_iter().filter_map(join).collect(), own: ended.drop_guard() }
+            messages.iter().filter_map(|it| it.group_id.as_ref()).collect();
+        let finished = CancellationToken::new();
+        let register = |group: &String| self.0.insert(group.clone(), finished.clone());
+        GroupTicket {
+            predecessors: groups.into_iter().filter_map(register).collect(),
+            guard: finished.drop_guard(),
+        }
     }
 }
 
-impl GroupTurn {
+impl GroupTicket {
     /// Waits for the earlier sends with a group in common: each ends, as each of its steps has a deadline.
     /// The next send's turn comes when the guard is dropped.
-    pub(super) async fn come(self) -> DropGuard {
-        for ended in &self.before {
-            ended.cancelled().await;
+    pub(super) async fn wait(self) -> DropGuard {
+        for finished in &self.predecessors {
+            finished.cancelled().await;
         }
-        self.own
+        self.guard
     }
 }
 
@@ -55,23 +58,23 @@ mod tests {
         let messages: Vec<_> = groups.iter().map(message).collect();
         let frame =
             serde_json::json!({ "op": "send", "ref": 1, "queue": "q", "messages": messages });
-        frames::read(&frame.to_string()).1.ok().unwrap()
+        frames::parse(&frame.to_string()).1.ok().unwrap()
     }
 
     #[test]
     fn only_sends_that_share_a_group_wait_for_each_other() {
-        let mut groups = Groups::default();
-        let first = groups.turn(&send(&["a", "b", "a"])).come().now_or_never().unwrap();
-        let mut second = Box::pin(groups.turn(&send(&["b", "c"])).come());
-        let other = groups.turn(&send(&["d"])).come().now_or_never();
+        let mut groups = GroupSequencer::default();
+        let first = groups.enqueue(&send(&["a", "b", "a"])).wait().now_or_never().unwrap();
+        let mut second = Box::pin(groups.enqueue(&send(&["b", "c"])).wait());
+        let other = groups.enqueue(&send(&["d"])).wait().now_or_never();
         assert!(other.is_some() && second.as_mut().now_or_never().is_none());
-        let mut third = Box::pin(groups.turn(&send(&["c"])).come());
+        let mut third = Box::pin(groups.enqueue(&send(&["c"])).wait());
         drop(first);
         assert!(third.as_mut().now_or_never().is_none(), "behind the second");
         drop(second.now_or_never().unwrap());
         assert!(third.now_or_never().is_some());
         drop(other);
-        let _last = groups.turn(&send(&["y"]));
+        let _last = groups.enqueue(&send(&["y"]));
         assert_eq!(groups.0.len(), 1, "what is over is forgotten");
     }
 }

@@ -21,21 +21,21 @@ const CONTROL_HEADER_BYTES: usize = 6;
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// The connection's bytes, and the memory that they take.
-pub(super) struct Metered<S> {
+pub(super) struct MeteredStream<S> {
     inner: S,
     account: Account,
     /// The connection and its read buffer, which stays as large as the largest frame was.
     buffer: Reservation,
     /// Bytes that were read of the current message.
-    bytes: usize,
+    message_bytes: usize,
     /// If not, each read yields a single byte.
-    reads_ahead: bool,
+    can_read_ahead: bool,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Metered<S> {
-    /// Nothing is read yet. `held`: what the connection itself is charged to the account.
-    pub(super) fn new(inner: S, account: Account, held: Reservation) -> Self {
-        Self { inner, account, buffer: held, bytes: 0, reads_ahead: true }
+impl<S: AsyncRead + AsyncWrite + Unpin> MeteredStream<S> {
+    /// Nothing is read yet. `reservation`: what the connection itself is charged to the account.
+    pub(super) fn new(inner: S, account: Account, reservation: Reservation) -> Self {
+        Self { inner, account, buffer: reservation, message_bytes: 0, can_read_ahead: true }
     }
 
     /// The stream, for a socket that is charged to another account.
@@ -47,18 +47,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Metered<S> {
     /// socket cannot be raised, so another one takes over after the `hello`. This one therefore never reads
     /// beyond the end of a message: its buffer is dropped with it.
     pub(super) async fn anonymous(self) -> WebSocketStream<Self> {
-        Self { reads_ahead: false, ..self }.socket(limits::PUBLIC_BODY_BYTES_MAX, 128).await
+        Self { can_read_ahead: false, ..self }.into_socket(limits::PUBLIC_BODY_BYTES_MAX, 128).await
     }
 
-    /// A socket for a known caller, with messages of up to `max` bytes.
-    pub(super) async fn authenticated(self, max: usize) -> WebSocketStream<Self> {
-        Self { reads_ahead: true, ..self }.socket(max, BUFFER_BYTES).await
+    /// A socket for a known caller, with messages of up to `max_message_bytes` bytes.
+    pub(super) async fn authenticated(self, max_message_bytes: usize) -> WebSocketStream<Self> {
+        Self { can_read_ahead: true, ..self }.into_socket(max_message_bytes, BUFFER_BYTES).await
     }
 
-    async fn socket(self, max: usize, buffer_bytes: usize) -> WebSocketStream<Self> {
+    async fn into_socket(
+        self,
+        max_message_bytes: usize,
+        buffer_bytes: usize,
+    ) -> WebSocketStream<Self> {
         let config = WebSocketConfig::default()
-            .max_message_size(Some(max))
-            .max_frame_size(Some(max))
+            .max_message_size(Some(max_message_bytes))
+            .max_frame_size(Some(max_message_bytes))
             .read_buffer_size(buffer_bytes)
             .write_buffer_size(0);
         WebSocketStream::from_raw_socket(self, Role::Server, Some(config)).await
@@ -66,18 +70,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Metered<S> {
 
     /// Whether a message has begun to arrive and is not complete.
     pub(super) fn is_mid_message(&self) -> bool {
-        self.bytes > 0
+        self.message_bytes > 0
     }
 
     /// Takes a message that was read out of the count, and charges what is parsed from it.
-    fn count_out(&mut self, message: &Message) -> Result<Reservation, MemoryFull> {
+    fn finish_message(&mut self, message: &Message) -> Result<Reservation, MemoryFull> {
         if let Message::Ping(payload) | Message::Pong(payload) = message {
             // It may have come between the fragments of another message, which stay in memory.
-            self.bytes = self.bytes.saturating_sub(CONTROL_HEADER_BYTES + payload.len());
+            self.message_bytes =
+                self.message_bytes.saturating_sub(CONTROL_HEADER_BYTES + payload.len());
             return Ok(self.account.empty());
         }
-        self.bytes = 0;
-        self.account.reserve(limits::ANSWER_BYTES + message.len())
+        self.message_bytes = 0;
+        self.account.reserve(limits::RESPONSE_OVERHEAD_BYTES + message.len())
     }
 }
 
@@ -86,24 +91,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Metered<S> {
 /// # Errors
 /// [`MemoryFull`].
 pub(super) fn reserve(account: &Account) -> Result<Reservation, MemoryFull> {
-    account.reserve(limits::REQUEST_BYTES + BUFFER_BYTES)
+    account.reserve(limits::REQUEST_OVERHEAD_BYTES + BUFFER_BYTES)
 }
 
 /// Writes a text, a long one in fragments: the write buffer stays as large as the largest frame was.
 pub(super) async fn write<S: AsyncRead + AsyncWrite + Unpin>(
-    socket: &mut WebSocketStream<Metered<S>>,
+    socket: &mut WebSocketStream<MeteredStream<S>>,
     message: Message,
 ) -> Result<(), tungstenite::Error> {
-    if message.len() <= limits::ANSWER_SLICE_BYTES {
+    if message.len() <= limits::RESPONSE_CHUNK_BYTES {
         return socket.send(message).await;
     }
-    let (mut rest, mut data): (Bytes, _) = (message.into_data(), Data::Text);
-    while !rest.is_empty() {
-        let slice = rest.split_to(rest.len().min(limits::ANSWER_SLICE_BYTES));
+    let (mut remaining, mut opcode): (Bytes, _) = (message.into_data(), Data::Text);
+    while !remaining.is_empty() {
+        let chunk = remaining.split_to(remaining.len().min(limits::RESPONSE_CHUNK_BYTES));
         socket
-            .send(Message::Frame(Frame::message(slice, OpCode::Data(data), rest.is_empty())))
+            .send(Message::Frame(Frame::message(chunk, OpCode::Data(opcode), remaining.is_empty())))
             .await?;
-        data = Data::Continue;
+        opcode = Data::Continue;
     }
     Ok(())
 }
@@ -113,34 +118,34 @@ pub(super) type Incoming = Option<Result<(Message, Reservation), tungstenite::Er
 
 /// Reads the next message. Nothing is lost if the future is dropped.
 pub(super) async fn next<S: AsyncRead + AsyncWrite + Unpin>(
-    socket: &mut WebSocketStream<Metered<S>>,
+    socket: &mut WebSocketStream<MeteredStream<S>>,
 ) -> Incoming {
-    let read = socket.next().await?;
-    Some(read.and_then(|message| {
-        let held = socket.get_mut().count_out(&message).map_err(io::Error::other)?;
-        Ok((message, held))
+    let result = socket.next().await?;
+    Some(result.and_then(|message| {
+        let reservation = socket.get_mut().finish_message(&message).map_err(io::Error::other)?;
+        Ok((message, reservation))
     }))
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = out.filled().len();
-        let most = if self.reads_ahead { u64::MAX } else { 1 };
-        let poll = Pin::new(&mut (&mut self.inner).take(most)).poll_read(cx, out);
-        self.bytes += out.filled().len() - before;
-        let bytes = limits::REQUEST_BYTES + self.bytes;
+        let read_limit = if self.can_read_ahead { u64::MAX } else { 1 };
+        let poll = Pin::new(&mut (&mut self.inner).take(read_limit)).poll_read(cx, out);
+        self.message_bytes += out.filled().len() - before;
+        let bytes = limits::REQUEST_OVERHEAD_BYTES + self.message_bytes;
         match self.buffer.grow_to(bytes) {
             Ok(()) => poll,
-            Err(full) => Poll::Ready(Err(io::Error::other(full))),
+            Err(error) => Poll::Ready(Err(io::Error::other(error))),
         }
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Metered<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -168,44 +173,44 @@ mod tests {
     const MAX: usize = 1 << 20;
 
     /// A client, the node's end of its connection, and the node's memory.
-    async fn connected() -> (WebSocketStream<DuplexStream>, Metered<DuplexStream>, Memory) {
-        let ((near, far), memory) = (duplex(MAX), Memory::default());
-        let client = WebSocketStream::from_raw_socket(near, Role::Client, None).await;
-        let account = memory.of_stranger([192, 0, 2, 1].into());
-        let held = reserve(&account).unwrap();
-        (client, Metered::new(far, account, held), memory)
+    async fn connect() -> (WebSocketStream<DuplexStream>, MeteredStream<DuplexStream>, Memory) {
+        let ((client_io, server_io), memory) = (duplex(MAX), Memory::default());
+        let client = WebSocketStream::from_raw_socket(client_io, Role::Client, None).await;
+        let account = memory.anonymous_account([192, 0, 2, 1].into());
+        let reservation = reserve(&account).unwrap();
+        (client, MeteredStream::new(server_io, account, reservation), memory)
     }
 
-    fn large() -> Message {
+    fn large_message() -> Message {
         Message::text("x".repeat(limits::PUBLIC_BODY_BYTES_MAX + 1))
     }
 
     #[tokio::test]
-    async fn a_large_message_is_refused_before_the_caller_is_known() {
-        let (mut client, stream, _) = connected().await;
-        client.send(large()).await.unwrap();
-        let read = next(&mut stream.anonymous().await).await;
-        assert!(matches!(read, Some(Err(tungstenite::Error::Capacity(_)))));
+    async fn large_message_is_rejected_before_authentication() {
+        let (mut client, stream, _) = connect().await;
+        client.send(large_message()).await.unwrap();
+        let result = next(&mut stream.anonymous().await).await;
+        assert!(matches!(result, Some(Err(tungstenite::Error::Capacity(_)))));
     }
 
     #[tokio::test]
-    async fn a_large_message_right_behind_the_hello_arrives_whole() {
-        let (mut client, stream, _) = connected().await;
+    async fn large_message_right_after_hello_arrives_intact() {
+        let (mut client, stream, _) = connect().await;
         client.send(Message::text("hello")).await.unwrap();
-        client.send(large()).await.unwrap();
+        client.send(large_message()).await.unwrap();
         drop(client);
         let mut socket = stream.anonymous().await;
         assert_eq!(next(&mut socket).await.unwrap().unwrap().0, Message::text("hello"));
         let mut socket = socket.into_inner().authenticated(MAX).await;
-        assert_eq!(next(&mut socket).await.unwrap().unwrap().0, large());
+        assert_eq!(next(&mut socket).await.unwrap().unwrap().0, large_message());
     }
 
     #[tokio::test]
-    async fn fragments_stay_counted_across_a_ping_and_the_ping_does_not() {
-        let (mut client, stream, memory) = connected().await;
+    async fn ping_between_fragments_does_not_affect_accounting() {
+        let (mut client, stream, memory) = connect().await;
         let mut socket = stream.authenticated(MAX).await;
-        for (data, is_final) in [(Data::Text, false), (Data::Continue, true)] {
-            let fragment = Frame::message(vec![b'x'; MAX / 4], OpCode::Data(data), is_final);
+        for (opcode, is_final) in [(Data::Text, false), (Data::Continue, true)] {
+            let fragment = Frame::message(vec![b'x'; MAX / 4], OpCode::Data(opcode), is_final);
             client.send(Message::Frame(fragment)).await.unwrap();
             if is_final {
                 assert_eq!(next(&mut socket).await.unwrap().unwrap().0.len(), MAX / 2);
@@ -213,18 +218,18 @@ mod tests {
             client.send(Message::Ping("ping".into())).await.unwrap();
             assert!(next(&mut socket).await.unwrap().unwrap().0.is_ping());
             let quarters = if is_final { 2 } else { 1 };
-            assert_eq!(memory.taken() / (MAX / 4), quarters, "the buffer stays charged");
+            assert_eq!(memory.used_bytes() / (MAX / 4), quarters, "the buffer stays charged");
             assert_eq!(socket.get_ref().is_mid_message(), !is_final);
         }
         drop(socket);
-        assert_eq!(memory.taken(), 0);
+        assert_eq!(memory.used_bytes(), 0);
     }
 
     #[tokio::test]
-    async fn a_long_text_that_is_written_in_fragments_arrives_whole() {
-        let (mut client, stream, _) = connected().await;
+    async fn fragmented_text_arrives_intact() {
+        let (mut client, stream, _) = connect().await;
         // Fragments end in the midst of these characters.
-        let text = Message::text("€".repeat(limits::ANSWER_SLICE_BYTES));
+        let text = Message::text("€".repeat(limits::RESPONSE_CHUNK_BYTES));
         write(&mut stream.authenticated(MAX).await, text.clone()).await.unwrap();
         assert!(client.next().await.unwrap().unwrap() == text);
     }

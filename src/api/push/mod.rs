@@ -13,31 +13,31 @@ pub mod websocket;
 use super::problem::Problem;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits;
-use tertulia_base::shares::{Share, Shares};
-use tertulia_broker::refusal::Refusal;
+use tertulia_base::shares::{FairPermit, FairPool};
+use tertulia_broker::error::BrokerError;
 
 /// The node's places for open streams and connections: they hold no slot of those for requests.
-pub struct PushSlots(Shares<UserId>);
+pub struct PushSlots(FairPool<UserId>);
 
 impl Default for PushSlots {
     fn default() -> Self {
-        Self(Shares::new(limits::PUSH_CONNECTIONS_MAX))
+        Self(FairPool::new(limits::PUSH_CONNECTIONS_MAX))
     }
 }
 
 /// A place for an open stream or connection, until it is dropped.
 pub(super) struct PushSlot {
     kind: &'static str,
-    _share: Share<UserId>,
+    _permit: FairPermit<UserId>,
 }
 
 impl PushSlots {
     /// Takes a place for a user.
-    fn take(&self, user: UserId, kind: &'static str) -> Result<PushSlot, Problem> {
-        let why = "you have your share of the event streams and WebSockets that may be open";
-        let share = self.0.take(user).ok_or(Refusal::Overloaded { why })?;
+    fn acquire(&self, user: UserId, kind: &'static str) -> Result<PushSlot, Problem> {
+        let reason = "you have your share of the event streams and WebSockets that may be open";
+        let permit = self.0.try_acquire(user).ok_or(BrokerError::Overloaded { reason })?;
         metrics::gauge!("tertulia_push_connections", "kind" => kind).increment(1.0);
-        Ok(PushSlot { kind, _share: share })
+        Ok(PushSlot { kind, _permit: permit })
     }
 }
 

@@ -2,14 +2,14 @@
 
 use super::PushSlot;
 use super::frames::{self, ConsumerName, FrameResult, Op, Reference};
-use super::groups::Groups;
-use super::handshake::{PROTOCOL, check, not_a_websocket};
-use super::metered::{self, Incoming, Metered};
-use super::operations::perform;
+use super::groups::GroupSequencer;
+use super::handshake::{PROTOCOL, invalid_handshake, validate_handshake};
+use super::metered::{self, Incoming, MeteredStream};
+use super::operations::execute;
 use crate::auth::identify;
-use crate::context::Here;
-use crate::httpd::in_flight::{InFlight, TooManyRequests, Working};
-use crate::httpd::upgraded::Upgrades;
+use crate::context::RequestContext;
+use crate::httpd::in_flight::{InFlight, SlotPermit, TooManyRequests};
+use crate::httpd::upgrade::Upgrades;
 use crate::problem::{Problem, from_error};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
@@ -18,13 +18,13 @@ use poem::http::StatusCode;
 use poem::http::header::{CONNECTION, UPGRADE};
 use poem::{OnUpgrade, Request, Response, Upgraded};
 use std::collections::BTreeMap;
+use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits;
 use tertulia_base::memory::{Account, MemoryFull, Reservation};
-use tertulia_base::seams::long_work;
 use tertulia_broker::Caller;
-use tertulia_broker::messages::consumers::{ConsumerTerms, Handle};
-use tertulia_broker::refusal::Refusal;
-use tertulia_broker::{Consumer, End, Farewell, FlowControl, ReceivedMessage};
+use tertulia_broker::error::BrokerError;
+use tertulia_broker::messages::consumers::{ConsumerOptions, Handle};
+use tertulia_broker::{CloseMode, Consumer, FlowControl, ReceivedMessage, StopReason};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -35,26 +35,27 @@ use tokio_tungstenite::tungstenite::{self, Message, Utf8Bytes};
 
 /// Answers `GET /v1/connect`.
 pub async fn connect(request: Request) -> poem::Result<Response> {
-    let here = Here::of(&request);
-    let key = check(&request)?;
+    let context = RequestContext::from_extensions(&request);
+    let key = validate_handshake(&request)?;
     // Each operation checks by itself whether the scopes of an API key allow it.
-    let caller = identify(&request, &here).await?;
+    let caller = identify(&request, &context).await?;
     let client = match caller {
-        Some(caller) => NewClient::Known(AdmittedCaller::of(caller, &here)?),
+        Some(caller) => NewClient::Authenticated(AdmittedCaller::admit(caller, &context)?),
         None => {
-            let account = here.app.broker.memory.of_stranger(here.address);
-            let held =
-                metered::reserve(&account).map_err(|full| Problem::from(Refusal::from(full)))?;
-            NewClient::Stranger(account, held)
+            let account = context.app.broker.memory.anonymous_account(context.address);
+            let reservation = metered::reserve(&account)
+                .map_err(|error| Problem::from(BrokerError::from(error)))?;
+            NewClient::Anonymous(account, reservation)
         }
     };
-    let (Some(upgrades), Some(slot)) = (request.data::<Upgrades>(), request.data::<InFlight>())
+    let (Some(upgrades), Some(in_flight)) =
+        (request.data::<Upgrades>(), request.data::<InFlight>())
     else {
-        return Err(not_a_websocket("header.Upgrade").into());
+        return Err(invalid_handshake("header.Upgrade").into());
     };
-    let upgrade = request.take_upgrade().map_err(|_| not_a_websocket("header.Upgrade"))?;
-    let open = Opening { here, upgrade, slot: slot.clone() };
-    upgrades.serve(open.serve(client, upgrades.clone()));
+    let upgrade = request.take_upgrade().map_err(|_| invalid_handshake("header.Upgrade"))?;
+    let pending = PendingUpgrade { context, upgrade, in_flight: in_flight.clone() };
+    upgrades.serve(pending.serve(client, upgrades.clone()));
     Ok(Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(CONNECTION, "upgrade")
@@ -67,264 +68,271 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
 /// A caller, with the place and the memory for its connection.
 struct AdmittedCaller {
     caller: Caller,
-    place: PushSlot,
+    slot: PushSlot,
     account: Account,
-    held: Reservation,
+    reservation: Reservation,
 }
 
 impl AdmittedCaller {
-    fn of(caller: Caller, here: &Here) -> Result<Self, Problem> {
-        let place = here.app.places.take(caller.user, "websocket")?;
-        let account = here.app.broker.memory.of_user(caller.user, here.address);
-        let held = metered::reserve(&account).map_err(Refusal::from)?;
-        Ok(Self { caller, place, account, held })
+    fn admit(caller: Caller, context: &RequestContext) -> Result<Self, Problem> {
+        let slot = context.app.push_slots.acquire(caller.user, "websocket")?;
+        let account = context.app.broker.memory.user_account(caller.user, context.address);
+        let reservation = metered::reserve(&account).map_err(BrokerError::from)?;
+        Ok(Self { caller, slot, account, reservation })
     }
 }
 
 /// The client of a new connection.
 enum NewClient {
-    Known(AdmittedCaller),
+    Authenticated(AdmittedCaller),
     /// It has to show its credentials in its first frame.
-    Stranger(Account, Reservation),
+    Anonymous(Account, Reservation),
 }
 
 /// A connection that is being upgraded.
-struct Opening {
-    here: Here,
+struct PendingUpgrade {
+    context: RequestContext,
     upgrade: OnUpgrade,
-    slot: InFlight,
+    in_flight: InFlight,
 }
 
-impl Opening {
+impl PendingUpgrade {
     async fn serve(self, client: NewClient, tasks: Upgrades) {
-        let Ok(Ok(stream)) = timeout(limits::HANDSHAKE_TIME, self.upgrade).await else { return };
-        let (AdmittedCaller { caller, place, account, held }, stream) = match client {
-            NewClient::Known(admitted) => (admitted, stream),
-            NewClient::Stranger(account, held) => {
-                let mut socket = Metered::new(stream, account, held).anonymous().await;
-                match hello(&mut socket, &self.here).await {
+        let Ok(Ok(stream)) = timeout(limits::HANDSHAKE_TIMEOUT, self.upgrade).await else { return };
+        let (AdmittedCaller { caller, slot, account, reservation }, stream) = match client {
+            NewClient::Authenticated(admitted) => (admitted, stream),
+            NewClient::Anonymous(account, reservation) => {
+                let mut socket = MeteredStream::new(stream, account, reservation).anonymous().await;
+                match authenticate(&mut socket, &self.context).await {
                     Ok(admitted) => (admitted, socket.into_inner().into_inner()),
-                    Err(leaving) => return close(&mut socket, leaving).await,
+                    Err(reason) => return close(&mut socket, reason).await,
                 }
             }
         };
-        let stream = Metered::new(stream, account, held);
-        let socket = stream.authenticated(self.here.app.max_body_bytes).await;
+        let stream = MeteredStream::new(stream, account, reservation);
+        let socket = stream.authenticated(self.context.app.max_body_bytes).await;
         let connection = WebSocketSession {
-            here: self.here,
+            context: self.context,
             tasks,
-            slot: self.slot,
+            in_flight: self.in_flight,
             socket,
             caller,
             consumers: BTreeMap::new(),
-            last_consumer: 0,
+            last_consumer_id: 0,
             pulls: FuturesUnordered::new(),
             retired: Vec::new(),
             operations: FuturesUnordered::new(),
-            groups: Groups::default(),
-            heard: Instant::now(),
-            _place: place,
+            groups: GroupSequencer::default(),
+            last_received: Instant::now(),
+            _slot: slot,
         };
         connection.run().await;
     }
 }
 
-type Socket = WebSocketStream<Metered<Upgraded>>;
+type Socket = WebSocketStream<MeteredStream<Upgraded>>;
 
 /// Why a connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CloseReason {
     /// The client closed it; with 1000, as it should.
     Closed {
-        well: bool,
+        is_clean: bool,
     },
-    Broken,
-    Silent,
-    Stopping,
+    Failed,
+    TimedOut,
+    ShuttingDown,
     /// No credentials, or none any more.
     Unauthenticated,
     TooLarge,
     NotText,
-    Full,
+    Overloaded,
 }
 
 /// The first frame of a client without credentials.
-async fn hello(socket: &mut Socket, here: &Here) -> Result<AdmittedCaller, CloseReason> {
-    let broker = &here.app.broker;
-    let first = async {
+async fn authenticate(
+    socket: &mut Socket,
+    context: &RequestContext,
+) -> Result<AdmittedCaller, CloseReason> {
+    let broker = &context.app.broker;
+    let first_frame = async {
         loop {
             match metered::next(socket).await.map(|read| read.map(|(message, _)| message)) {
                 Some(Ok(Message::Text(text))) => return Ok(text),
                 Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
                 Some(Ok(Message::Close(_))) | None => {
-                    return Err(CloseReason::Closed { well: false });
+                    return Err(CloseReason::Closed { is_clean: false });
                 }
                 Some(Ok(_)) => return Err(CloseReason::NotText),
-                Some(Err(error)) => return Err(why(&error)),
+                Some(Err(error)) => return Err(close_reason(&error)),
             }
         }
     };
     let text = tokio::select! {
-        text = timeout(limits::HELLO_TIME, first) => text.map_err(|_| CloseReason::Unauthenticated)??,
-        () = broker.messages.stopping() => return Err(CloseReason::Stopping),
+        text = timeout(limits::HELLO_TIMEOUT, first_frame) => text.map_err(|_| CloseReason::Unauthenticated)??,
+        () = broker.messages.stopping() => return Err(CloseReason::ShuttingDown),
     };
-    let (reference, op) = frames::read(&text);
+    let (reference, op) = frames::parse(&text);
     let caller = match op {
         Ok(Op::Hello(hello)) => broker
             .access
-            .authenticate_bearer(hello.token.as_str(), here.origin())
+            .authenticate_bearer(hello.token.as_str(), context.origin())
             .await
             .map_err(Problem::from),
         Ok(_) => Err(crate::problem::no_credentials()),
         Err(problem) => Err(problem),
     };
-    let leaving = if caller.is_ok() { CloseReason::Full } else { CloseReason::Unauthenticated };
-    let admitted = caller.and_then(|caller| AdmittedCaller::of(caller, here));
-    let outcome = admitted.as_ref().map(|_| FrameResult::Done).map_err(|p| signed(p.clone(), here));
-    let answer = frames::answer(reference.as_ref(), &outcome);
-    let sent = timeout(limits::HELLO_TIME, socket.send(Message::text(answer))).await;
-    sent.map_err(|_| CloseReason::Silent)?.map_err(|_| CloseReason::Broken)?;
-    admitted.map_err(|_| leaving)
+    let reason =
+        if caller.is_ok() { CloseReason::Overloaded } else { CloseReason::Unauthenticated };
+    let admitted = caller.and_then(|caller| AdmittedCaller::admit(caller, context));
+    let outcome = admitted
+        .as_ref()
+        .map(|_| FrameResult::NoContent)
+        .map_err(|problem| with_request_info(problem.clone(), context));
+    let response = frames::encode_response(reference.as_ref(), &outcome);
+    let sent = timeout(limits::HELLO_TIMEOUT, socket.send(Message::text(response))).await;
+    sent.map_err(|_| CloseReason::TimedOut)?.map_err(|_| CloseReason::Failed)?;
+    admitted.map_err(|_| reason)
 }
 
-fn signed(mut problem: Problem, here: &Here) -> Problem {
-    problem.request_id.clone_from(&here.request_id);
-    problem.node.clone_from(&here.app.node);
+fn with_request_info(mut problem: Problem, context: &RequestContext) -> Problem {
+    problem.request_id.clone_from(&context.request_id);
+    problem.node.clone_from(&context.app.node);
     problem
 }
 
 /// What an error of the socket means.
-fn why(error: &tungstenite::Error) -> CloseReason {
+fn close_reason(error: &tungstenite::Error) -> CloseReason {
     match error {
         tungstenite::Error::Capacity(_) => CloseReason::TooLarge,
         tungstenite::Error::Utf8(_) => CloseReason::NotText,
         tungstenite::Error::Io(e) if e.get_ref().is_some_and(|e| e.is::<MemoryFull>()) => {
-            CloseReason::Full
+            CloseReason::Overloaded
         }
-        _ => CloseReason::Broken,
+        _ => CloseReason::Failed,
     }
 }
 
 /// Time for closing.
-const CLOSE_TIME: std::time::Duration = std::time::Duration::from_secs(2);
+const CLOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Tells the client why the connection ends, and waits a little for it to close its end.
-async fn close(socket: &mut Socket, leaving: CloseReason) {
-    let words = match leaving {
+async fn close(socket: &mut Socket, reason: CloseReason) {
+    let close_frame = match reason {
         // A closed or broken connection takes no reason.
-        CloseReason::Closed { .. } | CloseReason::Broken => None,
-        CloseReason::Silent => Some((1008, "silent for too long")),
-        CloseReason::Stopping => Some((1001, "the node stops")),
+        CloseReason::Closed { .. } | CloseReason::Failed => None,
+        CloseReason::TimedOut => Some((1008, "silent for too long")),
+        CloseReason::ShuttingDown => Some((1001, "the node stops")),
         CloseReason::Unauthenticated => Some((4401, "no valid credentials")),
         CloseReason::TooLarge => Some((1009, "the frame is too large")),
         CloseReason::NotText => Some((1003, "frames are JSON texts")),
-        CloseReason::Full => Some((1013, "you have your share of this node")),
+        CloseReason::Overloaded => Some((1013, "you have your share of this node")),
     };
-    let last_words = async {
-        if leaving == CloseReason::Stopping {
+    let close_handshake = async {
+        if reason == CloseReason::ShuttingDown {
             let _ = socket.send(Message::text(frames::CLOSING)).await;
         }
-        if let Some((code, reason)) = words {
-            let frame = CloseFrame { code: code.into(), reason: reason.into() };
+        if let Some((code, text)) = close_frame {
+            let frame = CloseFrame { code: code.into(), reason: text.into() };
             let _ = socket.close(Some(frame)).await;
         }
         while let Some(Ok(_)) = metered::next(socket).await {}
         let _ = socket.get_mut().shutdown().await;
     };
-    let _ = timeout(CLOSE_TIME, last_words).await;
+    let _ = timeout(CLOSE_TIMEOUT, close_handshake).await;
 }
 
-type Pulled = (u32, Consumer, Result<ReceivedMessage, End>);
+type PullResult = (u32, Consumer, Result<ReceivedMessage, StopReason>);
 
 /// An open connection.
 struct WebSocketSession {
-    here: Here,
+    context: RequestContext,
     tasks: Upgrades,
-    slot: InFlight,
+    in_flight: InFlight,
     socket: Socket,
     caller: Caller,
     consumers: BTreeMap<u32, Handle>,
-    last_consumer: u32,
+    last_consumer_id: u32,
     /// The consumers that wait for a message.
-    pulls: FuturesUnordered<BoxFuture<'static, Pulled>>,
+    pulls: FuturesUnordered<BoxFuture<'static, PullResult>>,
     /// Consumers that get no more messages, with what they left unsettled.
     retired: Vec<Consumer>,
     /// The answers to come.
     operations: FuturesUnordered<BoxFuture<'static, String>>,
-    groups: Groups,
+    groups: GroupSequencer,
     /// When something last came from the client.
-    heard: Instant,
-    _place: PushSlot,
+    last_received: Instant,
+    _slot: PushSlot,
 }
 
-fn pull(name: u32, mut consumer: Consumer) -> BoxFuture<'static, Pulled> {
+fn pull(id: u32, mut consumer: Consumer) -> BoxFuture<'static, PullResult> {
     Box::pin(async move {
-        let pulled = consumer.next().await;
-        (name, consumer, pulled)
+        let result = consumer.next().await;
+        (id, consumer, result)
     })
 }
 
 impl WebSocketSession {
     async fn run(mut self) {
-        let leaving = match self.talk().await {
+        let reason = match self.event_loop().await {
             Ok(never) => match never {},
-            Err(leaving) => leaving,
+            Err(reason) => reason,
         };
-        let farewell = match leaving {
-            CloseReason::Closed { well: true } => Farewell::HandedBack,
-            _ => Farewell::Failed,
+        let close_mode = match reason {
+            CloseReason::Closed { is_clean: true } => CloseMode::Requeue,
+            _ => CloseMode::Failed,
         };
         // Consumers that wait for a message are reached by their handles.
         let mut consumers = std::mem::take(&mut self.retired);
         for handle in self.consumers.values() {
             handle.cancel();
         }
-        while let Some((_, consumer, pulled)) = self.pulls.next().await {
-            if let Ok(message) = pulled {
-                consumer.take_back(&message);
+        while let Some((_, consumer, result)) = self.pulls.next().await {
+            if let Ok(message) = result {
+                consumer.withdraw(&message);
             }
             consumers.push(consumer);
         }
         let (operations, socket) = (&mut self.operations, &mut self.socket);
-        let released = async {
+        let release = async {
             // Acknowledgements under way end first: their messages are not to be given back.
             while operations.next().await.is_some() {}
-            join_all(consumers.into_iter().map(|consumer| consumer.end(farewell))).await
+            join_all(consumers.into_iter().map(|consumer| consumer.close(close_mode))).await
         };
-        tokio::join!(released, close(socket, leaving));
+        tokio::join!(release, close(socket, reason));
     }
 
     /// Reads, pushes and answers until it ends.
-    async fn talk(&mut self) -> Result<std::convert::Infallible, CloseReason> {
-        let broker = self.here.app.broker.clone();
-        let mut ticks = tokio::time::interval(limits::CONSUMER_PERIOD);
+    async fn event_loop(&mut self) -> Result<std::convert::Infallible, CloseReason> {
+        let broker = self.context.app.broker.clone();
+        let mut ticks = tokio::time::interval(limits::CONSUMER_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut pinged = Instant::now();
+        let mut last_ping = Instant::now();
         loop {
-            let has_room = self.operations.len() < limits::CONNECTION_OPERATIONS_MAX;
+            let has_capacity = self.operations.len() < limits::CONNECTION_OPERATIONS_MAX;
             tokio::select! {
-                () = broker.messages.stopping() => return Err(CloseReason::Stopping),
+                () = broker.messages.stopping() => return Err(CloseReason::ShuttingDown),
                 _ = ticks.tick() => {
-                    self.tidy()?;
-                    if pinged.elapsed() >= limits::PING_PERIOD {
-                        pinged = Instant::now();
+                    self.run_checks()?;
+                    if last_ping.elapsed() >= limits::PING_INTERVAL {
+                        last_ping = Instant::now();
                         self.write(Message::Ping(bytes::Bytes::new())).await?;
                     }
                 }
-                Some(answer) = self.operations.next() => self.write(Message::text(answer)).await?,
-                Some(pulled) = self.pulls.next() => self.pushed(pulled).await?,
-                read = metered::next(&mut self.socket), if has_room => self.hear(read).await?,
+                Some(response) = self.operations.next() => self.write(Message::text(response)).await?,
+                Some(result) = self.pulls.next() => self.deliver(result).await?,
+                read = metered::next(&mut self.socket), if has_capacity => self.handle_incoming(read).await?,
             }
         }
     }
 
     /// Checks the credentials and the client's silence, and forgets consumers that are done.
-    fn tidy(&mut self) -> Result<(), CloseReason> {
-        if !self.here.app.broker.access.is_current(&self.caller) {
+    fn run_checks(&mut self) -> Result<(), CloseReason> {
+        if !self.context.app.broker.access.is_credential_valid(&self.caller) {
             return Err(CloseReason::Unauthenticated);
         }
-        if self.heard.elapsed() >= limits::SILENCE_TIME {
-            return Err(CloseReason::Silent);
+        if self.last_received.elapsed() >= limits::WEBSOCKET_IDLE_TIMEOUT {
+            return Err(CloseReason::TimedOut);
         }
         self.retired.retain(|consumer| consumer.handle().unsettled() > 0);
         Ok(())
@@ -332,38 +340,39 @@ impl WebSocketSession {
 
     /// Writes one message: while the client takes none, none is made.
     async fn write(&mut self, message: Message) -> Result<(), CloseReason> {
-        let began = Instant::now();
-        let sent = timeout(limits::BODY_TIME, metered::write(&mut self.socket, message)).await;
-        sent.map_err(|_| CloseReason::Silent)?.map_err(|_| CloseReason::Broken)?;
+        let started_at = Instant::now();
+        let sent = timeout(limits::BODY_TIMEOUT, metered::write(&mut self.socket, message)).await;
+        sent.map_err(|_| CloseReason::TimedOut)?.map_err(|_| CloseReason::Failed)?;
         // A client that took a long message was there, though nothing was read from it meanwhile.
-        if began.elapsed() >= limits::CONSUMER_PERIOD {
-            self.heard = Instant::now();
+        if started_at.elapsed() >= limits::CONSUMER_CHECK_INTERVAL {
+            self.last_received = Instant::now();
         }
         Ok(())
     }
 
-    async fn pushed(&mut self, (name, consumer, pulled): Pulled) -> Result<(), CloseReason> {
+    async fn deliver(&mut self, (id, consumer, result): PullResult) -> Result<(), CloseReason> {
         let mut memory = None;
-        let text = match pulled {
+        let text = match result {
             Ok(mut message) => {
                 memory = message.memory.take();
-                self.pulls.push(pull(name, consumer));
-                long_work(message.content.size(), || {
-                    frames::message(&format!("c{name}"), &message.into())
+                self.pulls.push(pull(id, consumer));
+                run_cpu_bound(message.content.size(), || {
+                    frames::encode_message(&format!("c{id}"), &message.into())
                 })
             }
-            Err(end) => {
-                self.consumers.remove(&name);
+            Err(stop_reason) => {
+                self.consumers.remove(&id);
                 self.retired.push(consumer);
-                match end {
-                    End::Stopping => return Err(CloseReason::Stopping),
-                    End::Cancelled => return Ok(()),
-                    End::Refused(Refusal::Unauthenticated) => {
+                match stop_reason {
+                    StopReason::Stopping => return Err(CloseReason::ShuttingDown),
+                    StopReason::Cancelled => return Ok(()),
+                    StopReason::Rejected(BrokerError::Unauthenticated) => {
                         return Err(CloseReason::Unauthenticated);
                     }
-                    End::Refused(refusal) => {
-                        frames::ended(&format!("c{name}"), &signed(refusal.into(), &self.here))
-                    }
+                    StopReason::Rejected(error) => frames::encode_ended(
+                        &format!("c{id}"),
+                        &with_request_info(error.into(), &self.context),
+                    ),
                 }
             }
         };
@@ -372,110 +381,124 @@ impl WebSocketSession {
         written
     }
 
-    async fn hear(&mut self, read: Incoming) -> Result<(), CloseReason> {
-        let read = read.ok_or(CloseReason::Closed { well: false })?;
-        let (message, held) = read.map_err(|error| why(&error))?;
+    async fn handle_incoming(&mut self, read: Incoming) -> Result<(), CloseReason> {
+        let read = read.ok_or(CloseReason::Closed { is_clean: false })?;
+        let (message, reservation) = read.map_err(|error| close_reason(&error))?;
         // Pings must not let an unfinished message hold its memory for ever.
         if !self.socket.get_ref().is_mid_message() {
-            self.heard = Instant::now();
+            self.last_received = Instant::now();
         }
         match message {
             Message::Close(frame) => {
-                let well = frame.is_some_and(|frame| u16::from(frame.code) == 1000);
-                Err(CloseReason::Closed { well })
+                let is_clean = frame.is_some_and(|frame| u16::from(frame.code) == 1000);
+                Err(CloseReason::Closed { is_clean })
             }
             Message::Text(text) => {
-                if !self.here.app.broker.access.is_current(&self.caller) {
+                if !self.context.app.broker.access.is_credential_valid(&self.caller) {
                     return Err(CloseReason::Unauthenticated);
                 }
-                self.operate(text, held).await
+                self.handle_frame(text, reservation).await
             }
             Message::Ping(_) | Message::Pong(_) => Ok(()),
             _ => Err(CloseReason::NotText),
         }
     }
 
-    async fn operate(&mut self, text: Utf8Bytes, held: Reservation) -> Result<(), CloseReason> {
-        let parsers = &self.here.app.parsers;
-        let (reference, op) = parsers.run(text.len(), move || frames::read(&text)).await;
-        let counted = self.here.app.broker.access.count_request(&self.caller);
-        let outcome = match counted.map_err(Problem::from).and(op) {
-            Ok(Op::Subscribe(wanted)) => self.subscribe(wanted).await,
-            Ok(Op::Credit(more)) => self.credit(&more.consumer, more.credit),
-            Ok(Op::Unsubscribe(it)) => self.consumer(&it.consumer).map(|handle| {
+    async fn handle_frame(
+        &mut self,
+        text: Utf8Bytes,
+        reservation: Reservation,
+    ) -> Result<(), CloseReason> {
+        let parsers = &self.context.app.parsers;
+        let (reference, op) = parsers.run(text.len(), move || frames::parse(&text)).await;
+        let rate_check = self.context.app.broker.access.count_request(&self.caller);
+        let outcome = match rate_check.map_err(Problem::from).and(op) {
+            Ok(Op::Subscribe(request)) => self.subscribe(request).await,
+            Ok(Op::Credit(request)) => self.credit(&request.consumer, request.credit),
+            Ok(Op::Unsubscribe(request)) => self.find_consumer(&request.consumer).map(|handle| {
                 handle.cancel();
-                FrameResult::Done
+                FrameResult::NoContent
             }),
             Ok(Op::Hello(_)) => {
                 Err(Problem::invalid("op", "this connection is authenticated", "repeated"))
             }
-            Ok(op) => match self.slot.another(self.caller.user) {
-                Ok(slot) => {
-                    self.begin(reference, op, (held, slot));
+            Ok(op) => match self.in_flight.acquire_another(self.caller.user) {
+                Ok(permit) => {
+                    self.spawn_operation(reference, op, (reservation, permit));
                     return Ok(());
                 }
-                Err(full @ TooManyRequests) => Err(from_error(&full.into())),
+                Err(error @ TooManyRequests) => Err(from_error(&error.into())),
             },
             Err(problem) => Err(problem),
         };
-        let outcome = outcome.map_err(|problem| signed(problem, &self.here));
-        self.write(Message::text(frames::answer(reference.as_ref(), &outcome))).await
+        let outcome = outcome.map_err(|problem| with_request_info(problem, &self.context));
+        self.write(Message::text(frames::encode_response(reference.as_ref(), &outcome))).await
     }
 
     /// Begins what asks the broker's replicas: it runs to its end, also without the connection.
-    fn begin(&mut self, reference: Option<Reference>, op: Op, hold: (Reservation, Working)) {
-        let (broker, caller) = (self.here.app.broker.clone(), self.caller.clone());
-        let (done, result) = oneshot::channel();
-        let turn = self.groups.turn(&op);
-        self.tasks.run(async move {
-            let _turn = turn.come().await;
+    fn spawn_operation(
+        &mut self,
+        reference: Option<Reference>,
+        op: Op,
+        permits: (Reservation, SlotPermit),
+    ) {
+        let (broker, caller) = (self.context.app.broker.clone(), self.caller.clone());
+        let (result_tx, result_rx) = oneshot::channel();
+        let ticket = self.groups.enqueue(&op);
+        self.tasks.spawn(async move {
+            let _guard = ticket.wait().await;
             // The client was told that the operation took too long: it is not begun any more [R54].
-            if done.is_closed() {
+            if result_tx.is_closed() {
                 return;
             }
-            let outcome = perform(&broker, &caller, op).await;
-            let _ = done.send(outcome);
-            drop(hold);
+            let outcome = execute(&broker, &caller, op).await;
+            let _ = result_tx.send(outcome);
+            drop(permits);
         });
-        let here = self.here.clone();
+        let context = self.context.clone();
         self.operations.push(Box::pin(async move {
-            let outcome = match timeout(limits::OPERATION_TIME, result).await {
+            let outcome = match timeout(limits::OPERATION_TIMEOUT, result_rx).await {
                 Ok(Ok(outcome)) => outcome,
-                Ok(Err(_)) => Err(frames::internal()),
-                Err(_) => Err(frames::too_late()),
+                Ok(Err(_)) => Err(frames::internal_error()),
+                Err(_) => Err(frames::operation_timeout()),
             };
-            let outcome = outcome.map_err(|problem| signed(problem, &here));
-            frames::answer(reference.as_ref(), &outcome)
+            let outcome = outcome.map_err(|problem| with_request_info(problem, &context));
+            frames::encode_response(reference.as_ref(), &outcome)
         }));
     }
 
-    async fn subscribe(&mut self, wanted: frames::Subscribe) -> Result<FrameResult, Problem> {
+    async fn subscribe(&mut self, request: frames::Subscribe) -> Result<FrameResult, Problem> {
         let limit = limits::CONSUMERS_PER_CONNECTION_MAX;
         if self.pulls.len() + self.retired.len() >= limit {
-            return Err(Refusal::Quota { what: "consumers of one connection", limit }.into());
+            return Err(BrokerError::QuotaExceeded {
+                resource: "consumers of one connection",
+                limit,
+            }
+            .into());
         }
-        let source = wanted.source().ok_or_else(frames::internal)?;
-        let terms = ConsumerTerms {
+        let source = request.source().ok_or_else(frames::internal_error)?;
+        let options = ConsumerOptions {
             source,
-            lease_seconds: wanted.lease_seconds,
-            window: FlowControl::Credit(usize::try_from(wanted.credit).unwrap_or(0)),
+            lease_seconds: request.lease_seconds,
+            flow_control: FlowControl::Credit(usize::try_from(request.credit).unwrap_or(0)),
         };
-        let consumer = self.here.app.broker.messages.consume(self.caller.clone(), terms).await?;
-        self.last_consumer += 1;
-        let name = self.last_consumer;
-        self.consumers.insert(name, consumer.handle());
-        self.pulls.push(pull(name, consumer));
-        Ok(FrameResult::Consumer(ConsumerName { consumer: format!("c{name}") }))
+        let consumer =
+            self.context.app.broker.messages.consume(self.caller.clone(), options).await?;
+        self.last_consumer_id += 1;
+        let id = self.last_consumer_id;
+        self.consumers.insert(id, consumer.handle());
+        self.pulls.push(pull(id, consumer));
+        Ok(FrameResult::Consumer(ConsumerName { consumer: format!("c{id}") }))
     }
 
-    fn consumer(&self, name: &str) -> Result<&Handle, Problem> {
-        let number = name.strip_prefix('c').and_then(|number| number.parse().ok());
-        let found = number.and_then(|number: u32| self.consumers.get(&number));
-        found.ok_or_else(frames::no_consumer)
+    fn find_consumer(&self, name: &str) -> Result<&Handle, Problem> {
+        let id = name.strip_prefix('c').and_then(|id| id.parse().ok());
+        let found = id.and_then(|id: u32| self.consumers.get(&id));
+        found.ok_or_else(frames::unknown_consumer)
     }
 
     fn credit(&self, consumer: &str, credit: i32) -> Result<FrameResult, Problem> {
-        self.consumer(consumer)?.add_credit(usize::try_from(credit).unwrap_or(0))?;
-        Ok(FrameResult::Done)
+        self.find_consumer(consumer)?.add_credit(usize::try_from(credit).unwrap_or(0))?;
+        Ok(FrameResult::NoContent)
     }
 }

@@ -7,13 +7,13 @@ use crate::dto::scalars::Secret;
 use crate::params::{ApiKeySegment, Cursor, Limit, Path, Query};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
-use tertulia_protocol::record::Right;
+use tertulia_protocol::record::Permission;
 
 /// The handlers of `/api-keys`.
-pub struct ApiKeys;
+pub struct ApiKeyRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl ApiKeys {
+impl ApiKeyRoutes {
     /// Make an API key
     #[oai(path = "/api-keys", method = "post", operation_id = "create_api_key")]
     async fn create(
@@ -22,11 +22,11 @@ impl ApiKeys {
         body: JsonBody<ApiKeyRequest>,
     ) -> Result<JsonResponse<ApiKeyCreated>, Problem> {
         let ApiKeyRequest { name, expires_at, scopes } = body.0;
-        let expires_ms = expires_at.map(|time| time.0);
-        let scopes = scopes.map(|scopes| scopes.into_iter().map(Right::from).collect());
+        let expires_at_ms = expires_at.map(|time| time.0);
+        let scopes = scopes.map(|scopes| scopes.into_iter().map(Permission::from).collect());
         let broker = &auth.app.broker;
         let (secret, key) =
-            broker.access.create_api_key(&auth.caller, &name, expires_ms, scopes).await?;
+            broker.access.create_api_key(&auth.caller, &name, expires_at_ms, scopes).await?;
         Ok(JsonResponse::created(ApiKeyCreated::new(Secret::new(secret.as_str()), key)))
     }
 
@@ -54,6 +54,6 @@ impl ApiKeys {
         api_key_id: Path<ApiKeySegment>,
     ) -> Result<Empty, Problem> {
         auth.app.broker.access.delete_api_key(&auth.caller, &api_key_id.0.0).await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 }

@@ -1,6 +1,6 @@
 //! Messages by hand: look at one, delete it, redrive, move. What shares its path with sends is there.
 
-use super::settlements::end_lease;
+use super::settlements::force_release;
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
 use crate::dto::browse::{
@@ -16,10 +16,10 @@ use tertulia_broker::messages::browse;
 use tertulia_broker::{Page, Source};
 
 /// The handlers of `/queues/{queue}/messages/{message_id}`, `…/redrives` and `…/moves`.
-pub struct Browsing;
+pub struct BrowseRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Browsing {
+impl BrowseRoutes {
     /// Look at one message
     #[oai(
         path = "/queues/:queue/messages/:message_id",
@@ -36,7 +36,7 @@ impl Browsing {
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
-        Ok(whole(message))
+        Ok(message_response(message))
     }
 
     /// Take one message out
@@ -55,7 +55,7 @@ impl Browsing {
     ) -> Result<Empty, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         broker.messages.delete_message(&auth.caller, source, &message_id.0.0).await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 
     /// Give a delayed message another time
@@ -74,9 +74,12 @@ impl Browsing {
         body: JsonBody<RescheduleRequest>,
     ) -> Result<JsonResponse<RescheduleResult>, Problem> {
         let messages = &auth.app.broker.messages;
-        let moving = messages.reschedule(&auth.caller, &queue.0.0, &message_id.0.0, body.0.into());
-        let moved = Box::pin(moving).await?;
-        Ok(JsonResponse::ok(RescheduleResult { id: moved.id, ready_at: Time(moved.ready_ms) }))
+        let future = messages.reschedule(&auth.caller, &queue.0.0, &message_id.0.0, body.0.into());
+        let rescheduled = Box::pin(future).await?;
+        Ok(JsonResponse::ok(RescheduleResult {
+            id: rescheduled.id,
+            ready_at: Time(rescheduled.ready_ms),
+        }))
     }
 
     /// End a consumer's lease
@@ -85,7 +88,7 @@ impl Browsing {
         method = "post",
         operation_id = "end_lease"
     )]
-    async fn end_lease(
+    async fn force_release(
         &self,
         auth: Auth,
         /// The queue's name.
@@ -94,7 +97,7 @@ impl Browsing {
         message_id: Path<MessageSegment>,
         body: JsonBody<ReleaseRequest>,
     ) -> Result<Empty, Problem> {
-        end_lease(&auth, Source::Queue(&queue.0.0), &message_id.0.0, body.0).await
+        force_release(&auth, Source::Queue(&queue.0.0), &message_id.0.0, body.0).await
     }
 
     /// Bring dead letters back
@@ -107,8 +110,8 @@ impl Browsing {
         body: JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
-        let redriving = Box::pin(broker.messages.redrive(&auth.caller, source, body.0.into()));
-        Ok(JsonResponse::ok(redriving.await?.into()))
+        let future = Box::pin(broker.messages.redrive(&auth.caller, source, body.0.into()));
+        Ok(JsonResponse::ok(future.await?.into()))
     }
 
     /// Move messages into another queue
@@ -121,21 +124,21 @@ impl Browsing {
         body: JsonBody<MoveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let MoveRequest { to, max_messages, message_ids } = body.0;
-        let chosen = RedriveRequest { max_messages, message_ids }.into();
-        let moving =
-            auth.app.broker.messages.move_messages(&auth.caller, (&queue.0.0, &to), chosen);
-        Ok(JsonResponse::ok(Box::pin(moving).await?.into()))
+        let selection = RedriveRequest { max_messages, message_ids }.into();
+        let future =
+            auth.app.broker.messages.move_messages(&auth.caller, (&queue.0.0, &to), selection);
+        Ok(JsonResponse::ok(Box::pin(future).await?.into()))
     }
 }
 
 /// The answer with one message and its body.
-pub(super) fn whole(message: browse::BrowsedMessage) -> JsonResponse<BrowsedMessage> {
+pub(super) fn message_response(message: browse::BrowsedMessage) -> JsonResponse<BrowsedMessage> {
     let (bytes, memory) = (message.content.size(), message.memory.clone());
     JsonResponse::with_messages(BrowsedMessage::new(message, true), bytes, memory)
 }
 
 /// The answer with a page of messages.
-pub(super) fn page_of(
+pub(super) fn page_response(
     page: Page<browse::BrowsedMessage>,
     include: Option<MessageInclude>,
 ) -> JsonResponse<MessagePage> {

@@ -6,7 +6,7 @@ use crate::dto::grants::{GrantPage, GrantRequest, GrantView};
 use crate::params::{Cursor, GranteeSegment, Limit, Path, Query, QueueSegment};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
-use tertulia_protocol::record::Right;
+use tertulia_protocol::record::Permission;
 
 /// The handlers of `/queues/{queue}/grants`.
 pub struct QueueGrantRoutes;
@@ -46,9 +46,10 @@ impl QueueGrantRoutes {
         username: Path<GranteeSegment>,
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
-        let rights = body.0.rights.into_iter().map(Right::from);
-        let (broker, by) = (&auth.app.broker, &auth.caller);
-        let grant = broker.objects.put_grant(by, &queue.0.0, &username.0.0, rights).await?;
+        let permissions = body.0.permissions.into_iter().map(Permission::from);
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let grant =
+            broker.objects.put_grant(caller, &queue.0.0, &username.0.0, permissions).await?;
         Ok(JsonResponse::ok(grant.into()))
     }
 
@@ -67,6 +68,6 @@ impl QueueGrantRoutes {
         username: Path<GranteeSegment>,
     ) -> Result<Empty, Problem> {
         auth.app.broker.objects.delete_grant(&auth.caller, &queue.0.0, &username.0.0).await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 }

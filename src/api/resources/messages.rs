@@ -1,6 +1,6 @@
 //! Messages: send, receive, and what shares their paths.
 
-use super::browse::page_of;
+use super::browse::page_response;
 use crate::auth::Auth;
 use crate::body::{JsonBody, JsonResponse};
 use crate::dto::browse::{MessageInclude, MessagePage, MessageState, PurgeResult};
@@ -11,7 +11,7 @@ use crate::dto::messages::{
 use crate::httpd::in_flight::InFlight;
 use crate::params::{Cursor, IdempotencyKey, Limit, Path, Query, QueueSegment};
 use crate::problem::{FieldError, Problem};
-use crate::trace::traced;
+use crate::trace::with_traceparent;
 use poem_openapi::OpenApi;
 use std::time::Duration;
 use tertulia_base::limits;
@@ -31,18 +31,24 @@ impl MessageRoutes {
         queue: Path<QueueSegment>,
         /// How many copies to wait for. Default: `quorum`.
         durability: Query<Durability>,
-        /// Names this request: sent again under the same key, within the queue's `dedup_seconds`,
+        /// Names this request: sent again under the same key, within the queue's `dedup_window_seconds`,
         /// each message is stored once. 1 to 128 visible ASCII characters.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: JsonBody<SendRequest>,
     ) -> Result<JsonResponse<SendResponse>, Problem> {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
-        let messages = traced(body.0.messages, auth.traceparent.as_ref());
-        let (broker, by) = (&auth.app.broker, &auth.caller);
-        judge_batch(
-            Box::pin(broker.messages.send(by, &queue.0.0, messages, durability, key.0.as_deref()))
-                .await?,
+        let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        send_response(
+            Box::pin(broker.messages.send(
+                caller,
+                &queue.0.0,
+                messages,
+                durability,
+                key.0.as_deref(),
+            ))
+            .await?,
         )
         .map(JsonResponse::created)
     }
@@ -65,9 +71,9 @@ impl MessageRoutes {
     ) -> Result<JsonResponse<MessagePage>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let state = state.0.map(Into::into);
-        let browsing =
+        let future =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
-        Ok(page_of(browsing.await?, include.0))
+        Ok(page_response(future.await?, include.0))
     }
 
     /// Purge a queue
@@ -78,8 +84,8 @@ impl MessageRoutes {
         /// The queue's name.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
-        let purging = auth.app.broker.messages.purge(&auth.caller, Source::Queue(&queue.0.0));
-        let purged_count = purging.await?;
+        let future = auth.app.broker.messages.purge(&auth.caller, Source::Queue(&queue.0.0));
+        let purged_count = future.await?;
         Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
     }
 
@@ -110,11 +116,11 @@ pub(super) async fn receive_from(
     let request = broker::ReceiveRequest { key, ..body.into() };
     let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
     // The wait asked for is not the operation's.
-    auth.deadline.set(limits::OPERATION_TIME + Duration::from_secs(wait));
+    auth.deadline.set(limits::OPERATION_TIMEOUT + Duration::from_secs(wait));
     // A request that waits leaves its slot to those that have work.
-    let idle = || auth.slot.iter().for_each(InFlight::release);
+    let on_idle = || auth.slot.iter().for_each(InFlight::release);
     let broker = &auth.app.broker;
-    let messages = broker.messages.receive(&auth.caller, source, request, idle).await?;
+    let messages = broker.messages.receive(&auth.caller, source, request, on_idle).await?;
     let bytes = messages.iter().map(|message| message.content.size()).sum();
     let memory = messages.first().and_then(|message| message.memory.clone());
     let messages = messages.into_iter().map(ReceivedMessage::from).collect();
@@ -123,21 +129,21 @@ pub(super) async fn receive_from(
 
 /// A batch of which something is stored is a success that tells of each message. One of which
 /// nothing is stored never is: it is the problem of its first message, and tells of each.
-pub(crate) fn judge_batch(results: Vec<broker::SendResult>) -> Result<SendResponse, Problem> {
-    let judged = results.into_iter().enumerate();
-    let judged: Vec<_> = judged.map(|(i, result)| SendResult::new(i, result.status)).collect();
-    let failed_count = judged.iter().filter(|(_, problem)| problem.is_some()).count();
-    if failed_count < judged.len() || judged.is_empty() {
+pub(crate) fn send_response(results: Vec<broker::SendResult>) -> Result<SendResponse, Problem> {
+    let outcomes = results.into_iter().enumerate();
+    let outcomes: Vec<_> = outcomes.map(|(i, result)| SendResult::new(i, result.status)).collect();
+    let failed_count = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
+    if failed_count < outcomes.len() || outcomes.is_empty() {
         let failed_count = i32::try_from(failed_count).unwrap_or(i32::MAX);
-        let results = judged.into_iter().map(|(result, _)| result).collect();
+        let results = outcomes.into_iter().map(|(result, _)| result).collect();
         return Ok(SendResponse { results, failed_count });
     }
-    let problems: Vec<Problem> = judged.into_iter().filter_map(|(_, problem)| problem).collect();
-    Err(all_failed(problems, |index| format!("messages[{index}]")))
+    let problems: Vec<Problem> = outcomes.into_iter().filter_map(|(_, problem)| problem).collect();
+    Err(batch_problem(problems, |index| format!("messages[{index}]")))
 }
 
 /// The problem of a batch of which nothing succeeded. Where one item is unknown, so is the whole.
-pub(super) fn all_failed(problems: Vec<Problem>, field: impl Fn(usize) -> String) -> Problem {
+pub(super) fn batch_problem(problems: Vec<Problem>, field: impl Fn(usize) -> String) -> Problem {
     let errors = problems.iter().enumerate().map(|(index, problem)| FieldError {
         field: field(index),
         message: problem.detail.clone(),
@@ -145,9 +151,9 @@ pub(super) fn all_failed(problems: Vec<Problem>, field: impl Fn(usize) -> String
     });
     let errors = Some(errors.collect());
     let unknown = problems.iter().find(|problem| problem.outcome.as_deref() == Some("unknown"));
-    let worst = unknown.or(problems.first()).cloned();
-    let worst = worst.unwrap_or_else(|| Problem::new(crate::codes::INTERNAL, "internal error"));
-    Problem { errors, ..worst }
+    let primary = unknown.or(problems.first()).cloned();
+    let primary = primary.unwrap_or_else(|| Problem::new(crate::codes::INTERNAL, "internal error"));
+    Problem { errors, ..primary }
 }
 
 #[cfg(test)]
@@ -155,36 +161,36 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use tertulia_broker::SendStatus;
-    use tertulia_broker::refusal::Refusal;
+    use tertulia_broker::error::BrokerError;
 
     fn result(status: SendStatus) -> broker::SendResult {
         broker::SendResult { status }
     }
 
     fn failed() -> broker::SendResult {
-        result(SendStatus::Failed(Refusal::Draining))
+        result(SendStatus::Failed(BrokerError::Draining))
     }
 
     #[test]
-    fn a_batch_with_one_stored_message_succeeds() {
+    fn batch_with_one_stored_message_succeeds() {
         let stored =
             result(SendStatus::Stored { id: "a".into(), replicas: 1, is_duplicate: false });
-        let response = judge_batch(vec![failed(), stored]).unwrap();
+        let response = send_response(vec![failed(), stored]).unwrap();
         assert_eq!(response.failed_count, 1);
         assert_eq!(response.results[0].code.as_deref(), Some("draining"));
         assert_eq!((response.results[1].index, response.results[1].status.as_str()), (1, "stored"));
     }
 
     #[test]
-    fn a_batch_of_which_nothing_is_stored_never_succeeds() {
-        let problem = judge_batch(vec![failed(), failed()]).unwrap_err();
+    fn batch_with_no_stored_message_fails() {
+        let problem = send_response(vec![failed(), failed()]).unwrap_err();
         assert_eq!((problem.status, problem.code.as_str()), (409, "draining"));
         assert_eq!(problem.errors.unwrap()[1].field, "messages[1]");
-        let mismatch = || result(SendStatus::Failed(Refusal::IdempotencyMismatch));
-        let problem = judge_batch(vec![mismatch(), mismatch()]).unwrap_err();
+        let mismatch = || result(SendStatus::Failed(BrokerError::IdempotencyMismatch));
+        let problem = send_response(vec![mismatch(), mismatch()]).unwrap_err();
         assert_eq!((problem.status, problem.code.as_str()), (422, "idempotency-mismatch"));
         let unknown = result(SendStatus::Unknown("late".into()));
-        let problem = judge_batch(vec![failed(), unknown]).unwrap_err();
+        let problem = send_response(vec![failed(), unknown]).unwrap_err();
         assert_eq!((problem.status, problem.outcome.as_deref()), (503, Some("unknown")));
     }
 }

@@ -2,7 +2,6 @@
 //! body's type; rules of the product live in the broker.
 
 pub mod api_keys;
-pub mod backlogs;
 pub mod browse;
 pub mod grants;
 pub mod messages;
@@ -10,6 +9,7 @@ pub mod operations;
 pub mod queues;
 pub mod sessions;
 pub mod settlements;
+pub mod stats;
 pub mod subscriptions;
 pub mod topic_messages;
 pub mod topics;
@@ -20,40 +20,40 @@ use super::push::events::Events;
 
 /// All handlers, as one description of the API.
 pub type Resources = (
-    users::Users,
-    sessions::Sessions,
-    api_keys::ApiKeys,
-    queues::Queues,
+    users::UserRoutes,
+    sessions::SessionRoutes,
+    api_keys::ApiKeyRoutes,
+    queues::QueueRoutes,
     grants::QueueGrantRoutes,
     messages::MessageRoutes,
-    browse::Browsing,
+    browse::BrowseRoutes,
     Streams,
-    settlements::Settlements,
-    topics::Topics,
+    settlements::SettlementRoutes,
+    topics::TopicRoutes,
     topics::TopicGrantRoutes,
-    subscriptions::Subscriptions,
-    topic_messages::TopicMessages,
-    backlogs::BacklogRoutes,
+    subscriptions::SubscriptionRoutes,
+    topic_messages::TopicMessageRoutes,
+    stats::StatsRoutes,
     Events,
     operations::OperationRoutes,
 );
 
 /// All handlers.
 pub const RESOURCES: Resources = (
-    users::Users,
-    sessions::Sessions,
-    api_keys::ApiKeys,
-    queues::Queues,
+    users::UserRoutes,
+    sessions::SessionRoutes,
+    api_keys::ApiKeyRoutes,
+    queues::QueueRoutes,
     grants::QueueGrantRoutes,
     messages::MessageRoutes,
-    browse::Browsing,
+    browse::BrowseRoutes,
     Streams,
-    settlements::Settlements,
-    topics::Topics,
+    settlements::SettlementRoutes,
+    topics::TopicRoutes,
     topics::TopicGrantRoutes,
-    subscriptions::Subscriptions,
-    topic_messages::TopicMessages,
-    backlogs::BacklogRoutes,
+    subscriptions::SubscriptionRoutes,
+    topic_messages::TopicMessageRoutes,
+    stats::StatsRoutes,
     Events,
     operations::OperationRoutes,
 );

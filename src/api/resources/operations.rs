@@ -1,10 +1,10 @@
 //! The node's state, for those who run it.
 
 use crate::auth::Auth;
-use crate::body::{Exposition, JsonBody, JsonResponse};
-use crate::context::Here;
+use crate::body::{JsonBody, JsonResponse, MetricsResponse};
+use crate::context::RequestContext;
 use crate::dto::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
-use crate::dto::operations::{ClusterView, Liveness, Readiness, WorkerPage, WorkerView};
+use crate::dto::operations::{ClusterView, Liveness, Readiness, TaskPage, TaskView};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
 
@@ -32,16 +32,20 @@ impl OperationRoutes {
         auth: Auth,
         body: JsonBody<LayoutChangeRequest>,
     ) -> Result<JsonResponse<LayoutChange>, Problem> {
-        let ordered = body.0.order();
-        let change = auth.app.broker.cluster.change_layout(&auth.caller, ordered).await?.into();
-        Ok(if ordered.is_dry { JsonResponse::ok(change) } else { JsonResponse::accepted(change) })
+        let command = body.0.to_change_request();
+        let change = auth.app.broker.cluster.change_layout(&auth.caller, command).await?.into();
+        Ok(if command.is_dry_run {
+            JsonResponse::ok(change)
+        } else {
+            JsonResponse::accepted(change)
+        })
     }
 
     /// What the node does by itself, and how that goes
     #[oai(path = "/v1/cluster/workers", method = "get", operation_id = "list_workers")]
-    async fn workers(&self, auth: Auth) -> Result<JsonResponse<WorkerPage>, Problem> {
-        let page = auth.app.broker.cluster.list_workers(&auth.caller).await?;
-        Ok(JsonResponse::ok(WorkerPage::from_page(page, WorkerView::from)))
+    async fn tasks(&self, auth: Auth) -> Result<JsonResponse<TaskPage>, Problem> {
+        let page = auth.app.broker.cluster.list_tasks(&auth.caller).await?;
+        Ok(JsonResponse::ok(TaskPage::from_page(page, TaskView::from)))
     }
 
     /// Whether the node runs
@@ -52,18 +56,18 @@ impl OperationRoutes {
 
     /// Whether the node takes requests
     #[oai(path = "/readyz", method = "get", operation_id = "get_readiness")]
-    async fn readiness(&self, here: Here) -> Result<JsonResponse<Readiness>, Problem> {
-        if let Some(problem) = here.app.ready.borrow().problem() {
+    async fn readiness(&self, ctx: RequestContext) -> Result<JsonResponse<Readiness>, Problem> {
+        if let Some(problem) = ctx.app.ready.borrow().problem() {
             return Err(problem);
         }
         let problems =
-            Some(here.app.broker.cluster.own_problems()).filter(|problems| !problems.is_empty());
+            Some(ctx.app.broker.cluster.local_problems()).filter(|problems| !problems.is_empty());
         Ok(JsonResponse::ok(Readiness { ready: true, problems }))
     }
 
     /// Numbers about the node, in Prometheus' text format
     #[oai(path = "/metrics", method = "get", operation_id = "get_metrics")]
-    async fn metrics(&self, request: &poem::Request) -> Result<Exposition, Problem> {
-        crate::exposition::render(request).await.map(Exposition)
+    async fn metrics(&self, request: &poem::Request) -> Result<MetricsResponse, Problem> {
+        crate::exposition::render(request).await.map(MetricsResponse)
     }
 }

@@ -6,14 +6,14 @@ use crate::dto::queues::{DeletionMode, QueueConfig, QueueInclude, QueuePage, Que
 use crate::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
-use tertulia_broker::{Deleted, Entry, Messages};
+use tertulia_broker::{DeletionOutcome, Entry, MessagePolicy};
 use tertulia_protocol::record::Queue;
 
 /// The handlers of `/queues`.
-pub struct Queues;
+pub struct QueueRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Queues {
+impl QueueRoutes {
     /// Create a queue, or compare it with what you want
     #[oai(path = "/queues/:queue", method = "put", operation_id = "put_queue")]
     async fn put(
@@ -26,7 +26,11 @@ impl Queues {
         let broker = &auth.app.broker;
         let (created, entry) =
             broker.objects.put_queue(&auth.caller, &queue.0.0, body.0.settings.0).await?;
-        Ok(view(if created { JsonResponse::created } else { JsonResponse::ok }, &auth, entry))
+        Ok(queue_response(
+            if created { JsonResponse::created } else { JsonResponse::ok },
+            &auth,
+            entry,
+        ))
     }
 
     /// List queues
@@ -49,21 +53,21 @@ impl Queues {
             Some("me") => Some(auth.caller.name.as_str()),
             other => other,
         };
-        let (broker, by) = (&auth.app.broker, &auth.caller);
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
         let prefix = prefix.text().unwrap_or_default();
         let page =
-            broker.objects.list_queues(by, owner, prefix, cursor.text(), limit.get()).await?;
+            broker.objects.list_queues(caller, owner, prefix, cursor.text(), limit.get()).await?;
         let mut stats = Vec::new();
         if include.0 == Some(QueueInclude::Stats) {
             // One that cannot be counted now is listed without.
             stats.extend(
-                broker.messages.queues_stats(&page.items).await.into_iter().map(Result::ok),
+                broker.messages.queue_stats_batch(&page.items).await.into_iter().map(Result::ok),
             );
         }
         let mut stats = stats.into_iter();
         let item = |entry| QueueView {
             stats: stats.next().flatten().map(Into::into),
-            ..QueueView::new(broker, by, entry)
+            ..QueueView::new(broker, caller, entry)
         };
         Ok(JsonResponse::ok(QueuePage::from_page(page, item)))
     }
@@ -100,7 +104,7 @@ impl Queues {
         let change = body.0.settings.0;
         let entry =
             broker.objects.update_queue(&auth.caller, name, change, if_match.etag()).await?;
-        Ok(view(JsonResponse::ok, &auth, entry))
+        Ok(queue_response(JsonResponse::ok, &auth, entry))
     }
 
     /// Delete a queue
@@ -117,25 +121,25 @@ impl Queues {
         if_match: IfMatch,
     ) -> Result<Empty, Problem> {
         let messages = match messages.0.unwrap_or(DeletionMode::Discard) {
-            DeletionMode::Discard => Messages::Discard,
-            DeletionMode::Drain => Messages::Drain,
-            DeletionMode::Refuse => Messages::Refuse,
+            DeletionMode::Discard => MessagePolicy::Discard,
+            DeletionMode::Drain => MessagePolicy::Drain,
+            DeletionMode::IfEmpty => MessagePolicy::IfEmpty,
         };
         let (broker, name) = (&auth.app.broker, &queue.0.0);
         match broker.objects.delete_queue(&auth.caller, name, messages, if_match.etag()).await? {
-            Deleted::Gone => Ok(Empty::done()),
-            Deleted::Draining => Ok(Empty::begun()),
+            DeletionOutcome::Deleted => Ok(Empty::no_content()),
+            DeletionOutcome::Draining => Ok(Empty::accepted()),
         }
     }
 }
 
 /// A queue as an answer with its etag.
-fn view(
-    answer: fn(QueueView) -> JsonResponse<QueueView>,
+fn queue_response(
+    respond: fn(QueueView) -> JsonResponse<QueueView>,
     auth: &Auth,
     entry: Entry<Queue>,
 ) -> JsonResponse<QueueView> {
     let view = QueueView::new(&auth.app.broker, &auth.caller, entry);
     let etag = view.etag.clone();
-    answer(view).etag(&etag)
+    respond(view).etag(&etag)
 }

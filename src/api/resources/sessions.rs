@@ -2,31 +2,33 @@
 
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
-use crate::context::Here;
+use crate::context::RequestContext;
 use crate::dto::sessions::{SessionCreated, SessionPage, SessionRequest, SessionView};
 use crate::params::{Cursor, Limit, Path, Query, SessionSegment};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
-use tertulia_broker::{Credential, SessionTerms};
+use tertulia_broker::{Credential, SessionOptions};
 
 /// The handlers of `/sessions`.
-pub struct Sessions;
+pub struct SessionRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Sessions {
+impl SessionRoutes {
     /// Log in
     #[oai(path = "/sessions", method = "post", operation_id = "create_session")]
     async fn create(
         &self,
-        here: Here,
+        ctx: RequestContext,
         body: JsonBody<SessionRequest>,
     ) -> Result<JsonResponse<SessionCreated>, Problem> {
-        let (request, broker) = (body.0, &here.app.broker);
-        let terms =
-            SessionTerms { ttl_seconds: request.ttl(), bound: request.bind_ip.unwrap_or(false) };
+        let (request, broker) = (body.0, &ctx.app.broker);
+        let options = SessionOptions {
+            ttl_seconds: request.ttl_or_default(),
+            is_address_bound: request.bind_ip.unwrap_or(false),
+        };
         let (name, password) = (&request.username, request.password.as_str());
-        let session = broker.access.log_in(name, password, terms, here.origin()).await?;
-        let _ = here.user.set(session.user_name.clone());
+        let session = broker.access.log_in(name, password, options, ctx.origin()).await?;
+        let _ = ctx.user.set(session.user_name.clone());
         Ok(JsonResponse::created(session.into()))
     }
 
@@ -55,7 +57,7 @@ impl Sessions {
     #[oai(path = "/sessions/current", method = "delete", operation_id = "delete_current_session")]
     async fn delete_current(&self, auth: Auth) -> Result<Empty, Problem> {
         auth.app.broker.access.log_out_current(&auth.caller).await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 
     /// End a session
@@ -67,6 +69,6 @@ impl Sessions {
         session_id: Path<SessionSegment>,
     ) -> Result<Empty, Problem> {
         auth.app.broker.access.delete_session(&auth.caller, &session_id.0.0).await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 }

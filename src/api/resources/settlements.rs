@@ -1,23 +1,25 @@
 //! Settling leases: acknowledge, extend, release.
 
-use super::messages::all_failed;
+use super::messages::batch_problem;
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
 use crate::codes;
 use crate::dto::settlements::{
     LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
-    SettlementResult, judge, release,
+    SettlementResult, classify, release_settlement,
 };
 use crate::params::{Path, QueueSegment, ReceiptSegment};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
-use tertulia_broker::{Action, Broker, Caller, ExtendedLease, Fault, Refusal, Settlement, Source};
+use tertulia_broker::{
+    Action, Broker, BrokerError, Caller, ExtendedLease, FieldViolation, Settlement, Source,
+};
 
 /// The handlers of `/queues/{queue}/leases/{receipt}` and `/queues/{queue}/settlements`.
-pub struct Settlements;
+pub struct SettlementRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Settlements {
+impl SettlementRoutes {
     /// Acknowledge a message
     #[oai(path = "/queues/:queue/leases/:receipt", method = "delete", operation_id = "ack_message")]
     async fn ack(
@@ -35,7 +37,7 @@ impl Settlements {
             Settlement::new(receipt.0.0, Action::Ack),
         )
         .await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 
     /// Extend a lease
@@ -69,9 +71,9 @@ impl Settlements {
     ) -> Result<Empty, Problem> {
         let source = Source::Queue(&queue.0.0);
         let ReleaseRequest { outcome, delay_seconds, reason } = body.0;
-        let release = release(receipt.0.0, outcome, delay_seconds, reason);
+        let release = release_settlement(receipt.0.0, outcome, delay_seconds, reason);
         settle_one(&auth.app.broker, &auth.caller, source, release).await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 
     /// Settle many leases
@@ -88,16 +90,20 @@ impl Settlements {
 }
 
 /// What the broker finds wrong with settlement `i`, as a fault of the field that asked for it.
-fn placed(mut faults: Vec<Fault>, names: &[(&str, usize)]) -> Vec<Fault> {
-    for fault in &mut faults {
-        let rest = fault.field.strip_prefix("settlements[").and_then(|rest| rest.split_once("]."));
+fn map_field_paths(
+    mut violations: Vec<FieldViolation>,
+    names: &[(&str, usize)],
+) -> Vec<FieldViolation> {
+    for violation in &mut violations {
+        let rest =
+            violation.field.strip_prefix("settlements[").and_then(|rest| rest.split_once("]."));
         if let Some((index, field)) = rest
             && let Some((list, index)) = index.parse().ok().and_then(|i: usize| names.get(i))
         {
-            fault.field = format!("{list}[{index}].{field}");
+            violation.field = format!("{list}[{index}].{field}");
         }
     }
-    faults
+    violations
 }
 
 /// Settles many leases.
@@ -106,22 +112,26 @@ pub(super) async fn settle_all(
     source: Source<'_>,
     body: SettlementRequest,
 ) -> Result<JsonResponse<SettlementResponse>, Problem> {
-    let (places, settlements) = body.split();
-    let names: Vec<_> = places.iter().map(|p| (p.action.word(), p.index)).collect();
-    let settling = auth.app.broker.messages.settle(&auth.caller, source, settlements);
-    let verdicts = settling.await.map_err(|refusal| match refusal {
-        Refusal::Invalid(faults) => Problem::faults(placed(faults, &names)),
+    let (positions, settlements) = body.into_parts();
+    let names: Vec<_> = positions.iter().map(|p| (p.action.as_str(), p.index)).collect();
+    let future = auth.app.broker.messages.settle(&auth.caller, source, settlements);
+    let decisions = future.await.map_err(|error| match error {
+        BrokerError::Invalid(violations) => {
+            Problem::from_violations(map_field_paths(violations, &names))
+        }
         other => other.into(),
     })?;
-    let judged = places.into_iter().zip(verdicts);
-    let judged: Vec<_> = judged.map(|(p, verdict)| SettlementResult::new(p, verdict)).collect();
-    let open = |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "refused");
-    if judged.iter().all(|(result, _)| open(result)) {
-        let problems = judged.into_iter().filter_map(|(_, problem)| problem).collect();
-        return Err(all_failed(problems, |i| format!("{}[{}]", names[i].0, names[i].1)));
+    let outcomes = positions.into_iter().zip(decisions);
+    let outcomes: Vec<_> =
+        outcomes.map(|(p, decision)| SettlementResult::new(p, decision)).collect();
+    let is_unresolved =
+        |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "refused");
+    if outcomes.iter().all(|(result, _)| is_unresolved(result)) {
+        let problems = outcomes.into_iter().filter_map(|(_, problem)| problem).collect();
+        return Err(batch_problem(problems, |i| format!("{}[{}]", names[i].0, names[i].1)));
     }
-    let failed = judged.iter().filter(|(_, problem)| problem.is_some()).count();
-    let results = judged.into_iter().map(|(result, _)| result).collect();
+    let failed = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
+    let results = outcomes.into_iter().map(|(result, _)| result).collect();
     let failed_count = i32::try_from(failed).unwrap_or(i32::MAX);
     Ok(JsonResponse::ok(SettlementResponse { results, failed_count }))
 }
@@ -143,36 +153,37 @@ pub(super) async fn extend_one(
 /// Settles one lease.
 pub(crate) async fn settle_one(
     broker: &Broker,
-    by: &Caller,
+    caller: &Caller,
     source: Source<'_>,
     settlement: Settlement,
 ) -> Result<Option<ExtendedLease>, Problem> {
-    let settling = broker.messages.settle(by, source, vec![settlement]);
-    let verdicts = settling.await.map_err(of_only_settlement)?;
-    let verdict = verdicts.into_iter().next();
-    let verdict = verdict.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
-    judge(verdict).map_err(|(_, problem)| problem)
+    let future = broker.messages.settle(caller, source, vec![settlement]);
+    let decisions = future.await.map_err(single_settlement_problem)?;
+    let decision = decisions.into_iter().next();
+    let decision = decision.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
+    classify(decision).map_err(|(_, problem)| problem)
 }
 
 /// Ends the lease on a message, whoever holds it.
-pub(super) async fn end_lease(
+pub(super) async fn force_release(
     auth: &Auth,
     source: Source<'_>,
     id: &str,
     body: ReleaseRequest,
 ) -> Result<Empty, Problem> {
-    let release = release(String::new(), body.outcome, body.delay_seconds, body.reason);
-    let ending = Box::pin(auth.app.broker.messages.end_lease(&auth.caller, source, id, release));
-    ending.await.map(|()| Empty::done()).map_err(of_only_settlement)
+    let release = release_settlement(String::new(), body.outcome, body.delay_seconds, body.reason);
+    let future =
+        Box::pin(auth.app.broker.messages.force_release(&auth.caller, source, id, release));
+    future.await.map(|()| Empty::no_content()).map_err(single_settlement_problem)
 }
 
 /// A refusal for a request whose body is the one settlement that the broker was given.
-fn of_only_settlement(refusal: Refusal) -> Problem {
-    let Refusal::Invalid(mut faults) = refusal else { return refusal.into() };
-    for fault in &mut faults {
-        if let Some(field) = fault.field.strip_prefix("settlements[0].") {
-            fault.field = field.to_owned();
+fn single_settlement_problem(error: BrokerError) -> Problem {
+    let BrokerError::Invalid(mut violations) = error else { return error.into() };
+    for violation in &mut violations {
+        if let Some(field) = violation.field.strip_prefix("settlements[0].") {
+            violation.field = field.to_owned();
         }
     }
-    Problem::faults(faults)
+    Problem::from_violations(violations)
 }

@@ -3,7 +3,7 @@
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
 use crate::dto::subscriptions::{
-    SubscriptionConfig, SubscriptionPage, SubscriptionView, TrialRequest, TrialResult,
+    FilterTestRequest, FilterTestResult, SubscriptionConfig, SubscriptionPage, SubscriptionView,
 };
 use crate::params::{Cursor, IfMatch, Limit, Path, Query, SubscriptionSegment, TopicSegment};
 use crate::problem::Problem;
@@ -12,23 +12,23 @@ use tertulia_broker::Entry;
 use tertulia_protocol::record::Subscription;
 
 /// The handlers of `/topics/{topic}/subscriptions`.
-pub struct Subscriptions;
+pub struct SubscriptionRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Subscriptions {
+impl SubscriptionRoutes {
     /// Try a message against filters
     #[oai(path = "/topics/:topic/trials", method = "post", operation_id = "try_filters")]
-    async fn try_filters(
+    async fn test_filters(
         &self,
         auth: Auth,
         /// The topic's name.
         topic: Path<TopicSegment>,
-        body: JsonBody<TrialRequest>,
-    ) -> Result<JsonResponse<TrialResult>, Problem> {
-        let (objects, trial) = (&auth.app.broker.objects, body.0.into());
+        body: JsonBody<FilterTestRequest>,
+    ) -> Result<JsonResponse<FilterTestResult>, Problem> {
+        let (objects, test) = (&auth.app.broker.objects, body.0.into());
         let (subscriptions, filter_matches) =
-            objects.try_filters(&auth.caller, &topic.0.0, &trial).await?;
-        Ok(JsonResponse::ok(TrialResult { subscriptions, filter_matches }))
+            objects.test_filters(&auth.caller, &topic.0.0, &test).await?;
+        Ok(JsonResponse::ok(FilterTestResult { subscriptions, filter_matches }))
     }
 
     /// Subscribe to a topic, or compare the subscription with what you want
@@ -46,11 +46,11 @@ impl Subscriptions {
         subscription: Path<SubscriptionSegment>,
         body: JsonBody<SubscriptionConfig>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
-        let (topic, name, given) = (&topic.0.0, &subscription.0.0, body.0.into());
+        let (topic, name, config) = (&topic.0.0, &subscription.0.0, body.0.into());
         let broker = &auth.app.broker;
         let (created, entry) =
-            broker.objects.put_subscription(&auth.caller, topic, name, &given).await?;
-        Ok(view(
+            broker.objects.put_subscription(&auth.caller, topic, name, &config).await?;
+        Ok(to_response(
             if created { JsonResponse::created } else { JsonResponse::ok },
             &auth,
             topic,
@@ -75,8 +75,9 @@ impl Subscriptions {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<SubscriptionPage>, Problem> {
         let (broker, topic) = (&auth.app.broker, &topic.0.0);
-        let by = &auth.caller;
-        let page = broker.objects.list_subscriptions(by, topic, cursor.text(), limit.get()).await?;
+        let caller = &auth.caller;
+        let page =
+            broker.objects.list_subscriptions(caller, topic, cursor.text(), limit.get()).await?;
         let item = |entry| SubscriptionView::new(broker, topic, entry);
         Ok(JsonResponse::ok(SubscriptionPage::from_page(page, item)))
     }
@@ -123,10 +124,12 @@ impl Subscriptions {
         body: JsonBody<SubscriptionConfig>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
         let (topic, name, change) = (&topic.0.0, &subscription.0.0, body.0.into());
-        let (broker, by) = (&auth.app.broker, &auth.caller);
-        let entry =
-            broker.objects.update_subscription(by, topic, name, &change, if_match.etag()).await?;
-        Ok(view(JsonResponse::ok, &auth, topic, entry))
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let entry = broker
+            .objects
+            .update_subscription(caller, topic, name, &change, if_match.etag())
+            .await?;
+        Ok(to_response(JsonResponse::ok, &auth, topic, entry))
     }
 
     /// Delete a subscription
@@ -149,18 +152,18 @@ impl Subscriptions {
         let (topic, name) = (&topic.0.0, &subscription.0.0);
         let broker = &auth.app.broker;
         broker.objects.delete_subscription(&auth.caller, topic, name, if_match.etag()).await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 }
 
 /// A subscription as an answer with its etag.
-fn view(
-    answer: fn(SubscriptionView) -> JsonResponse<SubscriptionView>,
+fn to_response(
+    respond: fn(SubscriptionView) -> JsonResponse<SubscriptionView>,
     auth: &Auth,
     topic: &str,
     entry: Entry<Subscription>,
 ) -> JsonResponse<SubscriptionView> {
     let view = SubscriptionView::new(&auth.app.broker, topic, entry);
     let etag = view.etag.clone();
-    answer(view).etag(&etag)
+    respond(view).etag(&etag)
 }

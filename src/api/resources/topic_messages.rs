@@ -1,8 +1,8 @@
 //! Messages of topics: publish; receive and settle through a subscription.
 
-use super::browse::{page_of, whole};
-use super::messages::{judge_batch, receive_from};
-use super::settlements::{end_lease, extend_one, settle_all, settle_one};
+use super::browse::{message_response, page_response};
+use super::messages::{receive_from, send_response};
+use super::settlements::{extend_one, force_release, settle_all, settle_one};
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
 use crate::dto::browse::{
@@ -12,25 +12,26 @@ use crate::dto::browse::{
 use crate::dto::messages::{Durability, ReceiveRequest, ReceiveResponse, SendRequest};
 use crate::dto::publish::PublishResponse;
 use crate::dto::settlements::{
-    LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse, release,
+    LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
+    release_settlement,
 };
 use crate::params::{
     Cursor, IdempotencyKey, Limit, MessageSegment, Path, Query, ReceiptSegment, RequireRoute,
     SubscriptionSegment, TopicSegment,
 };
 use crate::problem::Problem;
-use crate::trace::traced;
+use crate::trace::with_traceparent;
 use poem_openapi::OpenApi;
 use tertulia_broker::{Action, PublishResult, Settlement, Source};
 
 /// The handlers of `/topics/{topic}/messages` and `/topics/{topic}/subscriptions/{subscription}/…`.
-pub struct TopicMessages;
+pub struct TopicMessageRoutes;
 
 /// The same as for a batch that was sent.
-pub(crate) fn judge_published(published: Vec<PublishResult>) -> Result<PublishResponse, Problem> {
+pub(crate) fn publish_response(published: Vec<PublishResult>) -> Result<PublishResponse, Problem> {
     let matched = published.iter().map(|published| published.matched).collect();
     let results = published.into_iter().map(|published| published.result).collect();
-    Ok(PublishResponse::new(judge_batch(results)?, matched))
+    Ok(PublishResponse::new(send_response(results)?, matched))
 }
 
 fn source<'a>(topic: &'a Path<TopicSegment>, name: &'a Path<SubscriptionSegment>) -> Source<'a> {
@@ -38,7 +39,7 @@ fn source<'a>(topic: &'a Path<TopicSegment>, name: &'a Path<SubscriptionSegment>
 }
 
 #[OpenApi(prefix_path = "/v1")]
-impl TopicMessages {
+impl TopicMessageRoutes {
     /// Publish messages
     #[oai(path = "/topics/:topic/messages", method = "post", operation_id = "publish_messages")]
     async fn publish(
@@ -50,20 +51,20 @@ impl TopicMessages {
         durability: Query<Durability>,
         /// Whether a message that no subscription wants is refused. Default: false.
         require_route: Query<RequireRoute>,
-        /// Names this request: sent again under the same key, within the topic's `dedup_seconds`,
+        /// Names this request: sent again under the same key, within the topic's `dedup_window_seconds`,
         /// each message is stored once. 1 to 128 visible ASCII characters.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: JsonBody<SendRequest>,
     ) -> Result<JsonResponse<PublishResponse>, Problem> {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
-        let messages = traced(body.0.messages, auth.traceparent.as_ref());
-        let (broker, by) = (&auth.app.broker, &auth.caller);
+        let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
         let (route, key) = (require_route.get(), key.0.as_deref());
-        let publish =
-            Box::pin(broker.messages.publish(by, &topic.0.0, messages, durability, route, key))
+        let results =
+            Box::pin(broker.messages.publish(caller, &topic.0.0, messages, durability, route, key))
                 .await?;
-        judge_published(publish).map(JsonResponse::created)
+        publish_response(results).map(JsonResponse::created)
     }
 
     /// Look at messages of a subscription
@@ -91,9 +92,9 @@ impl TopicMessages {
     ) -> Result<JsonResponse<MessagePage>, Problem> {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
         let state = state.0.map(Into::into);
-        let browsing =
+        let future =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
-        Ok(page_of(browsing.await?, include.0))
+        Ok(page_response(future.await?, include.0))
     }
 
     /// Purge a subscription
@@ -110,8 +111,8 @@ impl TopicMessages {
         /// The subscription's name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
-        let purging = auth.app.broker.messages.purge(&auth.caller, source(&topic, &subscription));
-        let purged_count = purging.await?;
+        let future = auth.app.broker.messages.purge(&auth.caller, source(&topic, &subscription));
+        let purged_count = future.await?;
         Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
     }
 
@@ -154,7 +155,7 @@ impl TopicMessages {
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
-        Ok(whole(message))
+        Ok(message_response(message))
     }
 
     /// End a consumer's lease in a subscription
@@ -163,7 +164,7 @@ impl TopicMessages {
         method = "post",
         operation_id = "end_subscription_lease"
     )]
-    async fn end_lease(
+    async fn force_release(
         &self,
         auth: Auth,
         /// The topic's name.
@@ -174,7 +175,7 @@ impl TopicMessages {
         message_id: Path<MessageSegment>,
         body: JsonBody<ReleaseRequest>,
     ) -> Result<Empty, Problem> {
-        end_lease(&auth, source(&topic, &subscription), &message_id.0.0, body.0).await
+        force_release(&auth, source(&topic, &subscription), &message_id.0.0, body.0).await
     }
 
     /// Receive messages of a subscription
@@ -222,7 +223,7 @@ impl TopicMessages {
             Settlement::new(receipt.0.0, Action::Ack),
         )
         .await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 
     /// Extend a lease of a subscription
@@ -264,9 +265,9 @@ impl TopicMessages {
     ) -> Result<Empty, Problem> {
         let source = source(&topic, &subscription);
         let ReleaseRequest { outcome, delay_seconds, reason } = body.0;
-        let release = release(receipt.0.0, outcome, delay_seconds, reason);
+        let release = release_settlement(receipt.0.0, outcome, delay_seconds, reason);
         settle_one(&auth.app.broker, &auth.caller, source, release).await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 
     /// Settle many leases of a subscription

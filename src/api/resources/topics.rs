@@ -10,13 +10,13 @@ use crate::params::{
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
 use tertulia_broker::Entry;
-use tertulia_protocol::record::{Right, Topic};
+use tertulia_protocol::record::{Permission, Topic};
 
 /// The handlers of `/topics`.
-pub struct Topics;
+pub struct TopicRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Topics {
+impl TopicRoutes {
     /// Create a topic, or compare it with what you want
     #[oai(path = "/topics/:topic", method = "put", operation_id = "put_topic")]
     async fn put(
@@ -29,7 +29,11 @@ impl Topics {
         let broker = &auth.app.broker;
         let (created, entry) =
             broker.objects.put_topic(&auth.caller, &topic.0.0, body.0.settings.0).await?;
-        Ok(view(if created { JsonResponse::created } else { JsonResponse::ok }, &auth, entry))
+        Ok(topic_response(
+            if created { JsonResponse::created } else { JsonResponse::ok },
+            &auth,
+            entry,
+        ))
     }
 
     /// List topics
@@ -52,10 +56,10 @@ impl Topics {
             Some("me") => Some(auth.caller.name.as_str()),
             other => other,
         };
-        let (broker, by) = (&auth.app.broker, &auth.caller);
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
         let prefix = prefix.text().unwrap_or_default();
         let page =
-            broker.objects.list_topics(by, owner, prefix, cursor.text(), limit.get()).await?;
+            broker.objects.list_topics(caller, owner, prefix, cursor.text(), limit.get()).await?;
         let mut stats = Vec::new();
         if include.0 == Some(TopicInclude::Stats) {
             for entry in &page.items {
@@ -66,7 +70,7 @@ impl Topics {
         let mut stats = stats.into_iter();
         let item = |entry| TopicView {
             stats: stats.next().flatten().map(Into::into),
-            ..TopicView::new(broker, by, entry)
+            ..TopicView::new(broker, caller, entry)
         };
         Ok(JsonResponse::ok(TopicPage::from_page(page, item)))
     }
@@ -103,7 +107,7 @@ impl Topics {
         let change = body.0.settings.0;
         let entry =
             broker.objects.update_topic(&auth.caller, name, change, if_match.etag()).await?;
-        Ok(view(JsonResponse::ok, &auth, entry))
+        Ok(topic_response(JsonResponse::ok, &auth, entry))
     }
 
     /// Delete a topic
@@ -119,10 +123,10 @@ impl Topics {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<Empty, Problem> {
-        let only_empty = messages.0 == Some(TopicDeletionMode::Refuse);
+        let only_empty = messages.0 == Some(TopicDeletionMode::IfEmpty);
         let (broker, name) = (&auth.app.broker, &topic.0.0);
         broker.objects.delete_topic(&auth.caller, name, only_empty, if_match.etag()).await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 }
 
@@ -166,9 +170,10 @@ impl TopicGrantRoutes {
         username: Path<GranteeSegment>,
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
-        let rights = body.0.rights.into_iter().map(Right::from);
-        let (broker, by) = (&auth.app.broker, &auth.caller);
-        let grant = broker.objects.put_topic_grant(by, &topic.0.0, &username.0.0, rights).await?;
+        let permissions = body.0.permissions.into_iter().map(Permission::from);
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let grant =
+            broker.objects.put_topic_grant(caller, &topic.0.0, &username.0.0, permissions).await?;
         Ok(JsonResponse::ok(grant.into()))
     }
 
@@ -186,19 +191,19 @@ impl TopicGrantRoutes {
         /// The user's name, or `*` for every user.
         username: Path<GranteeSegment>,
     ) -> Result<Empty, Problem> {
-        let (broker, by) = (&auth.app.broker, &auth.caller);
-        broker.objects.delete_topic_grant(by, &topic.0.0, &username.0.0).await?;
-        Ok(Empty::done())
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        broker.objects.delete_topic_grant(caller, &topic.0.0, &username.0.0).await?;
+        Ok(Empty::no_content())
     }
 }
 
 /// A topic as an answer with its etag.
-fn view(
-    answer: fn(TopicView) -> JsonResponse<TopicView>,
+fn topic_response(
+    respond: fn(TopicView) -> JsonResponse<TopicView>,
     auth: &Auth,
     entry: Entry<Topic>,
 ) -> JsonResponse<TopicView> {
     let view = TopicView::new(&auth.app.broker, &auth.caller, entry);
     let etag = view.etag.clone();
-    answer(view).etag(&etag)
+    respond(view).etag(&etag)
 }

@@ -1,9 +1,9 @@
 //! Users: register, look up, change, delete.
 
-use crate::auth::{Auth, Visitor};
+use crate::auth::{Auth, OptionalAuth};
 use crate::body::{Empty, JsonBody, JsonResponse};
 use crate::dto::scalars::Secret;
-use crate::dto::users::{Owned, Registration, UserPage, UserPatch, UserView};
+use crate::dto::users::{OwnedResources, Registration, UserPage, UserPatch, UserView};
 use crate::params::{Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
@@ -12,23 +12,25 @@ use tertulia_broker as broker;
 use tertulia_protocol::record::{Quotas, User};
 
 /// The handlers of `/users`.
-pub struct Users;
+pub struct UserRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Users {
+impl UserRoutes {
     /// Register a user
     #[oai(path = "/users", method = "post", operation_id = "register_user")]
     async fn register(
         &self,
-        visitor: Visitor,
+        auth: OptionalAuth,
         body: JsonBody<Registration>,
     ) -> Result<JsonResponse<UserView>, Problem> {
-        let (broker, by) = (&visitor.app.broker, visitor.caller.as_ref());
+        let (broker, caller) = (&auth.app.broker, auth.caller.as_ref());
         let Registration { username, password, setup_token } = body.0;
-        let (token, origin) = (setup_token.as_ref().map(Secret::as_str), visitor.origin());
-        let user =
-            broker.access.register_with(token, by, origin, &username, password.as_str()).await?;
-        Ok(view(JsonResponse::created, user))
+        let (token, origin) = (setup_token.as_ref().map(Secret::as_str), auth.origin());
+        let user = broker
+            .access
+            .register_with(token, caller, origin, &username, password.as_str())
+            .await?;
+        Ok(user_response(JsonResponse::created, user))
     }
 
     /// List users
@@ -56,7 +58,7 @@ impl Users {
         let user = auth.app.broker.access.get_user(&auth.caller, auth.caller.name.as_str()).await?;
         // Clients ask this to check their credentials: that must not count all their queues.
         if user.value.quotas == Quotas::default() {
-            return Ok(view(JsonResponse::ok, user));
+            return Ok(user_response(JsonResponse::ok, user));
         }
         Ok(with_usage(&auth, user).await)
     }
@@ -88,7 +90,7 @@ impl Users {
         let (broker, name) = (&auth.app.broker, &username.0.0);
         let (patch, etag) = (body.0.into(), if_match.etag());
         let user = broker.access.update_user(&auth.caller, name, patch, etag).await?;
-        Ok(view(JsonResponse::ok, user))
+        Ok(user_response(JsonResponse::ok, user))
     }
 
     /// Delete a user
@@ -99,47 +101,52 @@ impl Users {
         /// The user's name.
         username: Path<UserSegment>,
         /// What becomes of the user's queues. Default: `refuse`.
-        owned: Query<Owned>,
+        owned: Query<OwnedResources>,
         /// Who gets them, with `owned=transfer`. Only administrators may transfer.
         new_owner: Query<NewOwner>,
         /// Only if its etag is still this one.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<Empty, Problem> {
-        let owned = heirs(owned.0.unwrap_or(Owned::Refuse), new_owner.text())?;
+        let owned = parse_owned(owned.0.unwrap_or(OwnedResources::Fail), new_owner.text())?;
         let broker = &auth.app.broker;
         broker.objects.delete_user(&auth.caller, &username.0.0, owned, if_match.etag()).await?;
-        Ok(Empty::done())
+        Ok(Empty::no_content())
     }
 }
 
 /// A user as an answer with its etag.
-fn view(
-    answer: fn(UserView) -> JsonResponse<UserView>,
+fn user_response(
+    respond: fn(UserView) -> JsonResponse<UserView>,
     user: broker::Entry<User>,
 ) -> JsonResponse<UserView> {
     let view = UserView::from(user);
     let etag = view.etag.clone();
-    answer(view).etag(&etag)
+    respond(view).etag(&etag)
 }
 
 /// A user as an answer, with what its queues and topics hold.
 async fn with_usage(auth: &Auth, user: broker::Entry<User>) -> JsonResponse<UserView> {
-    let usage = Some(auth.app.broker.messages.usage_of(user.value.id).await.into());
+    let usage = Some(auth.app.broker.messages.user_usage(user.value.id).await.into());
     let etag = broker::etag(&user.record);
     JsonResponse::ok(UserView { usage, ..user.into() }).etag(&etag)
 }
 
 /// What becomes of the queues; the two parameters must fit each other.
-fn heirs(owned: Owned, new_owner: Option<&str>) -> Result<broker::Owned, Problem> {
-    let fault = |message, code| Problem::invalid("query.new_owner", message, code);
+fn parse_owned(
+    owned: OwnedResources,
+    new_owner: Option<&str>,
+) -> Result<broker::OwnershipPolicy, Problem> {
+    let invalid = |message, code| Problem::invalid("query.new_owner", message, code);
     match (owned, new_owner) {
-        (Owned::Refuse, None) => Ok(broker::Owned::Refuse),
-        (Owned::Delete, None) => Ok(broker::Owned::Delete),
-        (Owned::Transfer, Some(name)) => UserName::parse(name)
-            .map(broker::Owned::Transfer)
-            .map_err(|error| fault(error.to_string(), "name")),
-        (Owned::Transfer, None) => Err(fault("it is required to transfer".into(), "required")),
-        (_, Some(_)) => Err(fault("only with owned=transfer".into(), "conflict")),
+        (OwnedResources::Fail, None) => Ok(broker::OwnershipPolicy::Fail),
+        (OwnedResources::Delete, None) => Ok(broker::OwnershipPolicy::Delete),
+        (OwnedResources::Transfer, Some(name)) => UserName::parse(name)
+            .map(broker::OwnershipPolicy::Transfer)
+            .map_err(|error| invalid(error.to_string(), "name")),
+        (OwnedResources::Transfer, None) => {
+            Err(invalid("it is required to transfer".into(), "required"))
+        }
+        (_, Some(_)) => Err(invalid("only with owned=transfer".into(), "conflict")),
     }
 }

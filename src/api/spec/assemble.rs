@@ -3,7 +3,7 @@
 
 use super::examples;
 use super::links;
-use super::operations::{Needs, OPERATIONS, Operation, TAGS};
+use super::operations::{AccessRule, OPERATIONS, Operation, TAGS};
 use super::{TITLE, VERSION};
 use crate::codes::{self, Code};
 use crate::dto;
@@ -35,27 +35,27 @@ pub fn document() -> Value {
     let mut document = Mapping::new();
     document.insert("openapi".into(), "3.0.3".into());
     document.insert("info".into(), info(TITLE, INTRODUCTION));
-    document.insert("servers".into(), ordered(&json!([{ "url": "/" }])));
+    document.insert("servers".into(), to_value(&json!([{ "url": "/" }])));
     document.insert("tags".into(), tags());
     document.insert("paths".into(), paths(&mut generated["paths"]));
     document.insert("components".into(), components(generated["components"]["schemas"].take()));
     let mut document = Value::Mapping(document);
-    tidy(&mut document);
-    close_requests(&mut document);
+    clean_up(&mut document);
+    deny_unknown_request_fields(&mut document);
     document
 }
 
 /// Says of what only requests have that unknown fields are refused: a typo is then found by the
 /// compiler. What answers have may grow.
-fn close_requests(document: &mut Value) {
-    let (mut sent, mut answered) = (BTreeSet::new(), BTreeSet::new());
+fn deny_unknown_request_fields(document: &mut Value) {
+    let (mut request_schemas, mut response_schemas) = (BTreeSet::new(), BTreeSet::new());
     for (_, path) in document["paths"].as_mapping().into_iter().flatten() {
         for (_, operation) in path.as_mapping().into_iter().flatten() {
-            references(document, &operation["requestBody"], &mut sent);
-            references(document, &operation["responses"], &mut answered);
+            collect_references(document, &operation["requestBody"], &mut request_schemas);
+            collect_references(document, &operation["responses"], &mut response_schemas);
         }
     }
-    for name in sent.difference(&answered) {
+    for name in request_schemas.difference(&response_schemas) {
         let schema = &mut document["components"]["schemas"][name.as_str()];
         if schema["type"] == "object" {
             schema["additionalProperties"] = false.into();
@@ -64,17 +64,23 @@ fn close_requests(document: &mut Value) {
 }
 
 /// Adds the names of all schemas that a value refers to, however indirectly.
-fn references(document: &Value, value: &Value, found: &mut BTreeSet<String>) {
+fn collect_references(document: &Value, value: &Value, names: &mut BTreeSet<String>) {
     match value {
-        Value::Sequence(items) => items.iter().for_each(|item| references(document, item, found)),
+        Value::Sequence(items) => {
+            items.iter().for_each(|item| collect_references(document, item, names))
+        }
         Value::Mapping(fields) => {
             for (key, value) in fields {
                 let target = value.as_str().filter(|_| key == "$ref");
                 match target.and_then(|target| target.strip_prefix("#/components/schemas/")) {
-                    Some(name) if found.insert(name.to_owned()) => {
-                        references(document, &document["components"]["schemas"][name], found);
+                    Some(name) if names.insert(name.to_owned()) => {
+                        collect_references(
+                            document,
+                            &document["components"]["schemas"][name],
+                            names,
+                        );
                     }
-                    _ => references(document, value, found),
+                    _ => collect_references(document, value, names),
                 }
             }
         }
@@ -94,12 +100,12 @@ impl Take for Value {
 }
 
 /// A value of the document, fields in their order.
-pub(crate) fn ordered(value: &impl Serialize) -> Value {
+pub(crate) fn to_value(value: &impl Serialize) -> Value {
     serde_yaml_ng::to_value(value).expect("the document is plain data")
 }
 
 /// A value of the document from JSON text.
-fn parsed(text: &str) -> Value {
+fn parse_json(text: &str) -> Value {
     serde_json::from_str(text).expect("examples are JSON")
 }
 
@@ -121,8 +127,8 @@ pub(crate) fn info(title: &str, description: &str) -> Value {
 }
 
 fn tags() -> Value {
-    let tag = |(name, about): &(&str, &str)| {
-        map([("name", (*name).into()), ("description", (*about).into())])
+    let tag = |(name, description): &(&str, &str)| {
+        map([("name", (*name).into()), ("description", (*description).into())])
     };
     Value::Sequence(TAGS.iter().map(tag).collect())
 }
@@ -130,68 +136,71 @@ fn tags() -> Value {
 /// Every row's operation, in the table's order.
 fn paths(generated: &mut Value) -> Value {
     let mut paths = Mapping::new();
-    for row in OPERATIONS {
-        let method = row.method.to_lowercase();
-        let found = generated.get_mut(row.path).and_then(|path| path.get_mut(&method));
-        let found = found.unwrap_or_else(|| panic!("`{}` has no handler", row.id)).take();
-        let path = paths.entry(row.path.into()).or_insert_with(|| Value::Mapping(Mapping::new()));
-        path[method.as_str()] = operation(row, found);
+    for op in OPERATIONS {
+        let method = op.method.to_lowercase();
+        let handler = generated.get_mut(op.path).and_then(|path| path.get_mut(&method));
+        let handler = handler.unwrap_or_else(|| panic!("`{}` has no handler", op.id)).take();
+        let path = paths.entry(op.path.into()).or_insert_with(|| Value::Mapping(Mapping::new()));
+        path[method.as_str()] = operation(op, handler);
     }
     Value::Mapping(paths)
 }
 
 /// One operation.
-fn operation(row: &Operation, mut generated: Value) -> Value {
+fn operation(op: &Operation, mut generated: Value) -> Value {
     let mut operation = Mapping::new();
-    operation.insert("tags".into(), Value::Sequence(vec![row.tag.into()]));
+    operation.insert("tags".into(), Value::Sequence(vec![op.tag.into()]));
     operation.insert("summary".into(), generated["summary"].take());
-    let about = [row.about, &row.needs.text()].join("\n\n");
-    operation.insert("description".into(), about.trim().into());
+    let description = [op.description, &op.access.description()].join("\n\n");
+    operation.insert("description".into(), description.trim().into());
     operation.insert("operationId".into(), generated["operationId"].take());
-    operation.insert("security".into(), security(row.needs));
+    operation.insert("security".into(), security(op.access));
     if let Some(Value::Sequence(parameters)) = generated.get_mut("parameters").map(Take::take) {
-        let parameters = parameters.into_iter().map(|parameter| with_example(row, parameter));
+        let parameters = parameters.into_iter().map(|parameter| with_example(op, parameter));
         operation.insert("parameters".into(), Value::Sequence(parameters.collect()));
     }
     if let Some(mut body) = generated.get_mut("requestBody").map(Take::take) {
-        let example = examples::request(row.id);
-        let example = example.unwrap_or_else(|| panic!("`{}` has no example", row.id));
+        let example = examples::request(op.id);
+        let example = example.unwrap_or_else(|| panic!("`{}` has no example", op.id));
         let media = &mut body["content"]["application/json"];
-        match examples::variants(row.id) {
-            [] => media["example"] = parsed(example),
-            more => {
-                let all = [("plain", "As simple as it gets", example)]
+        match examples::variants(op.id) {
+            [] => media["example"] = parse_json(example),
+            extra => {
+                let variants = [("plain", "As simple as it gets", example)]
                     .into_iter()
-                    .chain(more.iter().copied());
-                let named = |(name, about, text): (&str, &str, &str)| {
-                    (name.into(), map([("summary", about.into()), ("value", parsed(text))]))
+                    .chain(extra.iter().copied());
+                let to_entry = |(name, description, text): (&str, &str, &str)| {
+                    (
+                        name.into(),
+                        map([("summary", description.into()), ("value", parse_json(text))]),
+                    )
                 };
-                media["examples"] = Value::Mapping(all.map(named).collect());
+                media["examples"] = Value::Mapping(variants.map(to_entry).collect());
             }
         }
         operation.insert("requestBody".into(), body);
     }
-    operation.insert("responses".into(), responses(row, &generated["responses"]));
+    operation.insert("responses".into(), responses(op, &generated["responses"]));
     Value::Mapping(operation)
 }
 
-fn security(needs: Needs) -> Value {
+fn security(access: AccessRule) -> Value {
     let schemes = || [json!({ "basic": [] }), json!({ "bearer": [] })];
-    match needs {
-        Needs::Nobody => ordered(&json!([])),
-        Needs::OpenRegistration => {
+    match access {
+        AccessRule::Public => to_value(&json!([])),
+        AccessRule::OpenRegistration => {
             let [basic, bearer] = schemes();
-            ordered(&json!([{}, basic, bearer]))
+            to_value(&json!([{}, basic, bearer]))
         }
-        _ => ordered(&schemes()),
+        _ => to_value(&schemes()),
     }
 }
 
 /// A parameter. Only those of the path get examples: a page sends what it is given.
-fn with_example(row: &Operation, mut parameter: Value) -> Value {
+fn with_example(op: &Operation, mut parameter: Value) -> Value {
     let name = parameter["name"].as_str().unwrap_or_default().to_owned();
     if parameter["in"] == "path" {
-        let example = examples::path_parameter(row.id, &name);
+        let example = examples::path_parameter(op.id, &name);
         let example = example.unwrap_or_else(|| panic!("`{name}` has no example"));
         parameter["example"] = example.into();
     }
@@ -202,24 +211,24 @@ fn with_example(row: &Operation, mut parameter: Value) -> Value {
 }
 
 /// Every status that the operation may answer.
-fn responses(row: &Operation, generated: &Value) -> Value {
+fn responses(op: &Operation, generated: &Value) -> Value {
     let mut responses = Mapping::new();
-    let generated = generated.as_mapping().and_then(|all| all.values().next());
+    let generated = generated.as_mapping().and_then(|statuses| statuses.values().next());
     let content = generated.and_then(|success| success.get("content"));
-    for (status, text) in row.success {
+    for (status, text) in op.success {
         let mut response = Mapping::new();
         response.insert("description".into(), (*text).into());
-        let etag: &[&str] = if row.etag { &["ETag"] } else { &[] };
+        let etag: &[&str] = if op.has_etag { &["ETag"] } else { &[] };
         response.insert("headers".into(), headers(etag));
         if let Some(content) = content {
-            response.insert("content".into(), answer_with_example(content.clone()));
+            response.insert("content".into(), content_with_example(content.clone()));
         }
-        if let Some(links) = links::after(row.id) {
+        if let Some(links) = links::for_operation(op.id) {
             response.insert("links".into(), links);
         }
         responses.insert(status.to_string().into(), Value::Mapping(response));
     }
-    let codes = row.codes();
+    let codes = op.codes();
     for group in codes.chunk_by(|a, b| a.status == b.status) {
         let reference = format!("#/components/responses/{}", response_name(group));
         let reference = map([("$ref", reference.into())]);
@@ -228,28 +237,29 @@ fn responses(row: &Operation, generated: &Value) -> Value {
     Value::Mapping(responses)
 }
 
-fn answer_with_example(mut content: Value) -> Value {
+fn content_with_example(mut content: Value) -> Value {
     for (kind, media) in content.as_mapping_mut().into_iter().flatten() {
         let schema = &media["schema"];
         let name = schema.get("$ref").and_then(Value::as_str).and_then(|r| r.rsplit('/').next());
         let name = name.or(kind.as_str()).unwrap_or_default();
-        let example = examples::answer(name);
-        media["example"] = parsed(&example.unwrap_or_else(|| panic!("`{name}` has no example")));
+        let example = examples::response(name);
+        media["example"] =
+            parse_json(&example.unwrap_or_else(|| panic!("`{name}` has no example")));
     }
     content
 }
 
 /// The name of the answer that some problems share.
 fn response_name(group: &[Code]) -> String {
-    let words: Vec<_> = group.iter().map(|code| code.word).collect();
-    format!("{}_{}", group[0].status, words.join("_"))
+    let names: Vec<_> = group.iter().map(|code| code.id).collect();
+    format!("{}_{}", group[0].status, names.join("_"))
 }
 
 /// Every answer that is a problem, once.
 fn problem_responses() -> Value {
     let mut responses = BTreeMap::new();
-    for row in OPERATIONS {
-        for group in row.codes().chunk_by(|a, b| a.status == b.status) {
+    for op in OPERATIONS {
+        for group in op.codes().chunk_by(|a, b| a.status == b.status) {
             responses.insert(response_name(group), problem_response(group));
         }
     }
@@ -258,16 +268,16 @@ fn problem_responses() -> Value {
 
 /// The answer of a status that some problems share.
 fn problem_response(group: &[Code]) -> Value {
-    let own: &[&str] = match group[0].status {
+    let extra_headers: &[&str] = match group[0].status {
         401 => &["WWW-Authenticate"],
         429 | 503 => &["Retry-After"],
         _ => &[],
     };
-    let line = |code: &Code| format!("`{}`: {}.", code.word, code.title);
+    let line = |code: &Code| format!("`{}`: {}.", code.id, code.title);
     let description = group.iter().map(line).collect::<Vec<_>>().join("\n\n");
     let example = |code: &Code| {
-        let reference = format!("#/components/examples/{}", code.word);
-        (Value::from(code.word), map([("$ref", reference.into())]))
+        let reference = format!("#/components/examples/{}", code.id);
+        (Value::from(code.id), map([("$ref", reference.into())]))
     };
     let media = map([
         ("schema", map([("$ref", "#/components/schemas/Problem".into())])),
@@ -275,40 +285,41 @@ fn problem_response(group: &[Code]) -> Value {
     ]);
     map([
         ("description", description.into()),
-        ("headers", headers(own)),
+        ("headers", headers(extra_headers)),
         ("content", map([(problem::CONTENT_TYPE, media)])),
     ])
 }
 
 /// The headers of an answer: those of its own, and the request's id.
-fn headers(own: &[&str]) -> Value {
-    let all = own.iter().chain(&["X-Request-Id"]);
+fn headers(extra_headers: &[&str]) -> Value {
+    let names = extra_headers.iter().chain(&["X-Request-Id"]);
     let reference = |name: &&str| {
         let reference = format!("#/components/headers/{name}");
         (Value::from(*name), map([("$ref", reference.into())]))
     };
-    Value::Mapping(all.map(reference).collect())
+    Value::Mapping(names.map(reference).collect())
 }
 
 fn components(mut schemas: Value) -> Value {
     let mut registry = Registry::new();
     Problem::register(&mut registry);
     for (name, schema) in registry.schemas {
-        schemas[name.as_str()] = ordered(&schema);
+        schemas[name.as_str()] = to_value(&schema);
     }
     add_settings(&mut schemas);
-    bound(&mut schemas);
-    let text =
-        |about: &str| ordered(&json!({ "description": about, "schema": { "type": "string" } }));
-    let number = ordered(&json!({
+    add_bounds(&mut schemas);
+    let string_header = |description: &str| {
+        to_value(&json!({ "description": description, "schema": { "type": "string" } }))
+    };
+    let retry_after = to_value(&json!({
         "description": "When to come back, in whole seconds.",
         "schema": { "type": "integer", "format": "int32" },
     }));
     // Unknown routes and methods are of no operation: nothing in the document shows their problem.
-    let shown = |code: &&Code| OPERATIONS.iter().any(|row| row.codes().contains(code));
-    let examples = codes::ALL.iter().filter(shown).map(|code| {
-        let value = ordered(&examples::problem(*code));
-        (Value::from(code.word), map([("summary", code.title.into()), ("value", value)]))
+    let is_used = |code: &&Code| OPERATIONS.iter().any(|op| op.codes().contains(code));
+    let examples = codes::ALL.iter().filter(is_used).map(|code| {
+        let value = to_value(&examples::problem(*code));
+        (Value::from(code.id), map([("summary", code.title.into()), ("value", value)]))
     });
     map([
         ("schemas", schemas),
@@ -317,13 +328,15 @@ fn components(mut schemas: Value) -> Value {
         (
             "headers",
             map([
-                ("X-Request-Id", text("Names the request in the node's log.")),
-                ("ETag", text("Names this version of the object, for `If-Match`.")),
+                ("X-Request-Id", string_header("Names the request in the node's log.")),
+                ("ETag", string_header("Names this version of the object, for `If-Match`.")),
                 (
                     "WWW-Authenticate",
-                    text("`Bearer`; also `Basic`, unless the request comes from a browser."),
+                    string_header(
+                        "`Bearer`; also `Basic`, unless the request comes from a browser.",
+                    ),
                 ),
-                ("Retry-After", number),
+                ("Retry-After", retry_after),
             ]),
         ),
         ("securitySchemes", security_schemes()),
@@ -338,13 +351,13 @@ fn add_settings(schemas: &mut Value) {
         settings.sort_by_key(|setting| setting.tag);
         for setting in settings {
             for (keyword, value) in dto::settings::keywords(setting) {
-                schemas[object]["properties"][setting.name][keyword] = ordered(&value);
+                schemas[object]["properties"][setting.name][keyword] = to_value(&value);
             }
             if let Kind::Choice { name, description, values } = setting.kind {
                 schemas[name] = map([
                     ("type", "string".into()),
                     ("description", description.into()),
-                    ("enum", ordered(&values)),
+                    ("enum", to_value(&values)),
                 ]);
             }
         }
@@ -352,20 +365,20 @@ fn add_settings(schemas: &mut Value) {
 }
 
 /// Writes the bounds that the checks use into the schemas.
-fn bound(schemas: &mut Value) {
+fn add_bounds(schemas: &mut Value) {
     for (name, bounds) in dto::bounds() {
         for bound in bounds {
             let property = &mut schemas[name.as_str()]["properties"][bound.field];
             assert!(property.is_mapping(), "{name} has no field {}", bound.field);
-            for (keyword, value) in bound.rule.keywords() {
-                property[keyword] = ordered(&value);
+            for (keyword, value) in bound.constraint.keywords() {
+                property[keyword] = to_value(&value);
             }
         }
     }
 }
 
 fn security_schemes() -> Value {
-    ordered(&json!({
+    to_value(&json!({
         "basic": {
             "type": "http", "scheme": "basic",
             "description": "Name and password, on every request: nothing to open or close.",
@@ -378,9 +391,9 @@ fn security_schemes() -> Value {
 }
 
 /// Removes what the generator writes and nobody needs; whole numbers lose their fraction.
-fn tidy(value: &mut Value) {
+fn clean_up(value: &mut Value) {
     match value {
-        Value::Sequence(items) => items.iter_mut().for_each(tidy),
+        Value::Sequence(items) => items.iter_mut().for_each(clean_up),
         Value::Mapping(fields) => {
             fields.retain(|key, value| key != "deprecated" || *value != Value::Bool(false));
             if fields.contains_key("properties") {
@@ -390,13 +403,13 @@ fn tidy(value: &mut Value) {
                 // The description stands beside it.
                 parts.truncate(1);
             }
-            fields.iter_mut().for_each(|(_, value)| tidy(value));
+            fields.iter_mut().for_each(|(_, value)| clean_up(value));
         }
         Value::Number(number) => {
             if let Some(float) = number.as_f64().filter(|f| number.is_f64() && f.fract() == 0.0) {
                 #[allow(clippy::cast_possible_truncation)]
-                let whole = float as i64;
-                *value = whole.into();
+                let integer = float as i64;
+                *value = integer.into();
             }
         }
         _ => {}

@@ -6,7 +6,7 @@
 use crate::codes::{self, Code};
 use crate::dto::settings::Settings;
 use crate::problem::Problem;
-use tertulia_broker::refusal::{Fault, Outcome};
+use tertulia_broker::error::{FieldViolation, Outcome};
 use tertulia_protocol::settings::{Change, DeliveryChange, QueueChange, TopicChange};
 
 /// A request's id in examples.
@@ -152,11 +152,11 @@ const CLUSTER: &str = r#"{"cluster_id": "9c1f5a0b7e3d2846", "node": "5f0c1d2e3a4
     "clock_ahead_seconds": 0, "damaged": false, "scrub_remaining": 0,
     "scrubbed_at": "2026-03-01T02:00:00Z"}]}"#;
 
-const BACKLOGS: &str = r#"{"items": [{"kind": "queue", "name": "orders", "owner": "alice",
+const STATS: &str = r#"{"items": [{"kind": "queue", "name": "orders", "owner": "alice",
     "paused": false, "ready": 1, "leased": 0, "delayed": 0, "dead": 0, "dead_letters": 0, "bytes": 312,
     "oldest_age_seconds": 7, "receivers_waiting": 0, "replicas_behind": 0, "in_per_second": 0.1,
     "out_per_second": 0, "age_ms": 840}], "total_count": 1, "age_ms": 840}"#;
-const HISTORY: &str = r#"{"step_seconds": 10, "samples": [{"at": "2026-01-02T03:04:12.678Z",
+const STATS_HISTORY: &str = r#"{"step_seconds": 10, "samples": [{"at": "2026-01-02T03:04:12.678Z",
     "ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312, "oldest_age_seconds": 7,
     "in_per_second": 0.1, "out_per_second": 0}]}"#;
 
@@ -167,22 +167,22 @@ const LAYOUT_CHANGE: &str = r#"{"version": 2, "kind": "replace", "node": "5f0c1d
     "phase": "copy", "slots_done": 0, "slots_total": 256, "waiting_for": [], "at_risk_count": 0,
     "at_risk": []}"#;
 
-const WORKER: &str = r#"{"name": "repair with 5f0c1d2e3a4b5c6d", "state": "failing",
+const TASK: &str = r#"{"name": "repair with 5f0c1d2e3a4b5c6d", "state": "failing",
     "backlog": 2, "last_run_at": "2026-01-02T03:04:05.678Z",
     "last_error": "the node does not answer"}"#;
 
 /// An answer's body, by the name of its schema.
 #[must_use]
-pub fn answer(schema: &str) -> Option<String> {
+pub fn response(schema: &str) -> Option<String> {
     let page = |item: &str| format!(r#"{{"items": [{item}]}}"#);
     Some(match schema {
         "ClusterView" => CLUSTER.to_owned(),
-        "BacklogPage" => BACKLOGS.to_owned(),
-        "History" => HISTORY.to_owned(),
+        "BacklogPage" => STATS.to_owned(),
+        "History" => STATS_HISTORY.to_owned(),
         "TrialResult" => r#"{"subscriptions": ["sports"], "filter_matches": true}"#.to_owned(),
         "LayoutView" => LAYOUT.to_owned(),
         "LayoutChange" => LAYOUT_CHANGE.to_owned(),
-        "WorkerPage" => page(WORKER),
+        "WorkerPage" => page(TASK),
         "UserView" => USER.to_owned(),
         "UserPage" => page(USER),
         "SessionCreated" => r#"{"token": "tts_bm90X2FfcmVhbF90b2tlbg",
@@ -206,12 +206,12 @@ pub fn answer(schema: &str) -> Option<String> {
         "MessagePage" => page(MESSAGE),
         "GrantView" => GRANT.to_owned(),
         "GrantPage" => page(GRANT),
-        other => return message_answer(other),
+        other => return message_response(other),
     })
 }
 
 /// The same for messages and the node's state.
-fn message_answer(schema: &str) -> Option<String> {
+fn message_response(schema: &str) -> Option<String> {
     let text = match schema {
         "SendResponse" => {
             r#"{"results": [{"index": 0, "status": "stored", "id": "Xk2abcdefgh", "replicas": 1,
@@ -257,7 +257,7 @@ fn message_answer(schema: &str) -> Option<String> {
 #[must_use]
 pub fn problem(code: Code) -> Problem {
     let problem = match code {
-        codes::VALIDATION => Problem::faults(vec![Fault {
+        codes::VALIDATION_FAILED => Problem::from_violations(vec![FieldViolation {
             field: "messages[0].body".to_owned(),
             message: "either body or body_base64 is required".to_owned(),
             code: "required",
@@ -270,6 +270,6 @@ pub fn problem(code: Code) -> Problem {
 
 /// Replaces `$SETTINGS` in an example with the default settings.
 fn with_defaults<C: Change>(example: &str) -> String {
-    let object = serde_json::to_string(&Settings::<C>::of(&C::Config::default()));
+    let object = serde_json::to_string(&Settings::<C>::from_config(&C::Config::default()));
     example.replace("$SETTINGS", object.expect("settings are plain data").trim_matches(['{', '}']))
 }

@@ -8,7 +8,7 @@ struct OperationLinks {
     from: &'static str,
     to: &'static [&'static str],
     /// Path parameters, and where their values are.
-    with: &'static [(&'static str, &'static str)],
+    parameters: &'static [(&'static str, &'static str)],
 }
 
 const QUEUE: (&str, &str) = ("queue", "$request.path.queue");
@@ -20,38 +20,38 @@ static LINKS: &[OperationLinks] = &[
     OperationLinks {
         from: "create_session",
         to: &["delete_session"],
-        with: &[("session_id", "$response.body#/session_id")],
+        parameters: &[("session_id", "$response.body#/session_id")],
     },
     OperationLinks {
         from: "create_api_key",
         to: &["delete_api_key"],
-        with: &[("api_key_id", "$response.body#/api_key_id")],
+        parameters: &[("api_key_id", "$response.body#/api_key_id")],
     },
     OperationLinks {
         from: "put_queue",
         to: &["send_messages", "receive_messages"],
-        with: &[QUEUE],
+        parameters: &[QUEUE],
     },
     OperationLinks {
         from: "send_messages",
         to: &["get_message", "reschedule_message", "delete_message"],
-        with: &[QUEUE, ("message_id", "$response.body#/results/0/id")],
+        parameters: &[QUEUE, ("message_id", "$response.body#/results/0/id")],
     },
     OperationLinks {
         from: "receive_messages",
         to: &["ack_message", "extend_lease", "release_message"],
-        with: &[QUEUE, RECEIPT],
+        parameters: &[QUEUE, RECEIPT],
     },
     OperationLinks {
         from: "receive_messages",
         to: &["end_lease"],
-        with: &[QUEUE, ("message_id", "$response.body#/messages/0/id")],
+        parameters: &[QUEUE, ("message_id", "$response.body#/messages/0/id")],
     },
-    OperationLinks { from: "put_topic", to: &["publish_messages"], with: &[TOPIC] },
+    OperationLinks { from: "put_topic", to: &["publish_messages"], parameters: &[TOPIC] },
     OperationLinks {
         from: "put_subscription",
         to: &["receive_subscription_messages"],
-        with: &[TOPIC, SUBSCRIPTION],
+        parameters: &[TOPIC, SUBSCRIPTION],
     },
     OperationLinks {
         from: "receive_subscription_messages",
@@ -60,14 +60,15 @@ static LINKS: &[OperationLinks] = &[
             "extend_subscription_lease",
             "release_subscription_message",
         ],
-        with: &[TOPIC, SUBSCRIPTION, RECEIPT],
+        parameters: &[TOPIC, SUBSCRIPTION, RECEIPT],
     },
 ];
 
 /// The links of an operation's answer, by the operation that they lead to.
-pub fn after(operation: &str) -> Option<Value> {
+pub fn for_operation(operation: &str) -> Option<Value> {
     let links = LINKS.iter().find(|links| links.from == operation)?;
-    let parameters = links.with.iter().map(|(name, place)| ((*name).into(), (*place).into()));
+    let parameters =
+        links.parameters.iter().map(|(name, expression)| ((*name).into(), (*expression).into()));
     let parameters = Value::Mapping(parameters.collect());
     let link = |to: &&str| {
         let mut link = Mapping::new();
@@ -84,14 +85,18 @@ mod tests {
     use crate::spec::operations;
 
     #[test]
-    fn links_lead_to_operations_and_fill_their_paths() {
+    fn links_target_known_operations_and_set_all_path_parameters() {
         for links in LINKS {
             assert!(operations::by_id(links.from).is_some(), "{}", links.from);
             for to in links.to {
-                let path = operations::by_id(to).map(|row| row.path).unwrap_or_default();
-                let known =
-                    links.with.iter().all(|(name, _)| path.contains(&format!("{{{name}}}")));
-                assert!(known && path.matches('{').count() == links.with.len(), "{to}: {path}");
+                let path =
+                    operations::by_id(to).map(|operation| operation.path).unwrap_or_default();
+                let is_in_path =
+                    links.parameters.iter().all(|(name, _)| path.contains(&format!("{{{name}}}")));
+                assert!(
+                    is_in_path && path.matches('{').count() == links.parameters.len(),
+                    "{to}: {path}"
+                );
             }
         }
     }

@@ -20,7 +20,8 @@ pub const TITLE: &str = "Tertulia";
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 static DOCUMENT: LazyLock<Value> = LazyLock::new(assemble::document);
-static QUERY: LazyLock<BTreeMap<&'static str, BTreeSet<String>>> = LazyLock::new(query);
+static QUERY_PARAMETERS: LazyLock<BTreeMap<&'static str, BTreeSet<String>>> =
+    LazyLock::new(collect_query_parameters);
 static NO_PARAMETERS: BTreeSet<String> = BTreeSet::new();
 
 /// The document as JSON.
@@ -29,11 +30,11 @@ static NO_PARAMETERS: BTreeSet<String> = BTreeSet::new();
 /// Never: the document is plain data.
 #[must_use]
 pub fn json() -> String {
-    json_of(&DOCUMENT)
+    to_json(&DOCUMENT)
 }
 
 /// A document as JSON.
-pub(super) fn json_of(document: &Value) -> String {
+pub(super) fn to_json(document: &Value) -> String {
     let mut text = serde_json::to_string_pretty(document).expect("the document is plain data");
     text.push('\n');
     text
@@ -45,38 +46,38 @@ pub(super) fn json_of(document: &Value) -> String {
 /// Never: the document is plain data.
 #[must_use]
 pub fn yaml() -> String {
-    yaml_of(&DOCUMENT)
+    to_yaml(&DOCUMENT)
 }
 
 /// A document as YAML.
-pub(super) fn yaml_of(document: &Value) -> String {
+pub(super) fn to_yaml(document: &Value) -> String {
     let text = serde_yaml_ng::to_string(document).expect("the document is plain data");
     let lines = text.lines().map(|line| match line.split_once(": ") {
         // Older readers take a bare time for something else than text.
-        Some((key, time)) if is_time(time) => format!("{key}: '{time}'\n"),
+        Some((key, value)) if is_timestamp(value) => format!("{key}: '{value}'\n"),
         _ => format!("{line}\n"),
     });
     lines.collect()
 }
 
 /// Whether a text begins like a time.
-fn is_time(text: &str) -> bool {
-    let form = b"dddd-dd-ddT";
-    let fits = |(byte, form): (u8, &u8)| match form {
+fn is_timestamp(text: &str) -> bool {
+    let pattern = b"dddd-dd-ddT";
+    let char_matches = |(byte, pattern): (u8, &u8)| match pattern {
         b'd' => byte.is_ascii_digit(),
         other => byte == *other,
     };
-    text.len() > form.len() && text.bytes().zip(form).all(fits)
+    text.len() > pattern.len() && text.bytes().zip(pattern).all(char_matches)
 }
 
 /// The query parameters that an operation takes.
 #[must_use]
 pub fn query_parameters(operation: &str) -> &'static BTreeSet<String> {
-    QUERY.get(operation).unwrap_or(&NO_PARAMETERS)
+    QUERY_PARAMETERS.get(operation).unwrap_or(&NO_PARAMETERS)
 }
 
 /// The same for all, from the handlers.
-fn query() -> BTreeMap<&'static str, BTreeSet<String>> {
+fn collect_query_parameters() -> BTreeMap<&'static str, BTreeSet<String>> {
     let apis = <Resources as OpenApi>::meta();
     let paths = apis.into_iter().flat_map(|api| api.paths);
     let operations = paths.flat_map(|path| path.operations);

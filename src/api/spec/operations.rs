@@ -10,9 +10,9 @@ use tertulia_base::limits;
 
 /// Who may do it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Needs {
+pub enum AccessRule {
     /// Anybody, without credentials.
-    Nobody,
+    Public,
     /// Anybody where registration is open, else administrators.
     OpenRegistration,
     /// Any user.
@@ -22,55 +22,57 @@ pub enum Needs {
     /// The user in the path, or administrators.
     SelfOrAdmin,
     /// Whose it is, or administrators.
-    Own,
+    OwnerOrAdmin,
     /// The queue's owner, or administrators.
     QueueOwner,
     /// Any right on the queue.
-    AnyRight,
+    AnyQueuePermission,
     /// This right on the queue.
-    Right(&'static str),
+    QueuePermission(&'static str),
     /// The topic's owner, or administrators.
     TopicOwner,
     /// Any right on the topic.
-    AnyTopicRight,
+    AnyTopicPermission,
     /// This right on the topic.
-    TopicRight(&'static str),
+    TopicPermission(&'static str),
     /// The subscription's creator, the topic's owner, or administrators.
-    Subscriber,
+    CreatorOrTopicOwner,
     /// The subscription's creator, or administrators.
-    Creator,
+    SubscriptionCreator,
 }
 
-impl Needs {
+impl AccessRule {
     /// The same in words.
     #[must_use]
-    pub fn text(self) -> String {
+    pub fn description(self) -> String {
         match self {
-            Self::Nobody => "Public: needs no credentials.".to_owned(),
+            Self::Public => "Public: needs no credentials.".to_owned(),
             Self::OpenRegistration => "Public while registration is open, else for \
                 administrators. Credentials are not needed, but wrong ones are refused."
                 .to_owned(),
             Self::AnyUser => "Needs: any user.".to_owned(),
             Self::Admin => "Needs: an administrator.".to_owned(),
             Self::SelfOrAdmin => "Needs: that user, or an administrator.".to_owned(),
-            Self::Own => "Needs: whose it is, or an administrator.".to_owned(),
+            Self::OwnerOrAdmin => "Needs: whose it is, or an administrator.".to_owned(),
             Self::QueueOwner => "Needs: the queue's owner, or an administrator.".to_owned(),
             Self::TopicOwner => "Needs: the topic's owner, or an administrator.".to_owned(),
-            Self::AnyTopicRight => "Needs: any right on the topic.".to_owned(),
-            Self::TopicRight(right) => {
+            Self::AnyTopicPermission => "Needs: any right on the topic.".to_owned(),
+            Self::TopicPermission(permission) => {
                 format!(
-                    "Needs: the right `{right}` on the topic; owner and administrators have it."
+                    "Needs: the right `{permission}` on the topic; owner and administrators have it."
                 )
             }
-            Self::Subscriber => {
+            Self::CreatorOrTopicOwner => {
                 "Needs: the subscription's creator, the topic's owner, or an administrator."
                     .to_owned()
             }
-            Self::Creator => "Needs: the subscription's creator, or an administrator.".to_owned(),
-            Self::AnyRight => "Needs: any right on the queue.".to_owned(),
-            Self::Right(right) => {
+            Self::SubscriptionCreator => {
+                "Needs: the subscription's creator, or an administrator.".to_owned()
+            }
+            Self::AnyQueuePermission => "Needs: any right on the queue.".to_owned(),
+            Self::QueuePermission(permission) => {
                 format!(
-                    "Needs: the right `{right}` on the queue; owner and administrators have it."
+                    "Needs: the right `{permission}` on the queue; owner and administrators have it."
                 )
             }
         }
@@ -79,7 +81,7 @@ impl Needs {
     /// Whether a request without credentials may succeed.
     #[must_use]
     pub fn is_public(self) -> bool {
-        matches!(self, Self::Nobody | Self::OpenRegistration)
+        matches!(self, Self::Public | Self::OpenRegistration)
     }
 }
 
@@ -95,17 +97,17 @@ pub struct Operation {
     /// Its tag.
     pub tag: &'static str,
     /// Who may do it.
-    pub needs: Needs,
+    pub access: AccessRule,
     /// Whether it takes a body.
-    pub body: bool,
+    pub has_body: bool,
     /// Whether its answers carry an etag.
-    pub etag: bool,
+    pub has_etag: bool,
     /// How it may succeed.
     pub success: &'static [(u16, &'static str)],
     /// What to know about it.
-    pub about: &'static str,
+    pub description: &'static str,
     /// How it may fail, beside what all operations of its kind share.
-    own: &'static [Code],
+    extra_codes: &'static [Code],
 }
 
 impl Operation {
@@ -123,21 +125,21 @@ impl Operation {
 
     /// Whether it may answer with a code.
     fn may_fail_with(&self, code: Code) -> bool {
-        let kinds: &[(bool, &[Code])] = &[
-            (true, self.own),
+        let rules: &[(bool, &[Code])] = &[
+            (true, self.extra_codes),
             (true, &[codes::INTERNAL, codes::OVERLOADED]),
-            (self.is_versioned(), &[codes::VALIDATION, codes::NOT_ENOUGH_REPLICAS]),
-            (!self.needs.is_public(), &[codes::UNAUTHENTICATED, codes::RATE_LIMITED]),
-            (self.may_refuse_scopes(), &[codes::FORBIDDEN]),
-            (self.body, BODY_CODES),
+            (self.is_versioned(), &[codes::VALIDATION_FAILED, codes::NOT_ENOUGH_REPLICAS]),
+            (!self.access.is_public(), &[codes::UNAUTHENTICATED, codes::RATE_LIMITED]),
+            (self.may_reject_scoped_key(), &[codes::FORBIDDEN]),
+            (self.has_body, BODY_CODES),
         ];
-        kinds.iter().any(|(of_kind, codes)| *of_kind && codes.contains(&code))
+        rules.iter().any(|(applies, codes)| *applies && codes.contains(&code))
     }
 
     /// Whether a problem's code is in its row. What the transport refuses is of no operation.
     #[must_use]
-    pub fn expects(&self, word: &str) -> bool {
-        let found = codes::ALL.iter().find(|code| code.word == word);
+    pub fn declares_code(&self, name: &str) -> bool {
+        let found = codes::ALL.iter().find(|code| code.id == name);
         found.is_some_and(|code| self.may_fail_with(*code) || BODY_CODES.contains(code))
     }
 
@@ -150,31 +152,33 @@ impl Operation {
     /// Bytes of its body, at most; `None`: what the node takes at all.
     #[must_use]
     pub fn body_bytes_max(&self) -> Option<usize> {
-        match self.needs {
-            Needs::Nobody | Needs::OpenRegistration => Some(limits::PUBLIC_BODY_BYTES_MAX),
-            _ if !self.body => Some(limits::PUBLIC_BODY_BYTES_MAX),
+        match self.access {
+            AccessRule::Public | AccessRule::OpenRegistration => {
+                Some(limits::PUBLIC_BODY_BYTES_MAX)
+            }
+            _ if !self.has_body => Some(limits::PUBLIC_BODY_BYTES_MAX),
             _ if matches!(self.id, "send_messages" | "publish_messages") => None,
-            _ => Some(limits::PLAIN_BODY_BYTES_MAX),
+            _ => Some(limits::CONTROL_BODY_BYTES_MAX),
         }
     }
 
     /// Whether nobody may do it without credentials.
     #[must_use]
-    pub fn is_private(&self) -> bool {
-        !matches!(self.needs, Needs::Nobody | Needs::OpenRegistration)
+    pub fn requires_auth(&self) -> bool {
+        !matches!(self.access, AccessRule::Public | AccessRule::OpenRegistration)
     }
 
     /// Whether an API key with scopes gets so far at all: what is about messages, not about
     /// identities and the node. What is new is not, until it is named here.
     #[must_use]
-    pub fn takes_scoped_keys(&self) -> bool {
+    pub fn accepts_scoped_keys(&self) -> bool {
         matches!(self.tag, "queues" | "messages" | "topics" | "subscriptions" | "backlogs")
     }
 
     /// Whether an API key with scopes may be refused: everywhere but where credentials are not
     /// looked at, and in lists, which show less.
-    fn may_refuse_scopes(&self) -> bool {
-        self.needs != Needs::Nobody
+    fn may_reject_scoped_key(&self) -> bool {
+        self.access != AccessRule::Public
             && !matches!(
                 self.id,
                 "list_queues"
@@ -192,8 +196,12 @@ impl Operation {
     }
 }
 
-const BODY_CODES: &[Code] =
-    &[codes::MALFORMED, codes::BODY_TIMEOUT, codes::TOO_LARGE, codes::UNSUPPORTED_MEDIA_TYPE];
+const BODY_CODES: &[Code] = &[
+    codes::MALFORMED_REQUEST,
+    codes::BODY_TIMEOUT,
+    codes::TOO_LARGE,
+    codes::UNSUPPORTED_MEDIA_TYPE,
+];
 
 /// Tags, in the document's order.
 pub const TAGS: &[(&str, &str)] = &[
@@ -212,7 +220,7 @@ pub const TAGS: &[(&str, &str)] = &[
 ];
 
 /// The paths that are served beside the operations, all by `GET`.
-pub const DOCUMENTS: &[&str] = &[
+pub const EXTRA_PATHS: &[&str] = &[
     "/",
     "/docs/websocket",
     "/console/{file}",
@@ -239,13 +247,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_whole() {
+    fn table_entries_are_complete() {
         let ids: std::collections::BTreeSet<_> = OPERATIONS.iter().map(|o| o.id).collect();
         assert_eq!(ids.len(), OPERATIONS.len());
-        for row in OPERATIONS {
-            assert!(TAGS.iter().any(|(tag, _)| *tag == row.tag), "{}", row.id);
-            assert!(!row.success.is_empty(), "{}", row.id);
-            assert!(row.expects("internal") && row.expects("overloaded"));
+        for operation in OPERATIONS {
+            assert!(TAGS.iter().any(|(tag, _)| *tag == operation.tag), "{}", operation.id);
+            assert!(!operation.success.is_empty(), "{}", operation.id);
+            assert!(operation.declares_code("internal") && operation.declares_code("overloaded"));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! From a request to its row.
 
-use super::operations::{DOCUMENTS, OPERATIONS, Operation};
+use super::operations::{EXTRA_PATHS, OPERATIONS, Operation};
 use crate::legacy;
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -18,7 +18,7 @@ pub struct MatchedPath {
 struct Template {
     path: &'static str,
     has_parameters: bool,
-    rows: Vec<&'static Operation>,
+    operations: Vec<&'static Operation>,
 }
 
 /// The templates by their number of segments: each request asks, and few have the same number.
@@ -26,13 +26,17 @@ struct Template {
 static TEMPLATES: LazyLock<Vec<Vec<Template>>> = LazyLock::new(|| {
     let mut by_segments: Vec<Vec<Template>> = Vec::new();
     let paths = OPERATIONS.iter().map(|operation| operation.path);
-    let mom = legacy::ROWS.iter().map(|row| row.path);
-    for path in DOCUMENTS.iter().copied().chain(paths).chain(mom) {
-        let at = segments(path);
-        by_segments.resize_with(by_segments.len().max(at + 1), Vec::new);
-        if by_segments[at].iter().all(|template| template.path != path) {
-            let rows = OPERATIONS.iter().filter(|row| row.path == path).collect();
-            by_segments[at].push(Template { path, has_parameters: path.contains('{'), rows });
+    let legacy_routes = legacy::ROWS.iter().map(|row| row.path);
+    for path in EXTRA_PATHS.iter().copied().chain(paths).chain(legacy_routes) {
+        let index = segment_count(path);
+        by_segments.resize_with(by_segments.len().max(index + 1), Vec::new);
+        if by_segments[index].iter().all(|template| template.path != path) {
+            let operations = OPERATIONS.iter().filter(|row| row.path == path).collect();
+            by_segments[index].push(Template {
+                path,
+                has_parameters: path.contains('{'),
+                operations,
+            });
         }
     }
     for templates in &mut by_segments {
@@ -41,37 +45,40 @@ static TEMPLATES: LazyLock<Vec<Vec<Template>>> = LazyLock::new(|| {
     by_segments
 });
 
-fn segments(path: &str) -> usize {
+fn segment_count(path: &str) -> usize {
     path.bytes().filter(|byte| *byte == b'/').count()
 }
 
 /// Whether a path of as many segments fits a template.
-fn fits(template: &Template, path: &str) -> bool {
+fn matches_template(template: &Template, path: &str) -> bool {
     if !template.has_parameters {
         return template.path == path;
     }
     let mut pairs = template.path.split('/').zip(path.split('/'));
-    pairs.all(|(wanted, given)| wanted == given || (wanted.starts_with('{') && !given.is_empty()))
+    pairs.all(|(expected, actual)| {
+        expected == actual || (expected.starts_with('{') && !actual.is_empty())
+    })
 }
 
 /// The route of a request. `HEAD` goes the way of `GET`.
 #[must_use]
 pub fn route(method: &str, path: &str) -> Option<MatchedPath> {
-    let template = TEMPLATES.get(segments(path))?.iter().find(|t| fits(t, path))?;
+    let template =
+        TEMPLATES.get(segment_count(path))?.iter().find(|t| matches_template(t, path))?;
     let method = if method == "HEAD" { "GET" } else { method };
-    let operation = template.rows.iter().copied().find(|row| row.method == method);
+    let operation = template.operations.iter().copied().find(|row| row.method == method);
     Some(MatchedPath { template: template.path, operation })
 }
 
 /// A segment of a path with its escapes undone; `None`: that is no UTF-8.
 #[must_use]
-pub fn decoded(segment: &str) -> Option<Cow<'_, str>> {
+pub fn percent_decode(segment: &str) -> Option<Cow<'_, str>> {
     if !segment.contains('%') {
         return Some(Cow::Borrowed(segment));
     }
-    let (mut bytes, mut rest) = (Vec::with_capacity(segment.len()), segment.bytes());
-    while let Some(byte) = rest.next() {
-        let mut digit = || char::from(rest.next()?).to_digit(16);
+    let (mut bytes, mut input) = (Vec::with_capacity(segment.len()), segment.bytes());
+    while let Some(byte) = input.next() {
+        let mut digit = || char::from(input.next()?).to_digit(16);
         bytes.push(if byte == b'%' { (digit()? * 16 + digit()?) as u8 } else { byte });
     }
     String::from_utf8(bytes).ok().map(Cow::Owned)
@@ -79,21 +86,22 @@ pub fn decoded(segment: &str) -> Option<Cow<'_, str>> {
 
 /// The value of a template's parameter with this number, from 0, in a path that fits the template.
 #[must_use]
-pub fn parameter<'a>(template: &str, path: &'a str, number: usize) -> Option<Cow<'a, str>> {
+pub fn parameter<'a>(template: &str, path: &'a str, index: usize) -> Option<Cow<'a, str>> {
     let pairs = template.split('/').zip(path.split('/'));
-    decoded(pairs.filter(|(wanted, _)| wanted.starts_with('{')).nth(number)?.1)
+    percent_decode(pairs.filter(|(expected, _)| expected.starts_with('{')).nth(index)?.1)
 }
 
 /// The methods that a template takes, for the header `Allow`.
 #[must_use]
-pub fn allowed(template: &str) -> String {
-    let rows = OPERATIONS.iter().filter(|row| row.path == template);
-    let mom = legacy::ROWS.iter().filter(|row| row.path == template).map(|row| row.method);
-    let mut methods: Vec<&str> = rows.map(|row| row.method).chain(mom).collect();
+pub fn allowed_methods(template: &str) -> String {
+    let operations = OPERATIONS.iter().filter(|row| row.path == template);
+    let legacy_routes =
+        legacy::ROWS.iter().filter(|row| row.path == template).map(|row| row.method);
+    let mut methods: Vec<&str> = operations.map(|row| row.method).chain(legacy_routes).collect();
     if methods.is_empty() {
         methods.push("GET");
     }
-    let is_unsafe = legacy::row("GET", template).is_some_and(|row| !row.is_safe());
+    let is_unsafe = legacy::find_row("GET", template).is_some_and(|row| !row.is_safe());
     if methods.contains(&"GET") && !is_unsafe {
         methods.push("HEAD");
     }
@@ -107,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_find_their_rows() {
+    fn paths_resolve_to_operations() {
         let id = |method, path| route(method, path).and_then(|r| r.operation).map(|o| o.id);
         assert_eq!(id("GET", "/v1/users/me"), Some("get_current_user"));
         assert_eq!(id("GET", "/v1/users/alice"), Some("get_user"));
@@ -118,9 +126,9 @@ mod tests {
         assert!(route("GET", "/v1/queues/").is_none());
         assert!(route("GET", "/v2").is_none());
         assert_eq!(route("PUT", "/v1/queues/a/leases/r").unwrap().template.matches('{').count(), 2);
-        assert_eq!(allowed("/v1/queues/{queue}"), "DELETE, GET, HEAD, PATCH, PUT");
+        assert_eq!(allowed_methods("/v1/queues/{queue}"), "DELETE, GET, HEAD, PATCH, PUT");
         assert_eq!(parameter("/a/{b}/c/{d}", "/a/x/c/%2A%c3%b1", 1).unwrap(), "*ñ");
-        assert_eq!(["%e8", "%4", "%zz"].map(decoded), [None, None, None]);
-        assert_eq!(allowed("/docs/"), "GET, HEAD");
+        assert_eq!(["%e8", "%4", "%zz"].map(percent_decode), [None, None, None]);
+        assert_eq!(allowed_methods("/docs/"), "GET, HEAD");
     }
 }

@@ -2,41 +2,41 @@
 //! registers on the machine of a node.
 
 use super::Access;
-use super::users::{HASHERS_BUSY, UserStanding, live, live_user, new_user, user_key};
-use crate::access::absent::ABSENT_MS;
-use crate::audit::{Act, OK};
+use super::users::{HASHERS_BUSY, InitialRole, live_user, user_draft, user_key, validate_new_user};
+use crate::access::deleted_users::MISSING_GRACE_MS;
+use crate::audit::{AuditEntry, OK};
 use crate::records::{Step, free_draft};
-use crate::{BrokerResult, Outcome, Refusal, RequestOrigin};
+use crate::{BrokerError, BrokerResult, Outcome, RequestOrigin};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 use tertulia_base::ids::{Generation, UserId};
-use tertulia_base::limits::REGISTER_TIME;
+use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::names::UserName;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, User, Value};
 
 /// The address of what the node does by itself.
-const THIS_NODE: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+const INTERNAL_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 impl Access {
     /// Whether the cluster still waits for its first administrator, as far as this node knows.
     #[must_use]
-    pub fn wants_first_admin(&self) -> bool {
+    pub fn needs_first_admin(&self) -> bool {
         self.catalog.count_admins() == 0
-            && !self.settings.admin_configured
+            && !self.settings.has_configured_admin
             && !self.catalog.is_partial()
     }
 
     /// Accepts the setup token until the cluster has an administrator.
     pub(super) async fn check_setup_token(&self, token: &str) -> BrokerResult<()> {
         if !self.keys.is_setup_token(token) {
-            return Err(Refusal::SetupTokenRefused);
+            return Err(BrokerError::SetupTokenRejected);
         }
         // A node that has just joined, or was away, may not know of the administrators yet.
-        if !self.registers.fresh_within(REGISTER_TIME).await {
-            return Err(Refusal::NotEnoughReplicas { outcome: Outcome::NotStored });
+        if !self.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
+            return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
-        if self.wants_first_admin() { Ok(()) } else { Err(Refusal::SetupTokenRefused) }
+        if self.needs_first_admin() { Ok(()) } else { Err(BrokerError::SetupTokenRejected) }
     }
 
     /// Removes a user that has registered with the setup token at the same time as the first administrator:
@@ -49,7 +49,7 @@ impl Access {
                 if *first != id && self.catalog.user_by_id(*first).is_some() =>
             {
                 self.retire_user(&user_key(name), id, |latest, _| Ok(free_draft(latest))).await?;
-                Err(Refusal::SetupTokenRefused)
+                Err(BrokerError::SetupTokenRejected)
             }
             _ => Ok(()),
         }
@@ -62,40 +62,40 @@ impl Access {
     /// `Invalid` when name or password may not be, `Overloaded`, `NotEnoughReplicas`.
     pub async fn ensure_admin(&self, name: &str, password: &str) -> BrokerResult<()> {
         let name = UserName::parse(name)
-            .map_err(|e| Refusal::invalid("username", "name", e.to_string()))?;
-        let made = RecordKey::new(Kind::FirstAdmin, name.as_str());
-        if self.catalog.get(&made).is_none() {
-            self.records.confirm(&made).await?;
+            .map_err(|e| BrokerError::invalid("username", "name", e.to_string()))?;
+        let marker_key = RecordKey::new(Kind::FirstAdmin, name.as_str());
+        if self.catalog.get(&marker_key).is_none() {
+            self.records.confirm(&marker_key).await?;
         }
-        if self.catalog.get(&made).is_some() {
+        if self.catalog.get(&marker_key).is_some() {
             return Ok(());
         }
         if self.catalog.user(&name).is_none() {
-            new_user(name.as_str(), password)?;
-            match self.create_user(&name, password, UserStanding::Admin, THIS_NODE).await {
+            validate_new_user(name.as_str(), password)?;
+            match self.create_user(&name, password, InitialRole::Admin, INTERNAL_ADDRESS).await {
                 // Another node was faster: the user exists, and is made an administrator below.
-                Ok(()) | Err(Refusal::NameTaken { .. }) => {}
-                Err(refusal) => return Err(refusal),
+                Ok(()) | Err(BrokerError::AlreadyExists { .. }) => {}
+                Err(error) => return Err(error),
             }
         }
         // A stranger may have registered the name: only the configured password proves the user.
-        let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
-        let user = record.user().ok_or(Refusal::UserNotFound)?;
+        let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
+        let user = record.user().ok_or(BrokerError::UserNotFound)?;
         if !user.admin {
-            let proved = self.passwords.verify(password, Some(&user.password)).await;
-            if !proved.map_err(|_| HASHERS_BUSY)? {
-                return Err(Refusal::NameTaken { what: "user" });
+            let verified = self.passwords.verify(password, Some(&user.password)).await;
+            if !verified.map_err(|_| HASHERS_BUSY)? {
+                return Err(BrokerError::AlreadyExists { kind: "user" });
             }
         }
-        if self.make_admin(&name).await? {
-            note_appointed(name.as_str(), "as configured");
+        if self.promote_to_admin(&name).await? {
+            audit_first_admin(name.as_str(), "as configured");
         }
         let rule = |latest: Option<&Arc<Record>>| {
             let (generation, value) = (Generation::random(&*self.rng), Value::FirstAdmin(user.id));
-            let first = Step::Write(Draft { generation, state: RecordState::Live, value });
-            Ok(latest.cloned().map_or(first, Step::Keep))
+            let write = Step::Write(Draft { generation, state: RecordState::Live, value });
+            Ok(latest.cloned().map_or(write, Step::Keep))
         };
-        self.records.alter(&made, rule).await.map(drop)
+        self.records.update(&marker_key, rule).await.map(drop)
     }
 
     /// Makes the oldest trusted user the administrator of a cluster that has none, and none configured. The choice
@@ -106,21 +106,23 @@ impl Access {
     /// A node that has just joined, or was away, may not know of the administrators yet. So it chooses only
     /// once it is up to date, and replaces an earlier choice only after finding none for a while.
     pub(crate) async fn appoint_first_admin(&self) -> BrokerResult<()> {
-        if !self.lacks_admin() || !self.registers.fresh_within(REGISTER_TIME).await {
-            self.without_admin_for_ms(false);
+        if !self.lacks_admin() || !self.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
+            self.track_missing_admin(false);
             return Ok(());
         }
-        let _admins = self.admins.lock().await;
-        let lacks = self.lacks_admin();
-        let for_ms = self.without_admin_for_ms(lacks);
-        let Some(candidate) = self.oldest_user().filter(|_| lacks) else { return Ok(()) };
-        let is_sure = for_ms >= ABSENT_MS;
+        let _guard = self.admin_lock.lock().await;
+        let lacks_admin = self.lacks_admin();
+        let missing_ms = self.track_missing_admin(lacks_admin);
+        let Some(candidate) = self.oldest_trusted_user().filter(|_| lacks_admin) else {
+            return Ok(());
+        };
+        let is_overdue = missing_ms >= MISSING_GRACE_MS;
         let (rng, mut is_first) = (&*self.rng, false);
         let rule = |latest: Option<&Arc<Record>>| {
             is_first = latest.is_none();
             if let Some(latest) = latest
                 && let Value::FirstAdmin(first) = &latest.value
-                && (!is_sure || self.catalog.user_by_id(*first).is_some())
+                && (!is_overdue || self.catalog.user_by_id(*first).is_some())
             {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
@@ -128,64 +130,65 @@ impl Access {
             let value = Value::FirstAdmin(candidate);
             Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
         };
-        let first = self.records.alter(&RecordKey::new(Kind::FirstAdmin, Vec::new()), rule).await?;
-        if (is_first || is_sure)
+        let first =
+            self.records.update(&RecordKey::new(Kind::FirstAdmin, Vec::new()), rule).await?;
+        if (is_first || is_overdue)
             && let Value::FirstAdmin(first) = first.value
             && let Some((name, _)) = self.catalog.user_by_id(first)
-            && self.make_admin(&name).await?
+            && self.promote_to_admin(&name).await?
         {
-            note_appointed(name.as_str(), "the first user of this cluster");
+            audit_first_admin(name.as_str(), "the first user of this cluster");
         }
         Ok(())
     }
 
     /// Whether this node knows of no administrator, and the first user should become one.
     fn lacks_admin(&self) -> bool {
-        self.wants_first_admin() && self.catalog.count_users() > 0
+        self.needs_first_admin() && self.catalog.count_users() > 0
     }
 
-    /// For how long this node has found no administrator, in ms. `lacks`: what it finds now.
-    fn without_admin_for_ms(&self, lacks: bool) -> u64 {
+    /// For how long this node has found no administrator, in ms. `lacks_admin`: what it finds now.
+    fn track_missing_admin(&self, lacks_admin: bool) -> u64 {
         let now_ms = self.clock.boottime_ms();
         let mut since = self.no_admin_since_ms.lock().unwrap_or_else(PoisonError::into_inner);
-        *since = lacks.then(|| since.unwrap_or(now_ms));
+        *since = lacks_admin.then(|| since.unwrap_or(now_ms));
         since.map_or(0, |since| now_ms.saturating_sub(since))
     }
 
     /// The trusted user that registered first of all that exist.
-    fn oldest_user(&self) -> Option<UserId> {
-        let all = |_: &RecordKey, _: &Record| true;
-        let users = self.catalog.page(Kind::User, b"", None, usize::MAX, &all);
-        let by_age =
+    fn oldest_trusted_user(&self) -> Option<UserId> {
+        let accept_all = |_: &RecordKey, _: &Record| true;
+        let users = self.catalog.page(Kind::User, b"", None, usize::MAX, &accept_all);
+        let trusted =
             users.iter().filter_map(|(_, record)| record.user()).filter(|it| it.is_trusted);
-        by_age.min_by_key(|user| (user.created_ms, user.id)).map(|user| user.id)
+        trusted.min_by_key(|user| (user.created_ms, user.id)).map(|user| user.id)
     }
 
     /// Makes a user an administrator. Answers whether it was none before.
-    async fn make_admin(&self, name: &UserName) -> BrokerResult<bool> {
-        let mut news = false;
+    async fn promote_to_admin(&self, name: &UserName) -> BrokerResult<bool> {
+        let mut is_promoted = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, user) = live_user(latest)?;
-            news = !user.admin;
+            is_promoted = !user.admin;
             if user.admin {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             let next = User { admin: true, updated_ms: self.clock.wall_ms(), ..user.clone() };
-            Ok(Step::Write(live(latest.generation, next)))
+            Ok(Step::Write(user_draft(latest.generation, next)))
         };
-        self.records.alter(&user_key(name), rule).await?;
-        Ok(news)
+        self.records.update(&user_key(name), rule).await?;
+        Ok(is_promoted)
     }
 }
 
 /// Logs that a user became the first administrator: by the node itself, not by a request.
-fn note_appointed(name: &str, why: &str) {
-    let act = Act {
+fn audit_first_admin(name: &str, reason: &str) {
+    let entry = AuditEntry {
         event: "first_admin",
         actor: "(node)",
         object: ("user", name),
         outcome: OK,
-        detail: why,
+        detail: reason,
     };
-    act.note(&RequestOrigin::from(THIS_NODE));
+    entry.log(&RequestOrigin::from(INTERNAL_ADDRESS));
 }

@@ -1,73 +1,73 @@
 //! Limits on guessing passwords. Nodes tell each other of every guess, so a cluster allows no more guesses
 //! than a node alone; nothing of it is written to a disk.
 
-use super::rate_limits::Rates;
+use super::rate_limits::RateLimiter;
 use super::users::HASHERS_BUSY;
 use crate::BrokerResult;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use tertulia_base::env::Clock;
 use tertulia_base::limits;
 use tertulia_base::names::UserName;
-use tertulia_base::seams::Clock;
 use tertulia_base::shares::network_of;
 use tertulia_metadata::Registers;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// What a node tells the others of a password that it has checked. Sent as postcard.
 #[derive(Serialize, Deserialize)]
-struct Notice {
+struct LoginAttempt {
     name: String,
     network: IpAddr,
-    was_right: bool,
+    is_success: bool,
 }
 
 /// Logins at all nodes, as far as this node has heard of them. Names count whether or not a user has them.
 struct LoginCounts {
     clock: Arc<dyn Clock>,
-    failed_there: Rates<(UserName, IpAddr)>,
-    failed_anywhere: Rates<UserName>,
+    failed_by_network: RateLimiter<(UserName, IpAddr)>,
+    failed_by_name: RateLimiter<UserName>,
     /// A name and a network have used up their one try here if the name has logged in from the network.
-    succeeded: Rates<(UserName, IpAddr)>,
+    succeeded: RateLimiter<(UserName, IpAddr)>,
 }
 
 impl LoginCounts {
     /// Counts a login, and returns whether it has changed anything.
-    fn add(&self, name: &UserName, network: IpAddr, was_right: bool) -> bool {
-        let (there, now_ms) = ((name.clone(), network), self.clock.boottime_ms());
-        if was_right {
-            return self.succeeded.take(&there, now_ms).is_ok();
+    fn add(&self, name: &UserName, network: IpAddr, is_success: bool) -> bool {
+        let (key, now_ms) = ((name.clone(), network), self.clock.boottime_ms());
+        if is_success {
+            return self.succeeded.acquire(&key, now_ms).is_ok();
         }
-        let is_counted = self.failed_there.take(&there, now_ms).is_ok();
+        let is_counted = self.failed_by_network.acquire(&key, now_ms).is_ok();
         if is_counted {
-            let _ = self.failed_anywhere.take(name, now_ms);
+            let _ = self.failed_by_name.acquire(name, now_ms);
         }
         is_counted
     }
 }
 
 /// Decides whether a password may be tried.
-pub(super) struct Guesses {
+pub(super) struct LoginLimiter {
     counts: Arc<LoginCounts>,
     registers: Arc<Registers>,
 }
 
-impl Guesses {
+impl LoginLimiter {
     /// Counts from now on, also what other nodes tell.
     pub(super) fn new(registers: &Arc<Registers>, clock: Arc<dyn Clock>) -> Self {
         let counts = Arc::new(LoginCounts {
             clock,
-            failed_there: Rates::new(limits::FAILED_LOGINS_PER_MINUTE),
-            failed_anywhere: Rates::new(limits::FAILED_LOGINS_ANYWHERE_PER_MINUTE),
-            succeeded: Rates::within(limits::FAMILIAR_MS, 1),
+            failed_by_network: RateLimiter::per_minute(limits::FAILED_LOGINS_PER_MINUTE),
+            failed_by_name: RateLimiter::per_minute(limits::FAILED_LOGINS_TOTAL_PER_MINUTE),
+            succeeded: RateLimiter::new(limits::KNOWN_ADDRESS_TTL_MS, 1),
         });
-        let heard = counts.clone();
+        let remote_counts = counts.clone();
         registers.listen(move |bytes| {
-            if let Ok(Notice { name, network, was_right }) = postcard::from_bytes(bytes)
+            if let Ok(LoginAttempt { name, network, is_success }) = postcard::from_bytes(bytes)
                 && let Ok(name) = UserName::parse(&name)
             {
-                heard.add(&name, network, was_right);
+                remote_counts.add(&name, network, is_success);
             }
         });
         Self { counts, registers: registers.clone() }
@@ -79,12 +79,12 @@ impl Guesses {
     /// # Errors
     /// `RateLimited`.
     pub(super) fn check(&self, name: &UserName, address: IpAddr) -> BrokerResult<()> {
-        let LoginCounts { clock, failed_there, failed_anywhere, succeeded } = &*self.counts;
-        let (there, now_ms) = ((name.clone(), network_of(address)), clock.boottime_ms());
-        failed_there.check(&there, now_ms)?;
-        failed_anywhere.check(name, now_ms).or_else(|refusal| {
-            let is_familiar = succeeded.check(&there, now_ms).is_err() || self.has_session(&there);
-            if is_familiar { Ok(()) } else { Err(refusal) }
+        let LoginCounts { clock, failed_by_network, failed_by_name, succeeded } = &*self.counts;
+        let (key, now_ms) = ((name.clone(), network_of(address)), clock.boottime_ms());
+        failed_by_network.check(&key, now_ms)?;
+        failed_by_name.check(name, now_ms).or_else(|error| {
+            let is_known_network = succeeded.check(&key, now_ms).is_err() || self.has_session(&key);
+            if is_known_network { Ok(()) } else { Err(error) }
         })
     }
 
@@ -99,37 +99,38 @@ impl Guesses {
     }
 
     /// Counts a password that was checked, here and at the other nodes.
-    pub(super) fn note(&self, name: &UserName, address: IpAddr, was_right: bool) {
+    pub(super) fn record(&self, name: &UserName, address: IpAddr, is_success: bool) {
         let network = network_of(address);
-        if self.counts.add(name, network, was_right) {
-            let notice = Notice { name: name.to_string(), network, was_right };
-            self.registers.notify(postcard::to_stdvec(&notice).expect("plain data always encodes"));
+        if self.counts.add(name, network, is_success) {
+            let attempt = LoginAttempt { name: name.to_string(), network, is_success };
+            self.registers
+                .notify(postcard::to_stdvec(&attempt).expect("plain data always encodes"));
         }
     }
 }
 
 /// Lets each address have only a few passwords hashed at a time, so that other addresses get their turn.
 #[derive(Default)]
-pub(super) struct Turns(Mutex<BTreeMap<IpAddr, Weak<Semaphore>>>);
+pub(super) struct HashLimiter(Mutex<BTreeMap<IpAddr, Weak<Semaphore>>>);
 
-impl Turns {
+impl HashLimiter {
     /// Waits for a turn of an address, which lasts until the permit is dropped.
     ///
     /// # Errors
-    /// `Overloaded` after [`limits::PASSWORD_TURN_TIME`].
-    pub(super) async fn take(&self, address: IpAddr) -> BrokerResult<OwnedSemaphorePermit> {
-        let turns = self.of(network_of(address)).acquire_owned();
-        let turn = tokio::time::timeout(limits::PASSWORD_TURN_TIME, turns).await;
-        turn.ok().and_then(Result::ok).ok_or(HASHERS_BUSY)
+    /// `Overloaded` after [`limits::PASSWORD_PERMIT_TIMEOUT`].
+    pub(super) async fn acquire(&self, address: IpAddr) -> BrokerResult<OwnedSemaphorePermit> {
+        let acquire = self.semaphore_for(network_of(address)).acquire_owned();
+        let permit = tokio::time::timeout(limits::PASSWORD_PERMIT_TIMEOUT, acquire).await;
+        permit.ok().and_then(Result::ok).ok_or(HASHERS_BUSY)
     }
 
-    fn of(&self, network: IpAddr) -> Arc<Semaphore> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.get(&network).and_then(Weak::upgrade).unwrap_or_else(|| {
-            all.retain(|_, turns| turns.strong_count() > 0);
-            let turns = Arc::new(Semaphore::new(limits::PASSWORD_HASHES_PER_ADDRESS));
-            all.insert(network, Arc::downgrade(&turns));
-            turns
+    fn semaphore_for(&self, network: IpAddr) -> Arc<Semaphore> {
+        let mut semaphores = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        semaphores.get(&network).and_then(Weak::upgrade).unwrap_or_else(|| {
+            semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+            let semaphore = Arc::new(Semaphore::new(limits::PASSWORD_HASHES_PER_ADDRESS));
+            semaphores.insert(network, Arc::downgrade(&semaphore));
+            semaphore
         })
     }
 }
@@ -138,63 +139,66 @@ impl Turns {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::testing::{HERE, PASSWORD, THERE, broker, broker_at, user};
-    use crate::{Broker, Refusal};
+    use crate::testing::{CLIENT_IP, OTHER_IP, PASSWORD, broker, broker_at, user};
+    use crate::{Broker, BrokerError};
     use futures_util::future::join_all;
-    use tertulia_metadata::testing::{MEMBERS, Nodes};
+    use tertulia_metadata::testing::{MEMBERS, TestCluster};
 
-    fn stranger(last: u8) -> IpAddr {
-        IpAddr::from([198, 51, 100, last])
+    fn attacker_ip(last_octet: u8) -> IpAddr {
+        IpAddr::from([198, 51, 100, last_octet])
     }
 
-    async fn is_limited(broker: &Broker, password: &str, from: IpAddr) -> bool {
-        let tried = broker.access.log_in("ana", password, 60, from).await;
-        matches!(tried, Err(Refusal::RateLimited { .. }))
+    async fn is_limited(broker: &Broker, password: &str, address: IpAddr) -> bool {
+        let result = broker.access.log_in("ana", password, 60, address).await;
+        matches!(result, Err(BrokerError::RateLimited { .. }))
     }
 
     #[tokio::test]
-    async fn guesses_from_elsewhere_lock_out_no_address_that_has_logged_in() {
+    async fn attackers_cannot_lock_out_known_address() {
         let broker = broker();
         user(&broker, "ana").await;
-        broker.access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
-        for last in 0..10 {
-            assert!(!is_limited(&broker, PASSWORD, stranger(100 + last)).await);
+        broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
+        for last_octet in 0..10 {
+            assert!(!is_limited(&broker, PASSWORD, attacker_ip(100 + last_octet)).await);
             for _ in 0..limits::FAILED_LOGINS_PER_MINUTE {
-                assert!(!is_limited(&broker, "a wrong one", stranger(last)).await);
+                assert!(!is_limited(&broker, "a wrong one", attacker_ip(last_octet)).await);
             }
-            assert!(is_limited(&broker, PASSWORD, stranger(last)).await);
+            assert!(is_limited(&broker, PASSWORD, attacker_ip(last_octet)).await);
         }
-        assert!(is_limited(&broker, PASSWORD, THERE).await, "a hundred guesses are the limit");
-        broker.access.log_in("ana", PASSWORD, 60, HERE).await.unwrap();
+        assert!(is_limited(&broker, PASSWORD, OTHER_IP).await, "a hundred guesses are the limit");
+        broker.access.log_in("ana", PASSWORD, 60, CLIENT_IP).await.unwrap();
         // A node that has started since knows the addresses of sessions.
-        let restarted = Guesses::new(&broker.access.registers, broker.access.clock.clone());
+        let restarted = LoginLimiter::new(&broker.access.registers, broker.access.clock.clone());
         let ana = UserName::parse("ana").unwrap();
-        (0..100).for_each(|last| restarted.note(&ana, stranger(last), false));
-        assert!(restarted.check(&ana, HERE).is_ok() && restarted.check(&ana, THERE).is_err());
+        (0..100).for_each(|last_octet| restarted.record(&ana, attacker_ip(last_octet), false));
+        assert!(
+            restarted.check(&ana, CLIENT_IP).is_ok() && restarted.check(&ana, OTHER_IP).is_err()
+        );
     }
 
     /// On one thread: a notice has arrived before the query that follows it is answered.
     #[tokio::test]
-    async fn guesses_at_all_nodes_add_up() {
-        let nodes = Nodes::default();
+    async fn failed_logins_are_counted_across_nodes() {
+        let nodes = TestCluster::default();
         let brokers = MEMBERS.map(|node| broker_at(&nodes, node));
         for broker in brokers.iter().cycle().take(limits::FAILED_LOGINS_PER_MINUTE as usize) {
-            assert!(!is_limited(broker, "a wrong one", THERE).await);
+            assert!(!is_limited(broker, "a wrong one", OTHER_IP).await);
         }
         for broker in &brokers {
-            assert!(is_limited(broker, "a wrong one", THERE).await);
+            assert!(is_limited(broker, "a wrong one", OTHER_IP).await);
         }
     }
 
     #[tokio::test]
-    async fn a_flood_from_one_address_keeps_no_other_address_from_logging_in() {
+    async fn login_flood_does_not_block_other_addresses() {
         let broker = broker();
         user(&broker, "ana").await;
         let names: Vec<String> = (0..100).map(|n| format!("guess{n}")).collect();
-        let flood = names.iter().map(|name| broker.access.log_in(name, "a wrong one", 60, THERE));
-        let (flood, right) =
-            tokio::join!(join_all(flood), broker.access.log_in("ana", PASSWORD, 60, HERE));
-        assert!(right.is_ok());
-        assert!(flood.iter().all(|tried| matches!(tried, Err(Refusal::BadCredentials))));
+        let flood =
+            names.iter().map(|name| broker.access.log_in(name, "a wrong one", 60, OTHER_IP));
+        let (flood, login) =
+            tokio::join!(join_all(flood), broker.access.log_in("ana", PASSWORD, 60, CLIENT_IP));
+        assert!(login.is_ok());
+        assert!(flood.iter().all(|result| matches!(result, Err(BrokerError::BadCredentials))));
     }
 }

@@ -1,26 +1,26 @@
 //! Authentication and authorization: users, sessions, API keys, rights, and rate limits.
 
-pub(super) mod absent;
 pub mod api_keys;
+pub(super) mod deleted_users;
 pub(super) mod first_admin;
 pub(super) mod last_admin;
 mod logins;
 pub(super) mod password_cache;
+pub mod permissions;
 pub mod quotas;
 pub(super) mod rate_limits;
-pub mod rights;
 pub mod sessions;
 pub mod users;
 
 use super::records::Records;
-use super::{BrokerParts, BrokerSettings};
-use password_cache::BasicCache;
-use rate_limits::Rates;
+use super::{BrokerDeps, BrokerSettings};
+use password_cache::PasswordCache;
+use rate_limits::RateLimiter;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::UserId;
 use tertulia_base::limits;
-use tertulia_base::seams::{Clock, Rng};
 use tertulia_metadata::{Catalog, Layouts, Registers};
 use tertulia_security::{Keys, Passwords};
 
@@ -37,46 +37,46 @@ pub struct Access {
     kernel_boot_id: u64,
     rng: Arc<dyn Rng>,
     settings: BrokerSettings,
-    basic: BasicCache,
-    crowded: sessions::Crowded,
-    guesses: logins::Guesses,
-    hashing: logins::Turns,
+    password_cache: PasswordCache,
+    over_limit: sessions::OverLimitUsers,
+    login_limiter: logins::LoginLimiter,
+    hash_limiter: logins::HashLimiter,
     /// Requests of the users that have a quota of them.
-    requests: Rates<UserId>,
+    request_rate: RateLimiter<UserId>,
     /// Passwords checked, by address.
-    logins: Rates<IpAddr>,
+    login_rate: RateLimiter<IpAddr>,
     /// Registrations, by address.
-    registrations: Rates<IpAddr>,
+    registration_rate: RateLimiter<IpAddr>,
     /// Held during changes that may remove the last administrator or make the first one: two administrators
     /// that remove each other at once must not both succeed.
-    pub(super) admins: tokio::sync::Mutex<()>,
-    missed: absent::AbsentUsers,
+    pub(super) admin_lock: tokio::sync::Mutex<()>,
+    missing_users: deleted_users::MissingUsers,
     /// Since when this node has found no administrator in the cluster, on the boot-time clock, in ms.
     no_admin_since_ms: Mutex<Option<u64>>,
 }
 
 impl Access {
-    pub(super) fn new(parts: &BrokerParts, records: &Arc<Records>) -> Self {
+    pub(super) fn new(deps: &BrokerDeps, records: &Arc<Records>) -> Self {
         Self {
             records: records.clone(),
-            catalog: parts.registers.catalog().clone(),
-            registers: parts.registers.clone(),
-            keys: parts.keys.clone(),
-            passwords: parts.passwords.clone(),
-            layouts: parts.replication.coordinator.layouts().clone(),
-            clock: parts.clock.clone(),
-            kernel_boot_id: parts.clock.kernel_boot_id(),
-            rng: parts.rng.clone(),
-            settings: parts.settings.clone(),
-            basic: BasicCache::new(&*parts.rng),
-            crowded: sessions::Crowded::default(),
-            guesses: logins::Guesses::new(&parts.registers, parts.clock.clone()),
-            hashing: logins::Turns::default(),
-            requests: Rates::within(1_000, u32::MAX),
-            logins: Rates::new(limits::LOGINS_PER_MINUTE),
-            registrations: Rates::new(limits::REGISTRATIONS_PER_MINUTE),
-            admins: tokio::sync::Mutex::new(()),
-            missed: absent::AbsentUsers::default(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            keys: deps.keys.clone(),
+            passwords: deps.passwords.clone(),
+            layouts: deps.replication.coordinator.layouts().clone(),
+            clock: deps.clock.clone(),
+            kernel_boot_id: deps.clock.kernel_boot_id(),
+            rng: deps.rng.clone(),
+            settings: deps.settings.clone(),
+            password_cache: PasswordCache::new(&*deps.rng),
+            over_limit: sessions::OverLimitUsers::default(),
+            login_limiter: logins::LoginLimiter::new(&deps.registers, deps.clock.clone()),
+            hash_limiter: logins::HashLimiter::default(),
+            request_rate: RateLimiter::new(1_000, u32::MAX),
+            login_rate: RateLimiter::per_minute(limits::LOGINS_PER_MINUTE),
+            registration_rate: RateLimiter::per_minute(limits::REGISTRATIONS_PER_MINUTE),
+            admin_lock: tokio::sync::Mutex::new(()),
+            missing_users: deleted_users::MissingUsers::default(),
             no_admin_since_ms: Mutex::default(),
         }
     }

@@ -9,29 +9,29 @@ use sha2::Sha256;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
+use tertulia_base::env::Rng;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits::BASIC_CACHE_ENTRIES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::seams::Rng;
 use zeroize::Zeroizing;
 
 /// A keyed hash of all that an entry says.
-pub(crate) type Checked = [u8; 32];
+pub(crate) type CacheEntry = [u8; 32];
 
-pub(crate) struct BasicCache {
+pub(crate) struct PasswordCache {
     /// Random per process: the entries are worth nothing outside it.
     key: Zeroizing<[u8; 32]>,
-    entries: Mutex<CheckedPasswords>,
+    entries: Mutex<Entries>,
 }
 
 /// Each entry is in both collections: one for lookups, one in the order of insertion.
 #[derive(Default)]
-struct CheckedPasswords {
-    known: BTreeSet<Checked>,
-    by_age: VecDeque<Checked>,
+struct Entries {
+    set: BTreeSet<CacheEntry>,
+    by_age: VecDeque<CacheEntry>,
 }
 
-impl BasicCache {
+impl PasswordCache {
     pub(crate) fn new(rng: &dyn Rng) -> Self {
         let mut key = Zeroizing::new([0; 32]);
         rng.fill(&mut *key);
@@ -44,11 +44,11 @@ impl BasicCache {
         password_version: u64,
         password: &str,
         address: IpAddr,
-    ) -> Checked {
+    ) -> CacheEntry {
         let mut mac =
             Hmac::<Sha256>::new_from_slice(&*self.key).expect("HMAC takes a key of any length");
         mac.update(&user.0);
-        if rule_on(Rule::PasswordsHaveVersions) {
+        if rule_on(Rule::PasswordCacheIsVersioned) {
             mac.update(&password_version.to_le_bytes());
         }
         mac.update(&address.to_canonical().to_string().len().to_le_bytes());
@@ -57,21 +57,21 @@ impl BasicCache {
         mac.finalize().into_bytes().into()
     }
 
-    pub(crate) fn knows(&self, entry: &Checked) -> bool {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).known.contains(entry)
+    pub(crate) fn contains(&self, entry: &CacheEntry) -> bool {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).set.contains(entry)
     }
 
     /// Adds an entry, and drops the oldest one when the cache is full.
-    pub(crate) fn remember(&self, entry: Checked) {
+    pub(crate) fn insert(&self, entry: CacheEntry) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        if !entries.known.insert(entry) {
+        if !entries.set.insert(entry) {
             return;
         }
         entries.by_age.push_back(entry);
         if entries.by_age.len() > BASIC_CACHE_ENTRIES_MAX
             && let Some(oldest) = entries.by_age.pop_front()
         {
-            entries.known.remove(&oldest);
+            entries.set.remove(&oldest);
         }
     }
 }
@@ -83,35 +83,35 @@ mod tests {
     use tertulia_base::rng::SystemRng;
 
     #[test]
-    fn f21_an_entry_is_of_one_user_version_password_and_address() {
-        let cache = BasicCache::new(&SystemRng);
-        let (user, here) = (UserId([1; 16]), IpAddr::V4(Ipv4Addr::LOCALHOST));
-        let entry = cache.entry(user, 1, "secret", here);
-        cache.remember(entry);
-        assert!(cache.knows(&cache.entry(user, 1, "secret", here)));
-        assert!(!cache.knows(&cache.entry(user, 2, "secret", here)));
-        assert!(!cache.knows(&cache.entry(user, 1, "secreT", here)));
-        assert!(!cache.knows(&cache.entry(UserId([2; 16]), 1, "secret", here)));
-        let elsewhere = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
-        assert!(!cache.knows(&cache.entry(user, 1, "secret", elsewhere)));
-        let other = BasicCache::new(&SystemRng);
-        assert_ne!(other.entry(user, 1, "secret", here), entry);
+    fn f21_entry_is_bound_to_user_version_password_and_address() {
+        let cache = PasswordCache::new(&SystemRng);
+        let (user, address) = (UserId([1; 16]), IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let entry = cache.entry(user, 1, "secret", address);
+        cache.insert(entry);
+        assert!(cache.contains(&cache.entry(user, 1, "secret", address)));
+        assert!(!cache.contains(&cache.entry(user, 2, "secret", address)));
+        assert!(!cache.contains(&cache.entry(user, 1, "secreT", address)));
+        assert!(!cache.contains(&cache.entry(UserId([2; 16]), 1, "secret", address)));
+        let other_address = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
+        assert!(!cache.contains(&cache.entry(user, 1, "secret", other_address)));
+        let other_cache = PasswordCache::new(&SystemRng);
+        assert_ne!(other_cache.entry(user, 1, "secret", address), entry);
     }
 
     #[test]
-    fn the_oldest_entry_makes_room() {
-        let cache = BasicCache::new(&SystemRng);
+    fn oldest_entry_is_evicted() {
+        let cache = PasswordCache::new(&SystemRng);
         let entry = |n: usize| {
             let mut entry = [0; 32];
             entry[..8].copy_from_slice(&n.to_le_bytes());
             entry
         };
         for n in 0..=BASIC_CACHE_ENTRIES_MAX {
-            cache.remember(entry(n));
-            cache.remember(entry(n));
+            cache.insert(entry(n));
+            cache.insert(entry(n));
         }
-        assert!(!cache.knows(&entry(0)));
-        assert!(cache.knows(&entry(1)));
-        assert!(cache.knows(&entry(BASIC_CACHE_ENTRIES_MAX)));
+        assert!(!cache.contains(&entry(0)));
+        assert!(cache.contains(&entry(1)));
+        assert!(cache.contains(&entry(BASIC_CACHE_ENTRIES_MAX)));
     }
 }

@@ -1,7 +1,7 @@
 //! Quotas: limits that an administrator sets for one user.
 
 use super::Access;
-use crate::{BrokerResult, Caller, Refusal};
+use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::ids::UserId;
 use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey};
 
@@ -35,7 +35,7 @@ impl Quota {
 
     /// Its value; `None`: the user has no such quota.
     #[must_use]
-    pub fn of(self, quotas: &Quotas) -> Option<u64> {
+    pub fn limit_in(self, quotas: &Quotas) -> Option<u64> {
         let value = match self {
             Self::Messages => quotas.messages,
             Self::Bytes => quotas.bytes,
@@ -52,7 +52,7 @@ pub struct QuotaChange(pub [Option<u64>; 4]);
 
 impl QuotaChange {
     /// The quotas after the change.
-    pub(super) fn over(self, quotas: Quotas) -> Quotas {
+    pub(super) fn apply_to(self, quotas: Quotas) -> Quotas {
         let [messages, bytes, queues, requests_per_second] = self.0;
         Quotas {
             messages: messages.unwrap_or(quotas.messages),
@@ -63,17 +63,17 @@ impl QuotaChange {
     }
 
     /// The change as the audit writes it.
-    pub(super) fn words(self) -> String {
-        let word = |(quota, value): (Quota, Option<u64>)| {
+    pub(super) fn audit_detail(self) -> String {
+        let format_quota = |(quota, value): (Quota, Option<u64>)| {
             Some(format!("quotas.{}={}", quota.name(), value?))
         };
-        Quota::ALL.into_iter().zip(self.0).filter_map(word).collect::<Vec<_>>().join(" ")
+        Quota::ALL.into_iter().zip(self.0).filter_map(format_quota).collect::<Vec<_>>().join(" ")
     }
 }
 
 /// A user that has quotas.
 #[derive(Clone, Debug)]
-pub struct Limited {
+pub struct UserQuotas {
     /// The user's id.
     pub id: UserId,
     /// The user's name.
@@ -82,51 +82,52 @@ pub struct Limited {
     pub quotas: Quotas,
 }
 
-impl Limited {
+impl UserQuotas {
     /// Refuses an amount that exceeds a quota.
-    pub(crate) fn allow(&self, quota: Quota, amount: u64) -> BrokerResult<()> {
-        match quota.of(&self.quotas) {
-            Some(limit) if amount > limit => Err(self.refusal(quota, limit)),
+    pub(crate) fn check(&self, quota: Quota, amount: u64) -> BrokerResult<()> {
+        match quota.limit_in(&self.quotas) {
+            Some(limit) if amount > limit => Err(self.exceeded_error(quota, limit)),
             _ => Ok(()),
         }
     }
 
-    fn refusal(&self, quota: Quota, limit: u64) -> Refusal {
-        Refusal::UserQuota { user: self.name.clone(), quota, limit }
+    fn exceeded_error(&self, quota: Quota, limit: u64) -> BrokerError {
+        BrokerError::UserQuotaExceeded { user: self.name.clone(), quota, limit }
     }
 }
 
 impl Access {
     /// A user's quotas; `None`: it has none.
-    pub(crate) fn limited(&self, id: UserId) -> Option<Limited> {
+    pub(crate) fn user_quotas(&self, id: UserId) -> Option<UserQuotas> {
         let (name, record) = self.catalog.user_by_id(id)?;
         let quotas = record.user()?.quotas;
-        (quotas != Quotas::default()).then(|| Limited { id, name: name.to_string(), quotas })
+        (quotas != Quotas::default()).then(|| UserQuotas { id, name: name.to_string(), quotas })
     }
 
     /// All users that have quotas; none unless the caller is an administrator.
     #[must_use]
-    pub fn all_limited(&self, by: &Caller) -> Vec<Limited> {
-        if !self.is_admin(by) {
+    pub fn list_user_quotas(&self, caller: &Caller) -> Vec<UserQuotas> {
+        if !self.is_admin(caller) {
             return Vec::new();
         }
         let has_quotas = |_: &RecordKey, record: &Record| {
             record.user().is_some_and(|user| user.quotas != Quotas::default())
         };
         let users = self.catalog.page(Kind::User, b"", None, usize::MAX, &has_quotas);
-        users.iter().filter_map(|(_, record)| self.limited(record.user()?.id)).collect()
+        users.iter().filter_map(|(_, record)| self.user_quotas(record.user()?.id)).collect()
     }
 
     /// Counts a request against its caller's quota of requests per second.
     ///
     /// # Errors
-    /// `UserQuota`.
-    pub fn count_request(&self, by: &Caller) -> BrokerResult<()> {
-        let Some(user) = self.limited(by.user) else { return Ok(()) };
-        let Some(limit) = Quota::RequestsPerSecond.of(&user.quotas) else { return Ok(()) };
-        let (most, now_ms) = (u32::try_from(limit).unwrap_or(u32::MAX), self.clock.boottime_ms());
-        let taken = self.requests.take_of(&by.user, most, now_ms);
-        taken.map_err(|_| user.refusal(Quota::RequestsPerSecond, limit))
+    /// `UserQuotaExceeded`.
+    pub fn count_request(&self, caller: &Caller) -> BrokerResult<()> {
+        let Some(user) = self.user_quotas(caller.user) else { return Ok(()) };
+        let Some(limit) = Quota::RequestsPerSecond.limit_in(&user.quotas) else { return Ok(()) };
+        let (max_requests, now_ms) =
+            (u32::try_from(limit).unwrap_or(u32::MAX), self.clock.boottime_ms());
+        let result = self.request_rate.acquire_with_limit(&caller.user, max_requests, now_ms);
+        result.map_err(|_| user.exceeded_error(Quota::RequestsPerSecond, limit))
     }
 
     /// How many queues and topics a user owns.
@@ -135,7 +136,8 @@ impl Access {
     }
 
     /// Refuses one more queue or topic to a user that has its quota of them.
-    pub(crate) fn allow_another_queue(&self, user: UserId) -> BrokerResult<()> {
-        self.limited(user).map_or(Ok(()), |it| it.allow(Quota::Queues, self.count_owned(user) + 1))
+    pub(crate) fn check_queue_quota(&self, user: UserId) -> BrokerResult<()> {
+        self.user_quotas(user)
+            .map_or(Ok(()), |it| it.check(Quota::Queues, self.count_owned(user) + 1))
     }
 }

@@ -1,20 +1,20 @@
 //! Rate limits: how often something may be tried in a window of time.
 
-use crate::{BrokerResult, Refusal};
+use crate::{BrokerError, BrokerResult};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use tertulia_base::limits::RATE_ENTRIES_MAX;
+use tertulia_base::limits::RATE_LIMIT_ENTRIES_MAX;
 
 const MINUTE_MS: u64 = 60_000;
 
 /// Counts tries by key. A key's window begins with its first try; times are of a clock that never
 /// steps, in ms.
-pub(crate) struct Rates<K> {
+pub(crate) struct RateLimiter<K> {
     limit: u32,
     windows: Mutex<Windows<K>>,
 }
 
-/// At most `RATE_ENTRIES_MAX` keys: a new one replaces the oldest.
+/// At most `RATE_LIMIT_ENTRIES_MAX` keys: a new one replaces the oldest.
 struct Windows<K> {
     window_ms: u64,
     /// When the key's window began, and the tries in it.
@@ -23,14 +23,14 @@ struct Windows<K> {
     by_age: BTreeSet<(u64, K)>,
 }
 
-impl<K: Ord + Clone> Rates<K> {
+impl<K: Ord + Clone> RateLimiter<K> {
     /// So many tries in a minute.
-    pub(crate) fn new(limit: u32) -> Self {
-        Self::within(MINUTE_MS, limit)
+    pub(crate) fn per_minute(limit: u32) -> Self {
+        Self::new(MINUTE_MS, limit)
     }
 
     /// So many tries in that time.
-    pub(crate) fn within(window_ms: u64, limit: u32) -> Self {
+    pub(crate) fn new(window_ms: u64, limit: u32) -> Self {
         let windows = Windows { window_ms, by_key: BTreeMap::new(), by_age: BTreeSet::new() };
         Self { limit, windows: Mutex::new(windows) }
     }
@@ -45,12 +45,12 @@ impl<K: Ord + Clone> Rates<K> {
     }
 
     /// Counts a try, or refuses it and does not count it.
-    pub(crate) fn take(&self, key: &K, now_ms: u64) -> BrokerResult<()> {
-        self.take_of(key, self.limit, now_ms)
+    pub(crate) fn acquire(&self, key: &K, now_ms: u64) -> BrokerResult<()> {
+        self.acquire_with_limit(key, self.limit, now_ms)
     }
 
-    /// [`Self::take`] for a key that has a limit of its own.
-    pub(crate) fn take_of(&self, key: &K, limit: u32, now_ms: u64) -> BrokerResult<()> {
+    /// [`Self::acquire`] for a key that has a limit of its own.
+    pub(crate) fn acquire_with_limit(&self, key: &K, limit: u32, now_ms: u64) -> BrokerResult<()> {
         let mut windows = self.lock();
         windows.check(key, now_ms, limit)?;
         windows.count(key, now_ms);
@@ -60,33 +60,33 @@ impl<K: Ord + Clone> Rates<K> {
 
 impl<K: Ord + Clone> Windows<K> {
     fn check(&self, key: &K, now_ms: u64, limit: u32) -> BrokerResult<()> {
-        let Some((began_ms, tries)) = self.by_key.get(key) else { return Ok(()) };
-        let left_ms = (began_ms + self.window_ms).saturating_sub(now_ms);
-        if *tries < limit || left_ms == 0 {
+        let Some((start_ms, attempts)) = self.by_key.get(key) else { return Ok(()) };
+        let remaining_ms = (start_ms + self.window_ms).saturating_sub(now_ms);
+        if *attempts < limit || remaining_ms == 0 {
             return Ok(());
         }
-        let retry_after_seconds = i32::try_from(left_ms.div_ceil(1_000)).unwrap_or(i32::MAX);
-        Err(Refusal::RateLimited { retry_after_seconds })
+        let retry_after_seconds = i32::try_from(remaining_ms.div_ceil(1_000)).unwrap_or(i32::MAX);
+        Err(BrokerError::RateLimited { retry_after_seconds })
     }
 
     fn count(&mut self, key: &K, now_ms: u64) {
-        while let Some((began_ms, _)) = self.by_age.first()
-            && began_ms + self.window_ms <= now_ms
+        while let Some((start_ms, _)) = self.by_age.first()
+            && start_ms + self.window_ms <= now_ms
         {
-            self.forget_oldest();
+            self.evict_oldest();
         }
-        if let Some((_, tries)) = self.by_key.get_mut(key) {
-            *tries = tries.saturating_add(1);
+        if let Some((_, attempts)) = self.by_key.get_mut(key) {
+            *attempts = attempts.saturating_add(1);
             return;
         }
-        if self.by_key.len() >= RATE_ENTRIES_MAX {
-            self.forget_oldest();
+        if self.by_key.len() >= RATE_LIMIT_ENTRIES_MAX {
+            self.evict_oldest();
         }
         self.by_key.insert(key.clone(), (now_ms, 1));
         self.by_age.insert((now_ms, key.clone()));
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         if let Some((_, key)) = self.by_age.pop_first() {
             self.by_key.remove(&key);
         }
@@ -98,31 +98,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_minute_has_its_tries_and_then_another_begins() {
-        let rates = Rates::new(3);
+    fn limit_resets_after_window() {
+        let limiter = RateLimiter::per_minute(3);
         for n in 0..3 {
-            assert_eq!(rates.take(&"ana", 1_000 + n), Ok(()));
+            assert_eq!(limiter.acquire(&"ana", 1_000 + n), Ok(()));
         }
-        let refused = |seconds| Err(Refusal::RateLimited { retry_after_seconds: seconds });
-        assert_eq!(rates.take(&"ana", 1_500), refused(60));
-        assert_eq!(rates.check(&"ana", 60_001), refused(1));
-        assert_eq!(rates.check(&"ana", 60_999), refused(1));
-        assert_eq!(rates.take(&"eva", 1_500), Ok(()));
-        assert_eq!(rates.take(&"ana", 61_000), Ok(()));
-        assert_eq!(rates.take(&"ana", 61_000), Ok(()));
+        let rate_limited = |seconds| Err(BrokerError::RateLimited { retry_after_seconds: seconds });
+        assert_eq!(limiter.acquire(&"ana", 1_500), rate_limited(60));
+        assert_eq!(limiter.check(&"ana", 60_001), rate_limited(1));
+        assert_eq!(limiter.check(&"ana", 60_999), rate_limited(1));
+        assert_eq!(limiter.acquire(&"eva", 1_500), Ok(()));
+        assert_eq!(limiter.acquire(&"ana", 61_000), Ok(()));
+        assert_eq!(limiter.acquire(&"ana", 61_000), Ok(()));
     }
 
     #[test]
-    fn the_oldest_makes_room_and_what_is_over_is_forgotten() {
-        let rates = Rates::new(1);
-        for n in 0..=RATE_ENTRIES_MAX {
-            rates.lock().count(&n, 5);
+    fn oldest_and_expired_windows_are_evicted() {
+        let limiter = RateLimiter::per_minute(1);
+        for n in 0..=RATE_LIMIT_ENTRIES_MAX {
+            limiter.lock().count(&n, 5);
         }
-        assert_eq!(rates.lock().by_key.len(), RATE_ENTRIES_MAX);
-        assert_eq!(rates.check(&0, 6), Ok(()));
-        assert!(rates.check(&1, 6).is_err());
-        rates.lock().count(&7, 60_005);
-        assert_eq!(rates.lock().by_key.len(), 1);
-        assert_eq!(rates.lock().by_age.len(), 1);
+        assert_eq!(limiter.lock().by_key.len(), RATE_LIMIT_ENTRIES_MAX);
+        assert_eq!(limiter.check(&0, 6), Ok(()));
+        assert!(limiter.check(&1, 6).is_err());
+        limiter.lock().count(&7, 60_005);
+        assert_eq!(limiter.lock().by_key.len(), 1);
+        assert_eq!(limiter.lock().by_age.len(), 1);
     }
 }

@@ -2,10 +2,10 @@
 
 use super::Access;
 use super::users::{HASHERS_BUSY, user_key};
-use crate::audit::{self, Act};
-use crate::cursors::{List, page_limit};
+use crate::audit::{self, AuditEntry};
+use crate::cursors::{Paginator, page_limit};
 use crate::records::Step;
-use crate::{BrokerResult, Caller, Credential, Page, Refusal, RequestOrigin};
+use crate::{BrokerError, BrokerResult, Caller, Credential, Page, RequestOrigin};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,31 +24,31 @@ const SESSION_SECONDS_MIN: i32 = 60;
 
 /// The properties of a new session.
 #[derive(Clone, Copy, Debug)]
-pub struct SessionTerms {
+pub struct SessionOptions {
     /// Seconds until it ends by itself: 60 s to 30 d.
     pub ttl_seconds: i32,
     /// Whether it is valid only from the address that logged in.
-    pub bound: bool,
+    pub is_address_bound: bool,
 }
 
-impl From<i32> for SessionTerms {
+impl From<i32> for SessionOptions {
     /// A session of that many seconds, valid from any address.
     fn from(ttl_seconds: i32) -> Self {
-        Self { ttl_seconds, bound: false }
+        Self { ttl_seconds, is_address_bound: false }
     }
 }
 
 /// Users with more sessions than allowed, and the signal that wakes the worker which ends them.
 #[derive(Default)]
-pub(crate) struct Crowded {
+pub(crate) struct OverLimitUsers {
     users: Mutex<BTreeSet<UserId>>,
-    bell: Notify,
+    notify: Notify,
 }
 
-impl Crowded {
-    fn enter(&self, user: UserId) {
+impl OverLimitUsers {
+    fn insert(&self, user: UserId) {
         self.users.lock().unwrap_or_else(PoisonError::into_inner).insert(user);
-        self.bell.notify_one();
+        self.notify.notify_one();
     }
 
     fn take(&self) -> BTreeSet<UserId> {
@@ -77,46 +77,47 @@ impl Access {
         origin: impl Into<RequestOrigin>,
     ) -> BrokerResult<Caller> {
         let origin = origin.into();
-        let key = match self.keys.token_hash(token).ok_or(Refusal::Unauthenticated)? {
+        let key = match self.keys.token_hash(token).ok_or(BrokerError::Unauthenticated)? {
             (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
             (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
         };
-        let record = self.records.find(&key, Refusal::Unauthenticated).await?;
+        let record = self.records.find(&key, BrokerError::Unauthenticated).await?;
         let now_ms = self.clock.wall_ms();
         let (user, user_name, credential) = match &record.value {
             Value::Session(it) if !self.has_expired(it, now_ms) => {
                 (it.user, &it.user_name, Credential::Session { id: it.id, key })
             }
-            Value::ApiKey(it) if it.expires_ms.is_none_or(|end| end > now_ms) => {
+            Value::ApiKey(it) if it.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms) => {
                 let scopes = it.scopes.clone();
                 (it.user, &it.user_name, Credential::ApiKey { id: it.id, scopes })
             }
-            _ => return Err(Refusal::Unauthenticated),
+            _ => return Err(BrokerError::Unauthenticated),
         };
         let session = record.session();
-        let holder = || {
-            let (name, holder) = self.catalog.user_by_id(user).ok_or(Refusal::Unauthenticated)?;
+        let owner = || {
+            let (name, owner) =
+                self.catalog.user_by_id(user).ok_or(BrokerError::Unauthenticated)?;
             let accepts = |it: &&User| {
-                let is_kept = session.is_some_and(|own| it.keeps(own))
-                    || record.api_key().is_some_and(|own| it.keeps_key(own));
-                is_kept && !it.disabled
+                let is_valid = session.is_some_and(|cred| it.is_session_valid(cred))
+                    || record.api_key().is_some_and(|cred| it.is_key_valid(cred));
+                is_valid && !it.disabled
             };
-            Ok((name, holder.user().filter(accepts).ok_or(Refusal::Unauthenticated)?.admin))
+            Ok((name, owner.user().filter(accepts).ok_or(BrokerError::Unauthenticated)?.admin))
         };
         let keys = [RecordKey::new(Kind::User, user_name.as_str())];
-        let (name, admin) = self.records.look_up(&keys, holder).await?;
+        let (name, is_admin) = self.records.look_up(&keys, owner).await?;
         if let Some(session) = session
-            && session.bound
-            && session.address != address_text(origin.address)
+            && session.is_address_bound
+            && session.address != format_address(origin.address)
         {
             let id = session.id.to_string();
             let (event, object, outcome) = ("use_session", ("session", &*id), "elsewhere");
-            Act { event, actor: name.as_str(), object, outcome, detail: "" }.note(&origin);
-            return Err(Refusal::Unauthenticated);
+            AuditEntry { event, actor: name.as_str(), object, outcome, detail: "" }.log(&origin);
+            return Err(BrokerError::Unauthenticated);
         }
         // An API key with scopes does not administer.
-        let limited = matches!(&credential, Credential::ApiKey { scopes: Some(_), .. });
-        Ok(Caller { user, name, admin: admin && !limited, credential, origin })
+        let is_scoped = matches!(&credential, Credential::ApiKey { scopes: Some(_), .. });
+        Ok(Caller { user, name, is_admin: is_admin && !is_scoped, credential, origin })
     }
 
     /// The caller that a user name and a password authenticate, as HTTP Basic sends them with every request.
@@ -133,29 +134,29 @@ impl Access {
         let address = origin.address;
         // The rate limit is checked before the cache: otherwise guesses from the address of a cached client
         // would not be limited.
-        let within = self.logins.check(&network_of(address), self.clock.boottime_ms());
-        within.inspect_err(|refusal| note_login_refused("login", name, refusal, &origin))?;
+        let limit_check = self.login_rate.check(&network_of(address), self.clock.boottime_ms());
+        limit_check.inspect_err(|error| log_failed_login("login", name, error, &origin))?;
         if let Ok(name) = UserName::parse(name) {
             self.records.refresh(&[user_key(&name)]).await?;
-            if let Some(caller) = self.remembered(&name, password, &origin) {
+            if let Some(caller) = self.cached_caller(&name, password, &origin) {
                 return Ok(caller);
             }
             // A client that begins with many requests at once has its password hashed for the first ones.
-            drop(self.hashing.take(address).await?);
-            if let Some(caller) = self.remembered(&name, password, &origin) {
+            drop(self.hash_limiter.acquire(address).await?);
+            if let Some(caller) = self.cached_caller(&name, password, &origin) {
                 return Ok(caller);
             }
         }
         let (name, user) = self.check_password(name, password, &origin, "login").await?;
-        let entry = self.basic.entry(user.id, user.password_version, password, address);
-        self.basic.remember(entry);
-        let caller = caller(name, &user, &origin);
+        let entry = self.password_cache.entry(user.id, user.password_version, password, address);
+        self.password_cache.insert(entry);
+        let caller = password_caller(name, &user, &origin);
         // Logged only when the password was not cached: a line per request would flood the log.
-        caller.note("login", ("user", caller.name.as_str()), "basic");
+        caller.audit("login", ("user", caller.name.as_str()), "basic");
         Ok(caller)
     }
 
-    fn remembered(
+    fn cached_caller(
         &self,
         name: &UserName,
         password: &str,
@@ -164,8 +165,9 @@ impl Access {
         let record = self.catalog.user(name)?;
         // The current record of the user [F21]; a disabled user takes as long as an unknown one.
         let user = record.user().filter(|user| !user.disabled)?;
-        let entry = self.basic.entry(user.id, user.password_version, password, origin.address);
-        self.basic.knows(&entry).then(|| caller(name.clone(), user, origin))
+        let entry =
+            self.password_cache.entry(user.id, user.password_version, password, origin.address);
+        self.password_cache.contains(&entry).then(|| password_caller(name.clone(), user, origin))
     }
 
     /// Begins a session. If the user then has more than 100, the oldest ends soon after.
@@ -177,13 +179,13 @@ impl Access {
         &self,
         name: &str,
         password: &str,
-        terms: impl Into<SessionTerms>,
+        options: impl Into<SessionOptions>,
         origin: impl Into<RequestOrigin>,
     ) -> BrokerResult<NewSession> {
-        let (terms, origin) = (terms.into(), origin.into());
-        let ttl_ms = session_ms(terms.ttl_seconds)?;
+        let (options, origin) = (options.into(), origin.into());
+        let ttl_ms = session_ttl_ms(options.ttl_seconds)?;
         let (name, user) = self.check_password(name, password, &origin, "login").await?;
-        let (token, hash) = self.keys.mint_token(TokenKind::Session, &*self.rng);
+        let (token, hash) = self.keys.generate_token(TokenKind::Session, &*self.rng);
         let now_ms = self.clock.wall_ms();
         let session = Session {
             id: SessionId(hash),
@@ -191,23 +193,23 @@ impl Access {
             user_name: name.to_string(),
             created_ms: now_ms,
             expires_ms: now_ms + ttl_ms,
-            address: address_text(origin.address),
+            address: format_address(origin.address),
             epoch: user.sessions_epoch,
-            bound: terms.bound,
+            is_address_bound: options.is_address_bound,
             kernel_boot_id: self.kernel_boot_id,
             expires_boottime_ms: self.clock.boottime_ms() + ttl_ms,
         };
         let key = RecordKey::new(Kind::Session, hash);
-        self.create(&key, Value::Session(session.clone())).await?;
+        self.add_credential(&key, Value::Session(session.clone())).await?;
         // A new password or `disabled` that was set in the meantime has ended this session, too.
-        if !self.is_as_checked(&name, &user) {
+        if !self.is_user_unchanged(&name, &user) {
             self.records.free(&key).await?;
-            return Err(Refusal::BadCredentials);
+            return Err(BrokerError::BadCredentials);
         }
-        let by = caller(name.clone(), &user, &origin);
-        by.note("login", ("session", &session.id.to_string()), "");
+        let caller = password_caller(name.clone(), &user, &origin);
+        caller.audit("login", ("session", &session.id.to_string()), "");
         if self.catalog.sessions_of(user.id).len() > SESSIONS_PER_USER_MAX {
-            self.crowded.enter(user.id);
+            self.over_limit.insert(user.id);
         }
         Ok(NewSession { token, session, user_name: name.to_string() })
     }
@@ -218,32 +220,33 @@ impl Access {
     /// `Invalid`.
     pub async fn list_sessions(
         &self,
-        by: &Caller,
+        caller: &Caller,
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<Session>> {
         let now_ms = self.clock.wall_ms();
-        let records = self.catalog.sessions_of(by.user);
+        let records = self.catalog.sessions_of(caller.user);
         let sessions = records.iter().filter_map(|(_, record)| record.session());
-        let user = self.catalog.user_by_id(by.user);
+        let user = self.catalog.user_by_id(caller.user);
         let user = user.as_ref().and_then(|(_, record)| record.user());
-        let goes_on =
-            |it: &&Session| !self.has_expired(it, now_ms) && user.is_some_and(|u| u.keeps(it));
-        let living = sessions.filter(goes_on).cloned();
-        let order = |session: &Session| place(session.created_ms, &session.id.0);
-        self.page_of_own(b"sessions", by, cursor, limit, living.collect(), order)
+        let is_active = |it: &&Session| {
+            !self.has_expired(it, now_ms) && user.is_some_and(|u| u.is_session_valid(it))
+        };
+        let active = sessions.filter(is_active).cloned();
+        let sort_key = |session: &Session| credential_sort_key(session.created_ms, &session.id.0);
+        self.paginate_owned(b"sessions", caller, cursor, limit, active.collect(), sort_key)
     }
 
     /// Ends the session that the caller uses; no node accepts it once this returns.
     ///
     /// # Errors
     /// `SessionNotFound` when the caller uses no session, `Overloaded`, `NotEnoughReplicas`.
-    pub async fn log_out_current(&self, by: &Caller) -> BrokerResult<()> {
-        let Credential::Session { key, id } = &by.credential else {
-            return Err(Refusal::SessionNotFound);
+    pub async fn log_out_current(&self, caller: &Caller) -> BrokerResult<()> {
+        let Credential::Session { key, id } = &caller.credential else {
+            return Err(BrokerError::SessionNotFound);
         };
         self.records.revoke(key).await?;
-        by.note("logout", ("session", &id.to_string()), "");
+        caller.audit("logout", ("session", &id.to_string()), "");
         Ok(())
     }
 
@@ -251,16 +254,16 @@ impl Access {
     ///
     /// # Errors
     /// `SessionNotFound` also for sessions of other users; `Overloaded`, `NotEnoughReplicas`.
-    pub async fn delete_session(&self, by: &Caller, id: &str) -> BrokerResult<()> {
-        let id = SessionId::parse(id).ok_or(Refusal::SessionNotFound)?;
+    pub async fn delete_session(&self, caller: &Caller, id: &str) -> BrokerResult<()> {
+        let id = SessionId::parse(id).ok_or(BrokerError::SessionNotFound)?;
         let key = RecordKey::new(Kind::Session, id.0);
-        let record = self.records.find(&key, Refusal::SessionNotFound).await?;
-        let own = record.session().is_some_and(|session| session.user == by.user);
-        if !own && !self.is_admin(by) {
-            return Err(Refusal::SessionNotFound);
+        let record = self.records.find(&key, BrokerError::SessionNotFound).await?;
+        let is_own = record.session().is_some_and(|session| session.user == caller.user);
+        if !is_own && !self.is_admin(caller) {
+            return Err(BrokerError::SessionNotFound);
         }
         self.records.revoke(&key).await?;
-        by.note("end_session", ("session", &id.to_string()), "");
+        caller.audit("end_session", ("session", &id.to_string()), "");
         Ok(())
     }
 
@@ -272,20 +275,20 @@ impl Access {
     pub async fn sweep(&self) -> BrokerResult<usize> {
         self.appoint_first_admin().await?;
         let now_ms = self.clock.wall_ms();
-        self.registers.forget_long_over(now_ms).await;
+        self.registers.collect_expired_credentials(now_ms).await;
         // Expired credentials are refused anyway. Their records are freed late: this clock may be wrong.
-        let over_ms = now_ms.saturating_sub(limits::SWEEP_LATE_MS);
-        let mut over = self.catalog.sweep(over_ms);
-        over.retain(|key| self.registers.minds(key) && self.is_over(key, over_ms));
-        self.records.free_all(over).await
+        let cutoff_ms = now_ms.saturating_sub(limits::CREDENTIAL_GC_DELAY_MS);
+        let mut keys = self.catalog.expired_credentials(cutoff_ms);
+        keys.retain(|key| self.registers.is_cleanup_owner(key) && self.is_obsolete(key, cutoff_ms));
+        self.records.free_all(keys).await
     }
 
     /// Whether a session or an API key has expired, or its user is gone [R40].
-    fn is_over(&self, key: &RecordKey, now_ms: u64) -> bool {
+    fn is_obsolete(&self, key: &RecordKey, now_ms: u64) -> bool {
         self.catalog.live(key).is_some_and(|record| match &record.value {
-            Value::Session(it) => self.has_expired(it, now_ms) || self.is_gone(it.user),
+            Value::Session(it) => self.has_expired(it, now_ms) || self.is_deleted(it.user),
             Value::ApiKey(it) => {
-                it.expires_ms.is_some_and(|end| end <= now_ms) || self.is_gone(it.user)
+                it.expires_ms.is_some_and(|ms| ms <= now_ms) || self.is_deleted(it.user)
             }
             _ => false,
         })
@@ -300,12 +303,12 @@ impl Access {
         origin: &RequestOrigin,
         event: &'static str,
     ) -> BrokerResult<(UserName, User)> {
-        let checked = self.try_password(name, password, origin.address).await;
-        match &checked {
+        let result = self.try_password(name, password, origin.address).await;
+        match &result {
             Ok(_) => count_login(audit::OK),
-            Err(refusal) => note_login_refused(event, name, refusal, origin),
+            Err(error) => log_failed_login(event, name, error, origin),
         }
-        checked
+        result
     }
 
     async fn try_password(
@@ -318,44 +321,44 @@ impl Access {
         let key = name.as_ref().map(user_key);
         self.records.refresh(key.as_slice()).await?;
         let now_ms = self.clock.boottime_ms();
-        self.logins.take(&network_of(address), now_ms)?;
+        self.login_rate.acquire(&network_of(address), now_ms)?;
         if let Some(name) = &name {
-            self.guesses.check(name, address)?;
+            self.login_limiter.check(name, address)?;
         }
         let latest = || key.as_ref().and_then(|key| self.catalog.live(key));
         let mut record = latest();
-        let mut matches = self.matches(password, record.as_deref(), address).await?;
-        let Some(name) = name else { return Err(Refusal::BadCredentials) };
-        if !matches {
+        let mut is_match = self.password_matches(password, record.as_deref(), address).await?;
+        let Some(name) = name else { return Err(BrokerError::BadCredentials) };
+        if !is_match {
             // Counted before anything is awaited: parallel guesses get no more tries than serial ones.
-            self.guesses.check(&name, address)?;
-            self.guesses.note(&name, address, false);
+            self.login_limiter.check(&name, address)?;
+            self.login_limiter.record(&name, address, false);
             // The user or its password may be new [R41]. Known and unknown names both take this one query.
             self.records.confirm_all(key.as_slice()).await?;
             if latest() != record {
                 record = latest();
-                matches = self.matches(password, record.as_deref(), address).await?;
+                is_match = self.password_matches(password, record.as_deref(), address).await?;
             }
         }
         match record.as_deref().and_then(Record::user) {
-            Some(user) if matches && self.is_as_checked(&name, user) => {
+            Some(user) if is_match && self.is_user_unchanged(&name, user) => {
                 // Other attempts may have failed meanwhile.
-                self.guesses.check(&name, address)?;
-                self.guesses.note(&name, address, true);
+                self.login_limiter.check(&name, address)?;
+                self.login_limiter.record(&name, address, true);
                 Ok((name, user.clone()))
             }
-            _ => Err(Refusal::BadCredentials),
+            _ => Err(BrokerError::BadCredentials),
         }
     }
 
     /// Whether a record is of an enabled user with this password. Takes one scrypt even without a record.
-    async fn matches(
+    async fn password_matches(
         &self,
         password: &str,
         record: Option<&Record>,
         address: IpAddr,
     ) -> BrokerResult<bool> {
-        let _turn = self.hashing.take(address).await?;
+        let _permit = self.hash_limiter.acquire(address).await?;
         let user = record.and_then(Record::user);
         let verified =
             self.passwords.verify(password, user.map(|user| user.password.as_str())).await;
@@ -363,20 +366,20 @@ impl Access {
     }
 
     /// Whether the name still has the same user and password, and the user was not disabled since.
-    fn is_as_checked(&self, name: &UserName, checked: &User) -> bool {
+    fn is_user_unchanged(&self, name: &UserName, checked: &User) -> bool {
         self.catalog.user(name).is_some_and(|record| {
-            record.user().is_some_and(|now| {
-                now.id == checked.id
-                    && now.password_version == checked.password_version
-                    && now.sessions_epoch == checked.sessions_epoch
-                    && !now.disabled
+            record.user().is_some_and(|current| {
+                current.id == checked.id
+                    && current.password_version == checked.password_version
+                    && current.sessions_epoch == checked.sessions_epoch
+                    && !current.disabled
             })
         })
     }
 
     /// Waits until a user has more sessions than allowed.
-    pub async fn crowded(&self) {
-        self.crowded.bell.notified().await;
+    pub async fn wait_for_excess_sessions(&self) {
+        self.over_limit.notify.notified().await;
     }
 
     /// Ends the oldest sessions of users that have too many. Answers how many it ended. For a worker, and
@@ -384,69 +387,72 @@ impl Access {
     ///
     /// # Errors
     /// `Overloaded`, `NotEnoughReplicas`.
-    pub async fn end_surplus(&self) -> BrokerResult<usize> {
-        let (mut surplus, now_ms) = (Vec::new(), self.clock.wall_ms());
-        for user in self.crowded.take() {
+    pub async fn revoke_excess_sessions(&self) -> BrokerResult<usize> {
+        let (mut excess, now_ms) = (Vec::new(), self.clock.wall_ms());
+        for user in self.over_limit.take() {
             let mut sessions = self.catalog.sessions_of(user);
             // Sessions that are over go first, and those dated in the future: a clock that was ahead made
             // them, and they would outlive every new one.
             let owner = self.catalog.user_by_id(user);
-            let is_kept = |session: &Session| {
-                owner.as_ref().and_then(|it| it.1.user()).is_none_or(|user| user.keeps(session))
+            let is_valid = |session: &Session| {
+                owner
+                    .as_ref()
+                    .and_then(|it| it.1.user())
+                    .is_none_or(|user| user.is_session_valid(session))
             };
             sessions.sort_by_key(|(_, record)| {
                 record.session().is_none_or(|it| {
-                    it.created_ms <= now_ms && !self.has_expired(it, now_ms) && is_kept(it)
+                    it.created_ms <= now_ms && !self.has_expired(it, now_ms) && is_valid(it)
                 })
             });
             let count = sessions.len().saturating_sub(SESSIONS_PER_USER_MAX);
-            surplus.extend(sessions.into_iter().take(count).map(|(key, _)| key));
+            excess.extend(sessions.into_iter().take(count).map(|(key, _)| key));
         }
-        self.records.free_all(surplus).await
+        self.records.free_all(excess).await
     }
 
     /// Creates the record of a credential. Its key is random, so no record can exist yet.
-    pub(crate) async fn create(&self, key: &RecordKey, value: Value) -> BrokerResult<()> {
+    pub(crate) async fn add_credential(&self, key: &RecordKey, value: Value) -> BrokerResult<()> {
         let rng = &*self.rng;
         let rule = |latest: Option<&Arc<Record>>| match latest {
-            Some(_) => Err(Refusal::Internal),
+            Some(_) => Err(BrokerError::Internal),
             None => Ok(Step::Write(Draft {
                 generation: Generation::random(rng),
                 state: RecordState::Live,
                 value: value.clone(),
             })),
         };
-        self.records.alter(key, rule).await.map(|_| ())
+        self.records.update(key, rule).await.map(|_| ())
     }
 
-    /// A page of a short list that belongs to the caller, sorted by `order`.
-    pub(crate) fn page_of_own<T>(
+    /// A page of a short list that belongs to the caller, sorted by `sort_key`.
+    pub(crate) fn paginate_owned<T>(
         &self,
         kind: &[u8],
-        by: &Caller,
+        caller: &Caller,
         cursor: Option<&str>,
         limit: i32,
-        mut all: Vec<T>,
-        order: impl Fn(&T) -> Vec<u8>,
+        mut items: Vec<T>,
+        sort_key: impl Fn(&T) -> Vec<u8>,
     ) -> BrokerResult<Page<T>> {
         let limit = page_limit(limit)?;
-        let parts: [&[u8]; 2] = [kind, &by.user.0];
-        let list = List::new(&parts);
-        if let Some(after) = list.after(&self.keys, cursor)? {
-            all.retain(|item| order(item) > after);
+        let parts: [&[u8]; 2] = [kind, &caller.user.0];
+        let paginator = Paginator::new(&parts);
+        if let Some(after) = paginator.decode_cursor(&self.keys, cursor)? {
+            items.retain(|item| sort_key(item) > after);
         }
-        all.sort_by_key(&order);
-        all.truncate(limit + 1);
-        Ok(list.page(&self.keys, all, limit, order))
+        items.sort_by_key(&sort_key);
+        items.truncate(limit + 1);
+        Ok(paginator.page(&self.keys, items, limit, sort_key))
     }
 }
 
 /// The sort key of a user's credentials: the time of creation, then the public id.
-pub(crate) fn place(created_ms: u64, id: &[u8; 16]) -> Vec<u8> {
+pub(crate) fn credential_sort_key(created_ms: u64, id: &[u8; 16]) -> Vec<u8> {
     [&created_ms.to_be_bytes()[..], id].concat()
 }
 
-fn session_ms(ttl_seconds: i32) -> BrokerResult<u64> {
+fn session_ttl_ms(ttl_seconds: i32) -> BrokerResult<u64> {
     match u64::try_from(ttl_seconds) {
         Ok(seconds) if (SESSION_SECONDS_MIN..=SESSION_SECONDS_MAX).contains(&ttl_seconds) => {
             Ok(seconds * 1_000)
@@ -454,18 +460,18 @@ fn session_ms(ttl_seconds: i32) -> BrokerResult<u64> {
         _ => {
             let message =
                 format!("a session lives {SESSION_SECONDS_MIN} to {SESSION_SECONDS_MAX} s");
-            Err(Refusal::invalid("ttl_seconds", "range", message))
+            Err(BrokerError::invalid("ttl_seconds", "range", message))
         }
     }
 }
 
-fn caller(name: UserName, user: &User, origin: &RequestOrigin) -> Caller {
+fn password_caller(name: UserName, user: &User, origin: &RequestOrigin) -> Caller {
     let credential = Credential::Password { version: user.password_version };
-    Caller { user: user.id, name, admin: user.admin, credential, origin: origin.clone() }
+    Caller { user: user.id, name, is_admin: user.admin, credential, origin: origin.clone() }
 }
 
 /// An address as a session's record holds it.
-fn address_text(address: IpAddr) -> String {
+fn format_address(address: IpAddr) -> String {
     address.to_canonical().to_string()
 }
 
@@ -473,9 +479,9 @@ fn count_login(outcome: &'static str) {
     metrics::counter!("tertulia_logins_total", "outcome" => outcome).increment(1);
 }
 
-fn note_login_refused(event: &'static str, name: &str, refusal: &Refusal, origin: &RequestOrigin) {
-    count_login(audit::outcome(refusal));
-    audit::note_refused(event, name, refusal, origin);
+fn log_failed_login(event: &'static str, name: &str, err: &BrokerError, origin: &RequestOrigin) {
+    count_login(audit::outcome_code(err));
+    audit::log_rejection(event, name, err, origin);
 }
 
 #[cfg(test)]

@@ -3,11 +3,12 @@
 use super::Access;
 use super::quotas::QuotaChange;
 use crate::RegistrationPolicy;
-use crate::audit::{Act, OK, note_refused};
-use crate::cursors::{List, page_limit};
+use crate::audit::{AuditEntry, OK, log_rejection};
+use crate::cursors::{Paginator, page_limit};
 use crate::records::Step;
 use crate::{
-    BrokerResult, Caller, Credential, Entry, Fault, Page, Refusal, RequestOrigin, check_if_match,
+    BrokerError, BrokerResult, Caller, Credential, Entry, FieldViolation, Page, RequestOrigin,
+    check_if_match,
 };
 use std::net::IpAddr;
 use std::slice::from_ref;
@@ -23,10 +24,10 @@ use tokio::time::timeout;
 /// Characters of a password: `PASSWORD_CHARS.0` to `PASSWORD_CHARS.1`.
 const PASSWORD_CHARS: (usize, usize) = (8, 128);
 /// How long a request waits for the records of ended credentials to be freed.
-const CLEARING_TIME: Duration = Duration::from_secs(1);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The refusal when too many passwords wait to be hashed.
-pub(super) const HASHERS_BUSY: Refusal =
-    Refusal::Overloaded { why: "too many passwords are being checked" };
+pub(super) const HASHERS_BUSY: BrokerError =
+    BrokerError::Overloaded { reason: "too many passwords are being checked" };
 
 /// What is to change of a user; what is absent stays.
 #[derive(Clone, Default)]
@@ -40,16 +41,16 @@ pub struct UserPatch {
     /// Whether no credential of the user is accepted.
     pub disabled: Option<bool>,
     /// A new password leaves the user's API keys valid.
-    pub keeps_api_keys: bool,
+    pub keep_api_keys: bool,
     /// New quotas.
     pub quotas: Option<QuotaChange>,
 }
 
 /// What a new user is from its first moment on.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UserStanding {
+pub(crate) enum InitialRole {
     /// A user, and nothing else.
-    Plain,
+    Regular,
     /// It becomes the first administrator, if the cluster has none.
     Trusted,
     Admin,
@@ -66,46 +67,46 @@ impl Access {
     /// an administrator is configured.
     ///
     /// # Errors
-    /// `RegistrationClosed`, `RateLimited` by address, `Invalid`, `NameTaken`, `Overloaded`,
+    /// `RegistrationClosed`, `RateLimited` by address, `Invalid`, `AlreadyExists`, `Overloaded`,
     /// `NotEnoughReplicas`.
     pub async fn register(
         &self,
-        by: Option<&Caller>,
+        caller: Option<&Caller>,
         origin: impl Into<RequestOrigin>,
         name: &str,
         password: &str,
     ) -> BrokerResult<Entry<User>> {
-        self.register_with(None, by, origin.into(), name, password).await
+        self.register_with(None, caller, origin.into(), name, password).await
     }
 
     /// [`Self::register`]; with the setup token, the first administrator registers from anywhere.
     ///
     /// # Errors
-    /// As [`Self::register`], and `SetupTokenRefused`.
+    /// As [`Self::register`], and `SetupTokenRejected`.
     pub async fn register_with(
         &self,
         setup_token: Option<&str>,
-        by: Option<&Caller>,
+        caller: Option<&Caller>,
         origin: RequestOrigin,
         name: &str,
         password: &str,
     ) -> BrokerResult<Entry<User>> {
-        let registered = self.try_register(setup_token, by, &origin, name, password).await;
-        if let Err(refusal) = &registered {
-            note_refused("register", name, refusal, &origin);
+        let result = self.try_register(setup_token, caller, &origin, name, password).await;
+        if let Err(error) = &result {
+            log_rejection("register", name, error, &origin);
         }
-        registered
+        result
     }
 
     async fn try_register(
         &self,
         setup_token: Option<&str>,
-        by: Option<&Caller>,
+        caller: Option<&Caller>,
         origin: &RequestOrigin,
         name: &str,
         password: &str,
     ) -> BrokerResult<Entry<User>> {
-        let by_admin = by.is_some_and(|by| self.is_admin(by));
+        let is_admin = caller.is_some_and(|caller| self.is_admin(caller));
         let is_open = match self.settings.registration {
             RegistrationPolicy::Auto => origin.is_local,
             RegistrationPolicy::Open => true,
@@ -113,34 +114,35 @@ impl Access {
         };
         match setup_token {
             Some(token) => self.check_setup_token(token).await?,
-            None if is_open || by_admin => {}
-            None => return Err(Refusal::RegistrationClosed),
+            None if is_open || is_admin => {}
+            None => return Err(BrokerError::RegistrationClosed),
         }
-        let name = new_user(name, password)?;
-        if !by_admin {
-            self.registrations.take(&network_of(origin.address), self.clock.boottime_ms())?;
+        let name = validate_new_user(name, password)?;
+        if !is_admin {
+            self.registration_rate
+                .acquire(&network_of(origin.address), self.clock.boottime_ms())?;
         }
         let is_trusted = setup_token.is_some() || origin.is_local;
-        let standing = if is_trusted { UserStanding::Trusted } else { UserStanding::Plain };
-        self.create_user(&name, password, standing, origin.address).await?;
-        let actor = by.map_or(name.as_str(), |by| by.name.as_str());
+        let role = if is_trusted { InitialRole::Trusted } else { InitialRole::Regular };
+        self.create_user(&name, password, role, origin.address).await?;
+        let actor = caller.map_or(name.as_str(), |caller| caller.name.as_str());
         let object = ("user", name.as_str());
-        Act { event: "register", actor, object, outcome: OK, detail: "" }.note(origin);
+        AuditEntry { event: "register", actor, object, outcome: OK, detail: "" }.log(origin);
         self.appoint_first_admin().await?;
-        if !is_open && !by_admin {
+        if !is_open && !is_admin {
             self.remove_unless_first(&name).await?;
         }
-        let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
-        entry(&name, record)
+        let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
+        user_entry(&name, record)
     }
 
     /// A user, for itself or an administrator; `me` is the caller.
     ///
     /// # Errors
     /// `Forbidden` for others, whether or not the user exists; `Invalid`, `UserNotFound`.
-    pub async fn get_user(&self, by: &Caller, name: &str) -> BrokerResult<Entry<User>> {
-        let (name, record) = self.user_for(by, name, None).await?;
-        entry(&name, record)
+    pub async fn get_user(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<User>> {
+        let (name, record) = self.resolve_user(caller, name, None).await?;
+        user_entry(&name, record)
     }
 
     /// All users whose names begin with `prefix`, in the order of names, for administrators.
@@ -149,25 +151,26 @@ impl Access {
     /// `Forbidden`, `Invalid`.
     pub async fn list_users(
         &self,
-        by: &Caller,
+        caller: &Caller,
         prefix: &str,
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<Entry<User>>> {
-        self.confirm_admin(by).await?;
+        self.confirm_admin(caller).await?;
         let limit = page_limit(limit)?;
         let parts: [&[u8]; 2] = [b"users", prefix.as_bytes()];
-        let list = List::new(&parts);
-        let after = list.after(&self.keys, cursor)?;
-        let all = |_: &RecordKey, _: &Record| true;
+        let paginator = Paginator::new(&parts);
+        let after = paginator.decode_cursor(&self.keys, cursor)?;
+        let accept_all = |_: &RecordKey, _: &Record| true;
         let prefix = prefix.as_bytes();
-        let found = self.catalog.page(Kind::User, prefix, after.as_deref(), limit + 1, &all);
-        let entries = found.into_iter().filter_map(|(key, record)| {
+        let records =
+            self.catalog.page(Kind::User, prefix, after.as_deref(), limit + 1, &accept_all);
+        let entries = records.into_iter().filter_map(|(key, record)| {
             let name = UserName::parse(std::str::from_utf8(&key.name).ok()?).ok()?;
-            entry(&name, record).ok()
+            user_entry(&name, record).ok()
         });
         let name = |entry: &Entry<User>| entry.name.clone().into_bytes();
-        Ok(list.page(&self.keys, entries.collect(), limit, name))
+        Ok(paginator.page(&self.keys, entries.collect(), limit, name))
     }
 
     /// Changes a user. A user may change its own password, knowing the old one; an administrator
@@ -179,111 +182,115 @@ impl Access {
     /// `PreconditionFailed`, `RateLimited`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn update_user(
         &self,
-        by: &Caller,
+        caller: &Caller,
         name: &str,
         patch: UserPatch,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<User>> {
         if patch.admin.is_some() || patch.disabled.is_some() || patch.quotas.is_some() {
-            self.confirm_admin(by).await?;
+            self.confirm_admin(caller).await?;
         }
-        let (name, record) = self.user_for(by, name, if_match).await?;
-        let id = record.user().ok_or(Refusal::UserNotFound)?.id;
-        let known_version = self.check_current(by, &name, &record, &patch).await?;
+        let (name, record) = self.resolve_user(caller, name, if_match).await?;
+        let id = record.user().ok_or(BrokerError::UserNotFound)?.id;
+        let known_version = self.check_password_change(caller, &name, &record, &patch).await?;
         let password = match &patch.password {
-            Some(password) => Some(self.hash(password, by.origin.address).await?),
+            Some(password) => Some(self.hash_password(password, caller.origin.address).await?),
             None => None,
         };
         // Only these changes can remove an administrator: a mere change of the password needs no lock.
-        let _admins = match patch.admin.is_some() || patch.disabled.is_some() {
-            true => Some(self.admins.lock().await),
+        let _guard = match patch.admin.is_some() || patch.disabled.is_some() {
+            true => Some(self.admin_lock.lock().await),
             false => None,
         };
-        let (mut ends_sessions, mut changed, mut before) = (false, false, None);
+        let (mut revokes_sessions, mut is_changed, mut before) = (false, false, None);
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, user) = live_user(latest)?;
             check_if_match(if_match, latest)?;
             // Hashing took a while: the name may be another user's by now, and the caller no administrator.
             if user.id != id {
-                return Err(Refusal::UserNotFound);
+                return Err(BrokerError::UserNotFound);
             }
-            if by.user != id {
-                self.require_admin(by)?;
+            if caller.user != id {
+                self.require_admin(caller)?;
             }
             if known_version.is_some_and(|version| version != user.password_version) {
                 return Err(wrong_password());
             }
-            let mut next = self.patched(user, &patch, password.as_deref())?;
-            ends_sessions = password.is_some() || (next.disabled && !user.disabled);
-            changed = next != *user;
+            let mut next = self.apply_patch(user, &patch, password.as_deref())?;
+            revokes_sessions = password.is_some() || (next.disabled && !user.disabled);
+            is_changed = next != *user;
             before = Some(user.clone());
-            if !changed {
+            if !is_changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
-            if ends_sessions {
+            if revokes_sessions {
                 next.sessions_epoch += 1;
-                next.spared = self.session_to_spare(by, user).filter(|_| !next.disabled);
+                next.exempt_session = self.session_to_keep(caller, user).filter(|_| !next.disabled);
             }
             let next = User { updated_ms: self.clock.wall_ms(), ..next };
-            Ok(Step::Write(live(latest.generation, next)))
+            Ok(Step::Write(user_draft(latest.generation, next)))
         };
-        let record = self.records.alter(&user_key(&name), rule).await?;
+        let record = self.records.update(&user_key(&name), rule).await?;
         if let Some(before) = &before {
-            self.keep_an_admin(&user_key(&name), before, &record).await?;
+            self.ensure_admin_remains(&user_key(&name), before, &record).await?;
         }
-        if changed {
-            note_update(by, &name, &patch);
+        if is_changed {
+            audit_update(caller, &name, &patch);
         }
-        if ends_sessions && let Some(user) = record.user() {
-            self.clear_ended(user).await;
+        if revokes_sessions && let Some(user) = record.user() {
+            self.free_revoked_credentials(user).await;
         }
-        entry(&name, record)
+        user_entry(&name, record)
     }
 
     /// Frees the records of the sessions and API keys that a change of their user has ended.
-    async fn clear_ended(&self, user: &User) {
-        let is_ended = |record: &Record| {
-            record.session().is_some_and(|session| !user.keeps(session))
-                || record.api_key().is_some_and(|key| !user.keeps_key(key))
+    async fn free_revoked_credentials(&self, user: &User) {
+        let is_revoked = |record: &Record| {
+            record.session().is_some_and(|session| !user.is_session_valid(session))
+                || record.api_key().is_some_and(|key| !user.is_key_valid(key))
         };
-        let all =
+        let credentials =
             self.catalog.sessions_of(user.id).into_iter().chain(self.catalog.api_keys_of(user.id));
-        self.clear_away(all.filter(|(_, it)| is_ended(it)).map(|(key, _)| key).collect()).await;
+        self.free_best_effort(
+            credentials.filter(|(_, it)| is_revoked(it)).map(|(key, _)| key).collect(),
+        )
+        .await;
     }
 
     /// Frees the records of a deleted user's sessions and API keys.
-    pub(crate) async fn clear_credentials(&self, user: UserId) {
-        let all = self.catalog.sessions_of(user).into_iter().chain(self.catalog.api_keys_of(user));
-        self.clear_away(all.map(|(key, _)| key).collect()).await;
+    pub(crate) async fn free_credentials(&self, user: UserId) {
+        let credentials =
+            self.catalog.sessions_of(user).into_iter().chain(self.catalog.api_keys_of(user));
+        self.free_best_effort(credentials.map(|(key, _)| key).collect()).await;
     }
 
     /// Frees the records of credentials that are no longer accepted. That takes long while a node is away
     /// [R42]: what is not done in time is swept later, or freed when the user has too many sessions.
-    async fn clear_away(&self, keys: Vec<RecordKey>) {
-        if !matches!(timeout(CLEARING_TIME, self.records.free_all(keys)).await, Ok(Ok(_))) {
+    async fn free_best_effort(&self, keys: Vec<RecordKey>) {
+        if !matches!(timeout(CLEANUP_TIMEOUT, self.records.free_all(keys)).await, Ok(Ok(_))) {
             tracing::debug!("records of ended credentials are left to be swept");
         }
     }
 
     /// The user named in the path, if it has the version `if_match` and the caller may see and change it:
     /// itself, or any user for an administrator.
-    pub(crate) async fn user_for(
+    pub(crate) async fn resolve_user(
         &self,
-        by: &Caller,
+        caller: &Caller,
         name: &str,
         if_match: Option<&str>,
     ) -> BrokerResult<(UserName, Arc<Record>)> {
-        let name = if name == "me" { by.name.clone() } else { user_in_path(name)? };
-        if name != by.name {
-            self.confirm_admin(by).await?;
+        let name = if name == "me" { caller.name.clone() } else { parse_user_name(name)? };
+        if name != caller.name {
+            self.confirm_admin(caller).await?;
         }
-        let judge = || {
+        let check = || {
             // The caller may have been deleted since it was authenticated, and its name taken by another user.
-            self.catalog.user_by_id(by.user).ok_or(Refusal::Unauthenticated)?;
-            let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
+            self.catalog.user_by_id(caller.user).ok_or(BrokerError::Unauthenticated)?;
+            let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
             check_if_match(if_match, &record).map(|()| record)
         };
-        let record = self.records.look_up(&[user_key(&name)], judge).await?;
+        let record = self.records.look_up(&[user_key(&name)], check).await?;
         Ok((name, record))
     }
 
@@ -291,13 +298,13 @@ impl Access {
         &self,
         name: &UserName,
         password: &str,
-        standing: UserStanding,
+        role: InitialRole,
         address: IpAddr,
     ) -> BrokerResult<()> {
         let key = user_key(name);
         let require_free = |latest: Option<&Arc<Record>>| match latest {
             Some(record) if record.state != RecordState::Free => {
-                Err(Refusal::NameTaken { what: "user" })
+                Err(BrokerError::AlreadyExists { kind: "user" })
             }
             _ => Ok(()),
         };
@@ -305,7 +312,7 @@ impl Access {
         self.records
             .look_up(from_ref(&key), || require_free(self.catalog.get(&key).as_ref()))
             .await?;
-        let password = self.hash(password, address).await?;
+        let password = self.hash_password(password, address).await?;
         let rng = &*self.rng;
         let (id, now_ms) = (UserId::random(rng), self.clock.wall_ms());
         let rule = |latest: Option<&Arc<Record>>| {
@@ -314,54 +321,59 @@ impl Access {
                 id,
                 password: password.clone(),
                 password_version: 1,
-                admin: standing == UserStanding::Admin,
+                admin: role == InitialRole::Admin,
                 disabled: false,
                 created_ms: now_ms,
                 updated_ms: now_ms,
                 sessions_epoch: 0,
-                spared: None,
+                exempt_session: None,
                 keys_epoch: 0,
-                is_trusted: standing != UserStanding::Plain,
+                is_trusted: role != InitialRole::Regular,
                 quotas: Quotas::default(),
             };
-            Ok(Step::Write(live(Generation::random(rng), user)))
+            Ok(Step::Write(user_draft(Generation::random(rng), user)))
         };
-        self.records.alter(&key, rule).await.map(|_| ())
+        self.records.update(&key, rule).await.map(|_| ())
     }
 
     /// Checks the new password in the patch, and the current one if users change their own. Answers the
     /// version of the password that the current one matched.
-    async fn check_current(
+    async fn check_password_change(
         &self,
-        by: &Caller,
+        caller: &Caller,
         name: &UserName,
         record: &Record,
         patch: &UserPatch,
     ) -> BrokerResult<Option<u64>> {
         let Some(password) = &patch.password else { return Ok(None) };
-        check_password_rule(name.as_str(), password)
-            .map_err(|fault| Refusal::Invalid(vec![fault]))?;
-        let user = record.user().ok_or(Refusal::UserNotFound)?;
-        if user.id != by.user {
+        validate_password(name.as_str(), password)
+            .map_err(|violation| BrokerError::Invalid(vec![violation]))?;
+        let user = record.user().ok_or(BrokerError::UserNotFound)?;
+        if user.id != caller.user {
             return Ok(None);
         }
         let Some(current) = &patch.current_password else {
             let message = "changing the own password needs the current one";
-            return Err(Refusal::invalid("current_password", "required", message));
+            return Err(BrokerError::invalid("current_password", "required", message));
         };
-        match self.check_password(name.as_str(), current, &by.origin, "set_password").await {
+        match self.check_password(name.as_str(), current, &caller.origin, "set_password").await {
             Ok(_) => Ok(Some(user.password_version)),
-            Err(Refusal::BadCredentials) => Err(wrong_password()),
-            Err(refusal) => Err(refusal),
+            Err(BrokerError::BadCredentials) => Err(wrong_password()),
+            Err(error) => Err(error),
         }
     }
 
-    async fn hash(&self, password: &str, address: IpAddr) -> BrokerResult<String> {
-        let _turn = self.hashing.take(address).await?;
+    async fn hash_password(&self, password: &str, address: IpAddr) -> BrokerResult<String> {
+        let _permit = self.hash_limiter.acquire(address).await?;
         self.passwords.hash(password).await.map_err(|_| HASHERS_BUSY)
     }
 
-    fn patched(&self, user: &User, patch: &UserPatch, hash: Option<&str>) -> BrokerResult<User> {
+    fn apply_patch(
+        &self,
+        user: &User,
+        patch: &UserPatch,
+        hash: Option<&str>,
+    ) -> BrokerResult<User> {
         let mut next = user.clone();
         next.admin = patch.admin.unwrap_or(user.admin);
         next.disabled = patch.disabled.unwrap_or(user.disabled);
@@ -369,9 +381,9 @@ impl Access {
             hash.clone_into(&mut next.password);
             next.password_version += 1;
             // Whoever knew the old password may have made a key.
-            next.keys_epoch += u64::from(!patch.keeps_api_keys);
+            next.keys_epoch += u64::from(!patch.keep_api_keys);
         }
-        next.quotas = patch.quotas.map_or(user.quotas, |change| change.over(user.quotas));
+        next.quotas = patch.quotas.map_or(user.quotas, |change| change.apply_to(user.quotas));
         if !next.admin || next.disabled {
             self.require_another_admin(user)?;
         }
@@ -379,10 +391,10 @@ impl Access {
     }
 
     /// The session from which a user changes its own password, if it is still valid.
-    fn session_to_spare(&self, by: &Caller, user: &User) -> Option<SessionId> {
-        let Credential::Session { key, .. } = &by.credential else { return None };
+    fn session_to_keep(&self, caller: &Caller, user: &User) -> Option<SessionId> {
+        let Credential::Session { key, .. } = &caller.credential else { return None };
         let record = self.catalog.live(key)?;
-        record.session().filter(|session| user.keeps(session)).map(|session| session.id)
+        record.session().filter(|session| user.is_session_valid(session)).map(|session| session.id)
     }
 }
 
@@ -392,64 +404,69 @@ pub(crate) fn user_key(name: &UserName) -> RecordKey {
 }
 
 /// A user's name from the path.
-pub(crate) fn user_in_path(name: &str) -> BrokerResult<UserName> {
-    UserName::parse(name).map_err(|e| Refusal::invalid("path.username", "name", e.to_string()))
+pub(crate) fn parse_user_name(name: &str) -> BrokerResult<UserName> {
+    UserName::parse(name).map_err(|e| BrokerError::invalid("path.username", "name", e.to_string()))
 }
 
-pub(crate) fn live(generation: Generation, user: User) -> Draft {
+pub(crate) fn user_draft(generation: Generation, user: User) -> Draft {
     Draft { generation, state: RecordState::Live, value: Value::User(user) }
 }
 
 pub(crate) fn live_user(latest: Option<&Arc<Record>>) -> BrokerResult<(&Arc<Record>, &User)> {
-    let latest = latest.ok_or(Refusal::UserNotFound)?;
-    Ok((latest, latest.user().ok_or(Refusal::UserNotFound)?))
+    let latest = latest.ok_or(BrokerError::UserNotFound)?;
+    Ok((latest, latest.user().ok_or(BrokerError::UserNotFound)?))
 }
 
-fn entry(name: &UserName, record: Arc<Record>) -> BrokerResult<Entry<User>> {
-    let value = record.user().ok_or(Refusal::UserNotFound)?.clone();
+fn user_entry(name: &UserName, record: Arc<Record>) -> BrokerResult<Entry<User>> {
+    let value = record.user().ok_or(BrokerError::UserNotFound)?.clone();
     Ok(Entry { name: name.to_string(), record, value })
 }
 
 /// Notes what an update changed, each kind of change by its own name.
-fn note_update(by: &Caller, name: &UserName, patch: &UserPatch) {
+fn audit_update(caller: &Caller, name: &UserName, patch: &UserPatch) {
     let object = ("user", name.as_str());
     if patch.password.is_some() {
-        by.note("set_password", object, "");
+        caller.audit("set_password", object, "");
     }
-    let flag = |what: &str, given: Option<bool>| given.map(|yes| format!("{what}={yes}"));
+    let format_flag = |key: &str, value: Option<bool>| value.map(|value| format!("{key}={value}"));
     let flags = [
-        flag("admin", patch.admin),
-        flag("disabled", patch.disabled),
-        patch.quotas.map(|it| it.words()),
+        format_flag("admin", patch.admin),
+        format_flag("disabled", patch.disabled),
+        patch.quotas.map(|it| it.audit_detail()),
     ];
     let flags = flags.into_iter().flatten().collect::<Vec<_>>().join(" ");
     if !flags.is_empty() {
-        by.note("update_user", object, &flags);
+        caller.audit("update_user", object, &flags);
     }
 }
 
-fn wrong_password() -> Refusal {
-    Refusal::invalid("current_password", "wrong", "this is not the current password")
+fn wrong_password() -> BrokerError {
+    BrokerError::invalid("current_password", "wrong", "this is not the current password")
 }
 
-pub(crate) fn new_user(name: &str, password: &str) -> BrokerResult<UserName> {
+pub(crate) fn validate_new_user(name: &str, password: &str) -> BrokerResult<UserName> {
     let parsed = UserName::parse(name);
-    let bad_name = parsed.clone().err().map(|e| Fault::new("username", "name", e.to_string()));
-    let bad_password = check_password_rule(name, password).err();
+    let name_error =
+        parsed.clone().err().map(|e| FieldViolation::new("username", "name", e.to_string()));
+    let password_error = validate_password(name, password).err();
     match parsed {
-        Ok(name) if bad_password.is_none() => Ok(name),
-        _ => Err(Refusal::Invalid(bad_name.into_iter().chain(bad_password).collect())),
+        Ok(name) if password_error.is_none() => Ok(name),
+        _ => Err(BrokerError::Invalid(name_error.into_iter().chain(password_error).collect())),
     }
 }
 
-fn check_password_rule(name: &str, password: &str) -> Result<(), Fault> {
-    let (least, most) = PASSWORD_CHARS;
-    if !(least..=most).contains(&password.chars().count()) {
-        let message = format!("a password has {least} to {most} characters");
-        return Err(Fault::new("password", "length", message));
+fn validate_password(name: &str, password: &str) -> Result<(), FieldViolation> {
+    let (min, max) = PASSWORD_CHARS;
+    if !(min..=max).contains(&password.chars().count()) {
+        let message = format!("a password has {min} to {max} characters");
+        return Err(FieldViolation::new("password", "length", message));
     }
     if password == name {
-        return Err(Fault::new("password", "same-as-name", "the password is not the name"));
+        return Err(FieldViolation::new(
+            "password",
+            "same-as-name",
+            "the password is not the name",
+        ));
     }
     Ok(())
 }

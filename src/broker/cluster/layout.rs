@@ -1,43 +1,43 @@
 //! The layout: which node replicates what, and how an operator changes it.
 
 use super::ClusterControl;
-use super::layout_changes::AMEND_TRIES;
-use crate::refusal::Outcome;
-use crate::{BrokerResult, Caller, Refusal};
+use super::layout_changes::UPDATE_ATTEMPTS_MAX;
+use crate::error::Outcome;
+use crate::{BrokerError, BrokerResult, Caller};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tertulia_base::ids::{Generation, NodeId};
-use tertulia_base::limits::HOMES;
-use tertulia_metadata::layouts::InForce;
+use tertulia_base::limits::ACCEPTORS;
+use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_metadata::{ChangeError, Draft};
 use tertulia_net::membership::Members;
 use tertulia_protocol::layout::changes::{
-    ChangeKind, ChangePhase, LayoutOrder, LayoutTransition, Unfit,
+    ChangeKind, ChangePhase, InvalidChange, LayoutCommand, LayoutTransition,
 };
 use tertulia_protocol::layout::placement::Placement;
-use tertulia_protocol::layout::seats::Seats;
+use tertulia_protocol::layout::versions::Layout;
 use tertulia_protocol::layout::view::View;
-use tertulia_protocol::quorum::covers;
+use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::record::{Kind as RecordKind, RecordKey, RecordState, Value};
 
 /// How long it may take until this node hears of one that was just started.
-const HEARSAY_TIME: Duration = Duration::from_secs(8);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Queues and topics at risk that an answer names.
-pub const AT_RISK_NAMED: usize = 100;
+pub const AT_RISK_NAMES_MAX: usize = 100;
 
 /// The generation of the layout's record, which is created only once.
-pub(crate) const ONCE: Generation = Generation([0; 16]);
+pub(crate) const LAYOUT_GENERATION: Generation = Generation([0; 16]);
 
 /// An order, and how it is meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ordered {
+pub struct ChangeRequest {
     /// What is to be done.
-    pub order: LayoutOrder,
+    pub command: LayoutCommand,
     /// Data that only the leaving node has may be given up.
-    pub accepts_loss: bool,
+    pub accept_loss: bool,
     /// Only report what would happen.
-    pub is_dry: bool,
+    pub is_dry_run: bool,
 }
 
 /// A change of the layout.
@@ -71,7 +71,7 @@ pub struct ChangeState {
 pub struct AtRisk {
     /// How many.
     pub count: u64,
-    /// The first of them by name, like `queues/orders`: at most [`AT_RISK_NAMED`].
+    /// The first of them by name, like `queues/orders`: at most [`AT_RISK_NAMES_MAX`].
     pub names: Vec<String>,
 }
 
@@ -79,7 +79,7 @@ impl AtRisk {
     fn new(mut names: Vec<String>) -> Self {
         names.sort_unstable();
         let count = names.len() as u64;
-        names.truncate(AT_RISK_NAMED);
+        names.truncate(AT_RISK_NAMES_MAX);
         Self { count, names }
     }
 }
@@ -88,7 +88,7 @@ impl AtRisk {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayoutState {
     /// The version in force.
-    pub seats: Seats,
+    pub layout: Layout,
     /// The change under way.
     pub change: Option<ChangeState>,
 }
@@ -98,198 +98,220 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `Forbidden`.
-    pub async fn layout(&self, by: &Caller) -> BrokerResult<LayoutState> {
-        self.access.confirm_admin(by).await?;
-        let now = self.coordinator.layouts().now();
-        let change = now.seats.change.as_ref();
-        let layout = (&now.seats, &*now.placement);
-        let change = change.map(|change| self.state_of_change(layout, change, change.order));
-        Ok(LayoutState { seats: now.seats.clone(), change })
+    pub async fn layout(&self, caller: &Caller) -> BrokerResult<LayoutState> {
+        self.access.confirm_admin(caller).await?;
+        let active = self.coordinator.layouts().current();
+        let change = active.layout.change.as_ref();
+        let current = (&active.layout, &*active.placement);
+        let change = change.map(|change| self.change_state(current, change, change.command));
+        Ok(LayoutState { layout: active.layout.clone(), change })
     }
 
     /// Orders a change of the layout, for administrators. Nodes that have to keep more than before copy it
     /// by themselves; once all have, the layout is as ordered. Doing it again changes nothing.
     ///
     /// # Errors
-    /// `Forbidden`, `Invalid`, `LayoutChanged`, `WouldLoseData`, `NotEnoughReplicas`.
-    pub async fn change_layout(&self, by: &Caller, ordered: Ordered) -> BrokerResult<ChangeState> {
-        self.access.confirm_admin(by).await?;
-        let (state, is_new) = self.order_layout(ordered).await?;
-        let Ordered { order, accepts_loss, .. } = ordered;
+    /// `Forbidden`, `Invalid`, `LayoutChangeInProgress`, `WouldLoseData`, `NotEnoughReplicas`.
+    pub async fn change_layout(
+        &self,
+        caller: &Caller,
+        request: ChangeRequest,
+    ) -> BrokerResult<ChangeState> {
+        self.access.confirm_admin(caller).await?;
+        let (state, is_new) = self.submit_change(request).await?;
+        let ChangeRequest { command, accept_loss, .. } = request;
         if is_new {
-            let mut detail = format!("{:?}", order.kind()).to_lowercase();
-            if let LayoutOrder::Replace { new, .. } = order {
+            let mut detail = format!("{:?}", command.kind()).to_lowercase();
+            if let LayoutCommand::Replace { new, .. } = command {
                 detail += &format!(" by {new}");
             }
-            if accepts_loss {
+            if accept_loss {
                 detail += ", what only it had is given up";
             }
-            by.note("change_layout", ("node", &order.node().to_string()), &detail);
+            caller.audit("change_layout", ("node", &command.node().to_string()), &detail);
         }
         Ok(state)
     }
 
     /// Orders a change of the layout without checking rights. Returns also whether something has changed.
-    pub(crate) async fn order_layout(&self, ordered: Ordered) -> BrokerResult<(ChangeState, bool)> {
-        for _ in 0..AMEND_TRIES {
-            if let Some(done) = self.try_to_order(ordered).await? {
-                return Ok(done);
+    pub(crate) async fn submit_change(
+        &self,
+        request: ChangeRequest,
+    ) -> BrokerResult<(ChangeState, bool)> {
+        for _ in 0..UPDATE_ATTEMPTS_MAX {
+            if let Some(outcome) = self.try_submit_change(request).await? {
+                return Ok(outcome);
             }
         }
-        Err(Refusal::LayoutChanged)
+        Err(BrokerError::LayoutChangeInProgress)
     }
 
     /// `None`: the layout changed meanwhile, for example because a member has finished copying. The order
     /// has to be checked again by the new layout.
-    async fn try_to_order(&self, ordered: Ordered) -> BrokerResult<Option<(ChangeState, bool)>> {
-        let Ordered { order, accepts_loss, is_dry } = ordered;
+    async fn try_submit_change(
+        &self,
+        request: ChangeRequest,
+    ) -> BrokerResult<Option<(ChangeState, bool)>> {
+        let ChangeRequest { command, accept_loss, is_dry_run } = request;
         let key = RecordKey::layout();
-        self.registers.confirm(&key).await.map_err(|error| refused(&error))?;
+        self.registers.confirm(&key).await.map_err(|error| map_layout_error(&error))?;
         // Read before the layout, so that any later change of the layout makes this order a conflict.
         let version = self.catalog.get(&key).map_or(0, |record| record.version);
-        let now = self.coordinator.layouts().now();
-        let order = self.located(order);
-        // With `accepts_loss`, data that the node had only together with other leaving members that do not
+        let active = self.coordinator.layouts().current();
+        let command = self.with_zone(command);
+        // With `accept_loss`, data that the node had only together with other leaving members that do not
         // answer is given up. Data that one of those had alone needs an order about that member.
-        let has_all = |node| self.at_risk(&now.placement, &[node].into()).is_empty();
-        let is_gone = |node| !self.coordinator.is_up(node) && has_all(node);
-        let is_lost = |node| accepts_loss && (node == order.node() || is_gone(node));
-        let next = now.seats.ordered(order, is_lost).map_err(|why| unfit(order, why))?;
+        let is_redundant = |node| self.at_risk(&active.placement, &[node].into()).is_empty();
+        let is_expendable = |node| !self.coordinator.is_up(node) && is_redundant(node);
+        let is_lost = |node| accept_loss && (node == command.node() || is_expendable(node));
+        let next = active
+            .layout
+            .apply(command, is_lost)
+            .map_err(|error| map_invalid_change(command, error))?;
         let placement = Placement::new(&next);
         let state = match &next.change {
-            Some(change) => self.state_of_change((&next, &placement), change, order),
-            None => done(&next, order),
+            Some(change) => self.change_state((&next, &placement), change, command),
+            None => completed_state(&next, command),
         };
-        if next.version == now.seats.version {
+        if next.version == active.layout.version {
             return Ok(Some((state, false)));
         }
-        self.check_nodes(&now.seats, order).await?;
-        if self.located(order) != order {
+        self.check_nodes(&active.layout, command).await?;
+        if self.with_zone(command) != command {
             // The newcomer's zone became known only now.
             return Ok(None);
         }
-        self.check_loss(&now, (&next, &placement), order)?;
-        if is_dry {
+        self.check_loss(&active, (&next, &placement), command)?;
+        if is_dry_run {
             return Ok(Some((state, false)));
         }
-        let draft =
-            Draft { generation: ONCE, state: RecordState::Live, value: Value::Layout(next) };
+        let draft = Draft {
+            generation: LAYOUT_GENERATION,
+            state: RecordState::Live,
+            value: Value::Layout(next),
+        };
         match self.registers.change(key, version, draft).await {
             Ok(_) => Ok(Some((state, true))),
             Err(ChangeError::Conflict(_)) => Ok(None),
-            Err(error) => Err(refused(&error)),
+            Err(error) => Err(map_layout_error(&error)),
         }
     }
 
     /// The order with the zone of the newcomer, if that has announced one.
-    fn located(&self, order: LayoutOrder) -> LayoutOrder {
+    fn with_zone(&self, command: LayoutCommand) -> LayoutCommand {
         let members = self.cluster.members.borrow();
-        let of = |node: NodeId| members.get(&node).and_then(|member| member.zone);
-        match order {
-            LayoutOrder::Replace { old, new, .. } => {
-                LayoutOrder::Replace { old, new, zone: of(new) }
+        let zone_of = |node: NodeId| members.get(&node).and_then(|member| member.zone);
+        match command {
+            LayoutCommand::Replace { old, new, .. } => {
+                LayoutCommand::Replace { old, new, zone: zone_of(new) }
             }
-            LayoutOrder::Join { node, weight, .. } => {
-                LayoutOrder::Join { node, weight, zone: of(node) }
+            LayoutCommand::Join { node, weight, .. } => {
+                LayoutCommand::Join { node, weight, zone: zone_of(node) }
             }
-            _ => order,
+            _ => command,
         }
     }
 
     /// Refuses an order that would lose data, unless the loss is accepted.
     fn check_loss(
         &self,
-        now: &InForce,
-        (next, placement): (&Seats, &Placement),
-        order: LayoutOrder,
+        active: &ActiveLayout,
+        (next, placement): (&Layout, &Placement),
+        command: LayoutCommand,
     ) -> BrokerResult<()> {
         let Some(change) = &next.change else { return Ok(()) };
-        let is_away = |node: &NodeId| !self.coordinator.is_up(*node);
-        let risked_by = |gone: BTreeSet<NodeId>| self.at_risk(placement, &gone);
-        let mut at_risk = risked_by(next.leavers().filter(is_away).collect());
+        let is_offline = |node: &NodeId| !self.coordinator.is_up(*node);
+        let at_risk_without = |lost_nodes: BTreeSet<NodeId>| self.at_risk(placement, &lost_nodes);
+        let mut at_risk = at_risk_without(next.leaving_nodes().filter(is_offline).collect());
         // What earlier orders put at risk does not count here, nor what is given up already.
-        let known = risked_by(now.seats.leavers().filter(is_away).collect());
-        let given_up = risked_by(change.lost.clone());
-        at_risk.retain(|stream| !known.contains(stream) && !given_up.contains(stream));
+        let already_at_risk =
+            at_risk_without(active.layout.leaving_nodes().filter(is_offline).collect());
+        let accepted = at_risk_without(change.lost.clone());
+        at_risk.retain(|stream| !already_at_risk.contains(stream) && !accepted.contains(stream));
         if !at_risk.is_empty() {
-            return Err(Refusal::WouldLoseData(AtRisk::new(at_risk.into_iter().collect())));
+            return Err(BrokerError::WouldLoseData(AtRisk::new(at_risk.into_iter().collect())));
         }
-        let rest = |node: &NodeId| next.is_put_to_rest(*node);
-        if order.kind() == ChangeKind::Rest
-            && !self.at_risk(placement, &next.members().filter(rest).collect()).is_empty()
+        let is_excluded = |node: &NodeId| next.may_rejoin(*node);
+        if command.kind() == ChangeKind::Exclude
+            && !self.at_risk(placement, &next.member_ids().filter(is_excluded).collect()).is_empty()
         {
-            let why =
+            let message =
                 "the other replicas may lack messages that only this node has; it cannot rest";
-            return Err(Refusal::invalid("node", "only_copies", why));
+            return Err(BrokerError::invalid("node", "only_copies", message));
         }
         Ok(())
     }
 
     /// The queues and topics of which some majority is entirely among these nodes: only they may have the
     /// latest data.
-    fn at_risk(&self, placement: &Placement, gone: &BTreeSet<NodeId>) -> BTreeSet<String> {
-        if gone.is_empty() {
+    fn at_risk(&self, placement: &Placement, lost_nodes: &BTreeSet<NodeId>) -> BTreeSet<String> {
+        if lost_nodes.is_empty() {
             return BTreeSet::new();
         }
-        let is_at_risk = |(stream, wanted): &(Generation, usize)| {
-            let before = placement.view_of(*stream, *wanted).before();
-            let left = before.replicas().into_iter().filter(|node| !gone.contains(node)).collect();
-            !covers(&before, &left)
+        let is_at_risk = |(stream, factor): &(Generation, usize)| {
+            let old_view = placement.view_of(*stream, *factor).old_set_only();
+            let remaining =
+                old_view.replicas().into_iter().filter(|node| !lost_nodes.contains(node)).collect();
+            !is_read_quorum(&old_view, &remaining)
         };
-        let all = self.catalog.copies_wanted().into_iter().filter(is_at_risk);
+        let streams = self.catalog.replication_factors().into_iter().filter(is_at_risk);
         let name = |(stream, _)| {
             let (key, _) = self.catalog.stream_by_generation(stream)?;
             let kind = if key.kind == RecordKind::Topic { "topics" } else { "queues" };
             Some(format!("{kind}/{}", String::from_utf8_lossy(&key.name)))
         };
-        let mut at_risk: BTreeSet<String> = all.filter_map(name).collect();
-        let is_lacking = |view: View| {
-            let homes = view.before();
-            let left = homes.replicas().into_iter().filter(|node| !gone.contains(node)).collect();
-            !covers(&homes, &left)
+        let mut at_risk: BTreeSet<String> = streams.filter_map(name).collect();
+        let lacks_quorum = |view: View| {
+            let acceptors = view.old_set_only();
+            let remaining = acceptors
+                .replicas()
+                .into_iter()
+                .filter(|node| !lost_nodes.contains(node))
+                .collect();
+            !is_read_quorum(&acceptors, &remaining)
         };
-        if placement.homes().any(is_lacking) {
+        if placement.acceptors().any(lacks_quorum) {
             at_risk.insert("users and names".to_owned());
         }
         at_risk
     }
 
-    /// Refuses a newcomer that this node does not hear of within [`HEARSAY_TIME`], as its id is probably
+    /// Refuses a newcomer that this node does not hear of within [`DISCOVERY_TIMEOUT`], as its id is probably
     /// wrong. Refuses to drain a node that does not answer, and to put one to rest that does.
-    async fn check_nodes(&self, seats: &Seats, order: LayoutOrder) -> BrokerResult<()> {
-        if let LayoutOrder::Drain(node) = order
-            && seats.has(node)
+    async fn check_nodes(&self, layout: &Layout, command: LayoutCommand) -> BrokerResult<()> {
+        if let LayoutCommand::Drain(node) = command
+            && layout.is_member(node)
             && !self.coordinator.is_up(node)
         {
-            let why =
+            let message =
                 "the node does not answer, and cannot hand anything over; `remove` gives it up";
-            return Err(Refusal::invalid("node", "away", why));
+            return Err(BrokerError::invalid("node", "away", message));
         }
-        if let LayoutOrder::Rest(node) = order
-            && !self.is_away(node)
+        if let LayoutCommand::Exclude(node) = command
+            && !self.is_offline(node)
         {
-            let why = "the node answers: it would only copy everything anew";
-            return Err(Refusal::invalid("node", "there", why));
+            let message = "the node answers: it would only copy everything anew";
+            return Err(BrokerError::invalid("node", "there", message));
         }
-        let newcomer = order.newcomer().filter(|node| !seats.involves(*node));
-        let Some(new) = newcomer else { return Ok(()) };
+        let new_node = command.joining_node().filter(|node| !layout.is_participant(*node));
+        let Some(node_id) = new_node else { return Ok(()) };
         let mut gossip = self.cluster.members.clone();
-        let is_there = |members: &Members| members.get(&new).is_some_and(|it| it.is_alive);
-        let heard = tokio::time::timeout(HEARSAY_TIME, gossip.wait_for(is_there)).await;
-        let field = field_of_newcomer(order);
-        let first = self.cluster.layout.id();
-        let is_elsewhere = |members: &Members| {
-            members.get(&new).and_then(|it| it.layout).is_some_and(|theirs| theirs != first)
+        let is_alive = |members: &Members| members.get(&node_id).is_some_and(|it| it.is_alive);
+        let discovered = tokio::time::timeout(DISCOVERY_TIMEOUT, gossip.wait_for(is_alive)).await;
+        let field = new_node_field(command);
+        let initial_id = self.cluster.initial_layout.id();
+        let is_foreign = |members: &Members| {
+            members.get(&node_id).and_then(|it| it.layout).is_some_and(|id| id != initial_id)
         };
-        match heard {
-            Ok(Ok(members)) if is_elsewhere(&members) => Err(Refusal::invalid(
+        match discovered {
+            Ok(Ok(members)) if is_foreign(&members) => Err(BrokerError::invalid(
                 field,
                 "elsewhere",
                 "the node is of a cluster of its own; start it again with an empty data folder and with \
                  cluster.seeds that name this one",
             )),
             Ok(Ok(_)) => Ok(()),
-            _ => Err(Refusal::invalid(
+            _ => Err(BrokerError::invalid(
                 field,
                 "unknown",
                 "no such node is in the cluster; start it, and see GET /v1/cluster for its id",
@@ -298,86 +320,88 @@ impl ClusterControl {
     }
 
     /// How many streams a node still has to copy, as it last reported.
-    fn streams_to_copy(&self, node: NodeId) -> u64 {
+    fn replicas_pending(&self, node: NodeId) -> u64 {
         if node == self.cluster.node {
-            return self.coordinator.ailments().streams_to_copy;
+            return self.coordinator.health().replicas_pending;
         }
-        self.cluster.members.borrow().get(&node).map_or(0, |it| it.ailments.streams_to_copy)
+        self.cluster.members.borrow().get(&node).map_or(0, |it| it.health.replicas_pending)
     }
 
     /// The leaving members that hold a change up: they do not answer, the others may lack their data, and that
     /// loss was not accepted. They may have seemed alive when they were ordered to leave.
-    fn awaited_leavers(&self, seats: &Seats, placement: &Placement) -> Vec<NodeId> {
-        let Some(change) = &seats.change else { return Vec::new() };
-        let away: BTreeSet<NodeId> =
-            seats.leavers().filter(|node| !self.coordinator.is_up(*node)).collect();
+    fn blocking_leavers(&self, layout: &Layout, placement: &Placement) -> Vec<NodeId> {
+        let Some(change) = &layout.change else { return Vec::new() };
+        let offline: BTreeSet<NodeId> =
+            layout.leaving_nodes().filter(|node| !self.coordinator.is_up(*node)).collect();
         let is_accepted =
-            self.at_risk(placement, &away).is_subset(&self.at_risk(placement, &change.lost));
-        away.difference(&change.lost).copied().filter(|_| !is_accepted).collect()
+            self.at_risk(placement, &offline).is_subset(&self.at_risk(placement, &change.lost));
+        offline.difference(&change.lost).copied().filter(|_| !is_accepted).collect()
     }
 
-    /// The state of a change. It may combine several orders; `order` is the one that was asked for.
-    fn state_of_change(
+    /// The state of a change. It may combine several orders; `command` is the one that was asked for.
+    fn change_state(
         &self,
-        (seats, placement): (&Seats, &Placement),
+        (layout, placement): (&Layout, &Placement),
         change: &LayoutTransition,
-        order: LayoutOrder,
+        command: LayoutCommand,
     ) -> ChangeState {
         let copiers = placement.copiers();
         let is_up = |node: &NodeId| self.coordinator.is_up(*node);
-        let goes = |node: &NodeId| !seats.stays(*node) || seats.is_put_to_rest(*node);
-        let going: BTreeSet<NodeId> = seats.members().filter(goes).collect();
-        let involved = seats.involved().into_iter().filter(|node| !going.contains(node));
-        let waiting_for = involved.filter_map(|node| match is_up(&node) {
+        let is_departing =
+            |node: &NodeId| !layout.is_target_member(*node) || layout.may_rejoin(*node);
+        let departing: BTreeSet<NodeId> = layout.member_ids().filter(is_departing).collect();
+        let participants =
+            layout.participants().into_iter().filter(|node| !departing.contains(node));
+        let waiting_for = participants.filter_map(|node| match is_up(&node) {
             false => Some(format!("node {node} does not answer")),
             true if copiers.contains(&node) && !change.copied.contains(&node) => {
-                let what = match change.phase {
+                let data = match change.phase {
                     ChangePhase::Copy => "what it is to keep",
                     ChangePhase::Joint => "what came meanwhile",
                 };
-                let left = match self.streams_to_copy(node) {
+                let remaining = match self.replicas_pending(node) {
                     0 => String::new(),
                     1 => ": one queue or topic is left".to_owned(),
-                    left => format!(": {left} queues and topics are left"),
+                    remaining => format!(": {remaining} queues and topics are left"),
                 };
-                Some(format!("node {node} copies {what}{left}"))
+                Some(format!("node {node} copies {data}{remaining}"))
             }
             true => None,
         });
-        let leavers = self.awaited_leavers(seats, placement).into_iter().map(|node| {
+        let leavers = self.blocking_leavers(layout, placement).into_iter().map(|node| {
             format!(
                 "node {node} does not answer, and the others may lack its data: start it again, or \
                  remove it with accept_loss"
             )
         });
-        let moves = |view: &View| {
-            view.sets().len() > 1 || view.replicas().iter().any(|node| view.has_to_copy(*node))
+        let is_moving = |view: &View| {
+            view.sets().len() > 1 || view.replicas().iter().any(|node| view.must_copy(*node))
         };
-        let moving: Vec<_> = placement.views(HOMES).filter(moves).collect();
+        let moving: Vec<_> = placement.views(ACCEPTORS).filter(is_moving).collect();
         let is_copied = |view: &&tertulia_protocol::layout::view::View| {
-            let mut copiers = view.replicas().into_iter().filter(|node| view.has_to_copy(*node));
+            let mut copiers = view.replicas().into_iter().filter(|node| view.must_copy(*node));
             change.phase == ChangePhase::Joint || copiers.all(|node| change.copied.contains(&node))
         };
         ChangeState {
-            version: seats.version,
+            version: layout.version,
             phase: Some(change.phase),
-            joining: seats.newcomers().collect(),
-            leaving: seats.leavers().collect(),
+            joining: layout.joining_nodes().collect(),
+            leaving: layout.leaving_nodes().collect(),
             slots: (moving.iter().filter(is_copied).count(), moving.len()),
             waiting_for: leavers.chain(waiting_for).collect(),
-            at_risk: AtRisk::new(self.at_risk(placement, &going).into_iter().collect()),
-            ..done(seats, order)
+            at_risk: AtRisk::new(self.at_risk(placement, &departing).into_iter().collect()),
+            ..completed_state(layout, command)
         }
     }
 }
 
 /// The state of an order of which nothing is left to do.
-fn done(seats: &Seats, order: LayoutOrder) -> ChangeState {
+fn completed_state(layout: &Layout, command: LayoutCommand) -> ChangeState {
     ChangeState {
-        version: seats.version,
-        kind: order.kind(),
-        node: order.node(),
-        new_node: order.newcomer().filter(|node| *node != order.node()),
+        version: layout.version,
+        kind: command.kind(),
+        node: command.node(),
+        new_node: command.joining_node().filter(|node| *node != command.node()),
         joining: Vec::new(),
         leaving: Vec::new(),
         phase: None,
@@ -387,25 +411,25 @@ fn done(seats: &Seats, order: LayoutOrder) -> ChangeState {
     }
 }
 
-fn field_of_newcomer(order: LayoutOrder) -> &'static str {
-    if let LayoutOrder::Replace { .. } = order { "new_node" } else { "node" }
+fn new_node_field(command: LayoutCommand) -> &'static str {
+    if let LayoutCommand::Replace { .. } = command { "new_node" } else { "node" }
 }
 
-fn unfit(order: LayoutOrder, why: Unfit) -> Refusal {
-    let field = match why {
-        Unfit::UnderWay => return Refusal::LayoutChanged,
-        Unfit::NoMember | Unfit::Last => "node",
-        Unfit::Member | Unfit::Past => field_of_newcomer(order),
+fn map_invalid_change(command: LayoutCommand, error: InvalidChange) -> BrokerError {
+    let field = match error {
+        InvalidChange::InProgress => return BrokerError::LayoutChangeInProgress,
+        InvalidChange::NotMember | InvalidChange::LastMember => "node",
+        InvalidChange::AlreadyMember | InvalidChange::FormerMember => new_node_field(command),
     };
-    Refusal::invalid(field, "unfit", why.to_string())
+    BrokerError::invalid(field, "unfit", error.to_string())
 }
 
-fn refused(error: &ChangeError) -> Refusal {
+fn map_layout_error(error: &ChangeError) -> BrokerError {
     let outcome = match error {
-        ChangeError::Conflict(_) => return Refusal::LayoutChanged,
-        ChangeError::NotStored(why) => return Refusal::Overloaded { why },
+        ChangeError::Conflict(_) => return BrokerError::LayoutChangeInProgress,
+        ChangeError::NotStored(reason) => return BrokerError::Overloaded { reason },
         ChangeError::NoQuorum => Outcome::NotStored,
-        ChangeError::Unknown | ChangeError::Overtaken => Outcome::Unknown,
+        ChangeError::Unknown | ChangeError::Superseded => Outcome::Unknown,
     };
-    Refusal::NotEnoughReplicas { outcome }
+    BrokerError::NotEnoughReplicas { outcome }
 }

@@ -1,20 +1,20 @@
 //! Browsing messages without changing them, and manual interventions: delete one, purge.
 
 use super::Messaging;
-use super::sources::{Reading, Source};
-use crate::cursors::{List, page_limit};
-use crate::{BrokerResult, Caller, Outcome, Page, Refusal};
+use super::sources::{Source, SourceInfo};
+use crate::cursors::{Paginator, page_limit};
+use crate::{BrokerError, BrokerResult, Caller, Outcome, Page};
 use std::sync::Arc;
 use tertulia_base::memory::Reservation;
-use tertulia_protocol::message::envelope::{Content, DeathReason};
-use tertulia_protocol::record::Right;
-use tertulia_protocol::stream::{MessageId, Place, Standing};
-use tertulia_replication::operations::browse::{Browse, Seen};
-use tertulia_replication::operations::settle::Settled;
+use tertulia_protocol::message::envelope::{Content, DeadLetterReason};
+use tertulia_protocol::record::Permission;
+use tertulia_protocol::stream::{MessageId, MessageState, Position};
+use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
+use tertulia_replication::operations::settle::SettleOutcome;
 
 /// The state of a message, as users see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MessageState {
+pub enum MessageStatus {
     /// Waiting to be received, or for an older one of its group.
     Ready,
     /// Under a running lease.
@@ -41,7 +41,7 @@ pub struct BrowsedMessage {
     /// Failures so far.
     pub failure_count: i32,
     /// Its state.
-    pub state: MessageState,
+    pub state: MessageStatus,
     /// When it is due, wall time in ms; only while it is delayed.
     pub ready_ms: Option<u64>,
     /// The name of the user who has it; only while it is leased.
@@ -62,35 +62,38 @@ impl Messaging {
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `Overloaded`.
     pub async fn browse(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
-        state: Option<MessageState>,
+        state: Option<MessageStatus>,
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<BrowsedMessage>> {
-        let reading = self.reading(by, source, Right::Browse).await?;
+        let info = self.resolve_source(caller, source, Permission::Browse).await?;
         let limit = page_limit(limit)?;
-        let word: &[u8] = state.map_or(b"", |state| word(state).as_bytes());
+        let state_name: &[u8] = state.map_or(b"", |state| status_name(state).as_bytes());
         let parts: [&[u8]; 4] =
-            [b"messages", &reading.stream.generation.0, &reading.reader.0, word];
-        let list = List::new(&parts);
+            [b"messages", &info.stream.generation.0, &info.reader.0, state_name];
+        let list = Paginator::new(&parts);
         // A cursor holds a place. One that does not was made by another version, and is ignored.
-        let place = |bytes: Vec<u8>| postcard::from_bytes::<Place>(&bytes).ok();
-        let browse = Browse {
-            state: state.map(standing),
+        let position = |encode: Vec<u8>| postcard::from_bytes::<Position>(&encode).ok();
+        let options = BrowseOptions {
+            state: state.map(to_message_state),
             only_dead_letters: false,
-            after: list.after(&self.keys, cursor)?.and_then(place),
+            after: list.decode_cursor(&self.keys, cursor)?.and_then(position),
             limit,
             bytes_max: self.memory.page_bytes_max(),
         };
-        let looking =
-            self.operations.browse(&reading.stream, reading.reader, browse, reading.retention_ms);
-        let browsed = self.or_refusal(&reading.address, looking.await).await?;
-        let memory = self.charge(by, browsed.items.iter().map(|seen| &seen.content))?;
-        let items =
-            browsed.items.into_iter().filter_map(|seen| self.browsed(&reading, seen, &memory));
-        let bytes = |place: Place| postcard::to_stdvec(&place).expect("a place always encodes");
-        let next = browsed.next.map(|place| list.cursor(&self.keys, &bytes(place)));
+        let query = self.operations.browse(&info.stream, info.reader, options, info.retention_ms);
+        let page = self.translate_result(&info.address, query.await).await?;
+        let memory =
+            self.reserve_memory(caller, page.items.iter().map(|snapshot| &snapshot.content))?;
+        let items = page
+            .items
+            .into_iter()
+            .filter_map(|snapshot| self.to_browsed_message(&info, snapshot, &memory));
+        let encode =
+            |position: Position| postcard::to_stdvec(&position).expect("a place always encodes");
+        let next = page.next.map(|position| list.encode_cursor(&self.keys, &encode(position)));
         Ok(Page { items: items.collect(), next })
     }
 
@@ -100,35 +103,37 @@ impl Messaging {
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`.
     pub async fn get_message(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
         id: &str,
     ) -> BrokerResult<BrowsedMessage> {
-        let (reading, id) = self.reading_with(by, source, Right::Browse, id).await?;
-        let finding =
-            self.operations.find(&reading.stream, reading.reader, id, reading.retention_ms);
-        let seen = self.or_refusal(&reading.address, finding.await).await?;
-        let memory = self.charge(by, seen.iter().map(|seen| &seen.content))?;
-        seen.and_then(|seen| self.browsed(&reading, seen, &memory)).ok_or(Refusal::MessageNotFound)
+        let (info, id) = self.resolve_message(caller, source, Permission::Browse, id).await?;
+        let lookup = self.operations.find(&info.stream, info.reader, id, info.retention_ms);
+        let snapshot = self.translate_result(&info.address, lookup.await).await?;
+        let memory =
+            self.reserve_memory(caller, snapshot.iter().map(|snapshot| &snapshot.content))?;
+        snapshot
+            .and_then(|snapshot| self.to_browsed_message(&info, snapshot, &memory))
+            .ok_or(BrokerError::MessageNotFound)
     }
 
     /// A reader, and the message that an id names. An id of another stream may belong to a newer creation
     /// of the source, so the homes are asked for the present one [R41].
-    pub(super) async fn reading_with(
+    pub(super) async fn resolve_message(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
-        right: Right,
+        permission: Permission,
         id: &str,
-    ) -> BrokerResult<(Reading, MessageId)> {
-        let mut reading = self.reading(by, source, right).await?;
-        let mut parsed = MessageId::parse(id, reading.stream.generation);
-        if MessageId::is_of_another(id, reading.stream.generation) {
+    ) -> BrokerResult<(SourceInfo, MessageId)> {
+        let mut info = self.resolve_source(caller, source, permission).await?;
+        let mut parsed_id = MessageId::parse(id, info.stream.generation);
+        if MessageId::is_foreign(id, info.stream.generation) {
             self.records.confirm_all(&source.keys()?).await?;
-            reading = self.reading(by, source, right).await?;
-            parsed = MessageId::parse(id, reading.stream.generation);
+            info = self.resolve_source(caller, source, permission).await?;
+            parsed_id = MessageId::parse(id, info.stream.generation);
         }
-        parsed.map(|id| (reading, id)).ok_or(Refusal::MessageNotFound)
+        parsed_id.map(|id| (info, id)).ok_or(BrokerError::MessageNotFound)
     }
 
     /// Deletes one message, even if it is leased. Succeeds also if it is gone already.
@@ -138,24 +143,27 @@ impl Messaging {
     /// `NotEnoughReplicas`.
     pub async fn delete_message(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
         id: &str,
     ) -> BrokerResult<()> {
-        let (reading, parsed) = self.reading_with(by, source, Right::Manage, id).await?;
-        match self.operations.remove(&reading.stream, reading.reader, parsed).await {
-            Settled::Done | Settled::Lost => {}
-            Settled::Refused(why) => return Err(self.refusal_of(&reading.address, why).await),
-            Settled::Unknown => {
-                return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
+        let (info, parsed_id) =
+            self.resolve_message(caller, source, Permission::Manage, id).await?;
+        match self.operations.remove(&info.stream, info.reader, parsed_id).await {
+            SettleOutcome::Done | SettleOutcome::Lost => {}
+            SettleOutcome::Rejected(error) => {
+                return Err(self.translate_error(&info.address, error).await);
+            }
+            SettleOutcome::Unknown => {
+                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
         }
-        by.note(
+        caller.audit(
             "delete_message",
-            (reading.address.kind(), &reading.address.to_string()),
+            (info.address.kind(), &info.address.to_string()),
             &format!("message={id}"),
         );
-        self.objects.after_settling(reading.stream.generation);
+        self.objects.notify_if_drained(info.stream.generation);
         Ok(())
     }
 
@@ -164,132 +172,142 @@ impl Messaging {
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
-    pub async fn purge(&self, by: &Caller, source: Source<'_>) -> BrokerResult<i64> {
+    pub async fn purge(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<i64> {
         // First, so that no message survives the purge under a key that is forgotten [R34].
         if let Source::Queue(name) = source {
-            self.objects.count_purge(by, name).await?;
+            self.objects.record_purge(caller, name).await?;
         }
-        let reading = self.reading(by, source, Right::Manage).await?;
-        let purged = self.operations.purge(&reading.stream, reading.reader).await;
-        let count = match purged {
+        let info = self.resolve_source(caller, source, Permission::Manage).await?;
+        let result = self.operations.purge(&info.stream, info.reader).await;
+        let count = match result {
             Ok(Some(count)) => count,
-            Ok(None) => return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }),
-            Err(why) => return Err(self.refusal_of(&reading.address, why).await),
+            Ok(None) => return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
+            Err(error) => return Err(self.translate_error(&info.address, error).await),
         };
-        by.note(
+        caller.audit(
             "purge",
-            (reading.address.kind(), &reading.address.to_string()),
+            (info.address.kind(), &info.address.to_string()),
             &format!("messages={count}"),
         );
-        self.objects.after_settling(reading.stream.generation);
-        Ok(whole(count))
+        self.objects.notify_if_drained(info.stream.generation);
+        Ok(saturating_i64(count))
     }
 
     /// A message as users see it; `None` if it is settled or expired.
-    fn browsed(
+    fn to_browsed_message(
         &self,
-        reading: &Reading,
-        seen: Seen,
+        info: &SourceInfo,
+        snapshot: MessageSnapshot,
         memory: &Option<Arc<Reservation>>,
     ) -> Option<BrowsedMessage> {
-        let state = match seen.standing {
-            Standing::Settled | Standing::Expired => return None,
-            Standing::Ready | Standing::Blocked => MessageState::Ready,
-            Standing::Leased => MessageState::Leased,
-            Standing::Delayed => MessageState::Delayed,
-            Standing::Dead | Standing::Failed => MessageState::Dead,
+        let state = match snapshot.state {
+            MessageState::Settled | MessageState::Expired => return None,
+            MessageState::Ready | MessageState::Blocked => MessageStatus::Ready,
+            MessageState::Leased => MessageStatus::Leased,
+            MessageState::Delayed => MessageStatus::Delayed,
+            MessageState::Dead | MessageState::Failed => MessageStatus::Dead,
         };
-        let explanation = explain(&seen, reading.is_paused);
+        let explanation = explain(&snapshot, info.is_paused);
         let wall_ms = self.clock.wall_ms();
-        let here = seen.death.map(|death| reading.died(death, seen.detail));
-        let content = Content { died: here.or(seen.content.died), ..seen.content };
+        let local_info = snapshot
+            .dead_letter
+            .map(|record| info.dead_letter_info(record, snapshot.failure_reason));
+        let content = Content {
+            dead_letter: local_info.or(snapshot.content.dead_letter),
+            ..snapshot.content
+        };
         Some(BrowsedMessage {
-            id: MessageId::of(seen.place).text(reading.stream.generation),
+            id: MessageId::from_position(snapshot.position).to_text(info.stream.generation),
             content,
-            sender: seen.header.sender_name,
-            sent_ms: seen.header.sent_ms,
-            receive_count: i32::try_from(seen.receive_count).unwrap_or(i32::MAX),
-            failure_count: i32::try_from(seen.failure_count).unwrap_or(i32::MAX),
+            sender: snapshot.header.sender_name,
+            sent_ms: snapshot.header.sent_ms,
+            receive_count: i32::try_from(snapshot.receive_count).unwrap_or(i32::MAX),
+            failure_count: i32::try_from(snapshot.failure_count).unwrap_or(i32::MAX),
             state,
-            ready_ms: seen.due_in_ms.map(|ms| wall_ms + ms),
-            leased_by: seen.held_by,
-            lease_expires_ms: seen.lease_ends_in_ms.map(|ms| wall_ms + ms),
+            ready_ms: snapshot.due_in_ms.map(|ms| wall_ms + ms),
+            leased_by: snapshot.holder,
+            lease_expires_ms: snapshot.lease_expires_in_ms.map(|ms| wall_ms + ms),
             explanation,
             memory: memory.clone(),
         })
     }
 }
 
-fn standing(state: MessageState) -> Standing {
+fn to_message_state(state: MessageStatus) -> MessageState {
     match state {
-        MessageState::Ready => Standing::Ready,
-        MessageState::Leased => Standing::Leased,
-        MessageState::Delayed => Standing::Delayed,
-        MessageState::Dead => Standing::Dead,
+        MessageStatus::Ready => MessageState::Ready,
+        MessageStatus::Leased => MessageState::Leased,
+        MessageStatus::Delayed => MessageState::Delayed,
+        MessageStatus::Dead => MessageState::Dead,
     }
 }
 
-fn word(state: MessageState) -> &'static str {
+fn status_name(state: MessageStatus) -> &'static str {
     match state {
-        MessageState::Ready => "ready",
-        MessageState::Leased => "leased",
-        MessageState::Delayed => "delayed",
-        MessageState::Dead => "dead",
+        MessageStatus::Ready => "ready",
+        MessageStatus::Leased => "leased",
+        MessageStatus::Delayed => "delayed",
+        MessageStatus::Dead => "dead",
     }
 }
 
 /// Why a message is or is not handed out.
-fn explain(seen: &Seen, is_paused: bool) -> String {
-    let failures = match seen.failure_count {
+fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
+    let failures = match snapshot.failure_count {
         1 => "1 failure".to_owned(),
         count => format!("{count} failures"),
     };
-    match seen.standing {
-        Standing::Leased => {
-            let time = span(seen.lease_ends_in_ms.unwrap_or(0));
-            match &seen.held_by {
-                Some(name) => format!("leased by {name} for another {time}"),
-                None => format!("leased for another {time}"),
+    match snapshot.state {
+        MessageState::Leased => {
+            let duration = format_duration(snapshot.lease_expires_in_ms.unwrap_or(0));
+            match &snapshot.holder {
+                Some(name) => format!("leased by {name} for another {duration}"),
+                None => format!("leased for another {duration}"),
             }
         }
-        Standing::Delayed => {
-            let time = span(seen.due_in_ms.unwrap_or(0));
-            let after =
-                if seen.failure_count > 0 { format!(", after {failures}") } else { String::new() };
-            format!("not due for another {time}{after}")
-        }
-        Standing::Dead | Standing::Failed => {
-            let why = match seen.death.map(|death| death.reason) {
-                Some(DeathReason::Poison) => "dead because a consumer called it poison".to_owned(),
-                Some(DeathReason::Expired) => "dead because its time was over".to_owned(),
-                Some(DeathReason::MaxFailures) | None => format!("dead after {failures}"),
+        MessageState::Delayed => {
+            let duration = format_duration(snapshot.due_in_ms.unwrap_or(0));
+            let suffix = if snapshot.failure_count > 0 {
+                format!(", after {failures}")
+            } else {
+                String::new()
             };
-            format!("{why}: redrive it, receive it with from=dead, or delete it")
+            format!("not due for another {duration}{suffix}")
         }
-        Standing::Blocked => "waits for an older message of its group".to_owned(),
-        Standing::Ready if is_paused => "ready, but the queue is paused".to_owned(),
-        Standing::Ready => "ready: waits for a receive".to_owned(),
-        Standing::Settled | Standing::Expired => "it is gone".to_owned(),
+        MessageState::Dead | MessageState::Failed => {
+            let cause = match snapshot.dead_letter.map(|record| record.reason) {
+                Some(DeadLetterReason::Poison) => {
+                    "dead because a consumer called it poison".to_owned()
+                }
+                Some(DeadLetterReason::Expired) => "dead because its time was over".to_owned(),
+                Some(DeadLetterReason::MaxFailures) | None => format!("dead after {failures}"),
+            };
+            format!("{cause}: redrive it, receive it with from=dead, or delete it")
+        }
+        MessageState::Blocked => "waits for an older message of its group".to_owned(),
+        MessageState::Ready if is_paused => "ready, but the queue is paused".to_owned(),
+        MessageState::Ready => "ready: waits for a receive".to_owned(),
+        MessageState::Settled | MessageState::Expired => "it is gone".to_owned(),
     }
 }
 
 /// A span of time in words, rounded up.
-fn span(ms: u64) -> String {
+fn format_duration(ms: u64) -> String {
     let seconds = ms.div_ceil(1_000);
-    let of = |count: u64, unit: &str| match count {
+    let pluralize = |count: u64, unit: &str| match count {
         1 => format!("1 {unit}"),
         count => format!("{count} {unit}s"),
     };
     match seconds {
         0..=119 => format!("{seconds} s"),
-        120..=7_199 => of(seconds.div_ceil(60), "minute"),
-        7_200..=172_799 => of(seconds.div_ceil(3_600), "hour"),
-        _ => of(seconds.div_ceil(86_400), "day"),
+        120..=7_199 => pluralize(seconds.div_ceil(60), "minute"),
+        7_200..=172_799 => pluralize(seconds.div_ceil(3_600), "hour"),
+        _ => pluralize(seconds.div_ceil(86_400), "day"),
     }
 }
 
 /// A count in the integer type of API answers.
-pub(crate) fn whole(count: u64) -> i64 {
+pub(crate) fn saturating_i64(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 

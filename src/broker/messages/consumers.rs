@@ -14,8 +14,8 @@
 
 use super::Messaging;
 use super::receipts::Receipt;
-use super::receive::{ReceiveRequest, ReceivedMessage, clamp};
-use crate::{Action, BrokerResult, Caller, Refusal};
+use super::receive::{ReceiveRequest, ReceivedMessage, saturating_i32};
+use crate::{Action, BrokerError, BrokerResult, Caller};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -25,31 +25,31 @@ use tertulia_base::memory::Reservation;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{self, SettleAction, SettleItem};
 use tertulia_protocol::record::RecordState as Stage;
-use tertulia_replication::operations::settle::Settled;
+use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-mod keeping;
+mod leases;
+mod options;
 mod renewal;
-mod terms;
 
-pub use terms::{ConsumerTerms, End, Farewell, FlowControl, SourceName};
+pub use options::{CloseMode, ConsumerOptions, FlowControl, SourceName, StopReason};
 
 /// The first pause after the source could not be asked; each next one is twice as long, up to
-/// [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The first pause between two checks of the leases while there is no room for more messages; each next one
 /// is twice as long, up to a second.
-const GLANCE_MIN: Duration = Duration::from_millis(10);
-/// Attempts to give leases back, with pauses that grow from [`PAUSE_MIN`] to [`PAUSE_MAX`].
-const GIVE_BACK_TRIES: u32 = 8;
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// Attempts to give leases back, with pauses that grow from [`BACKOFF_MIN`] to [`BACKOFF_MAX`].
+const RELEASE_ATTEMPTS: u32 = 8;
 
 /// Identifies a lease. Leases of one batch differ in the message, leases of one message in the requester.
 type LeaseKey = (RequesterId, Dot);
 
-fn key_of(receipt: &Receipt) -> LeaseKey {
-    (receipt.requester, receipt.place.1)
+fn lease_key(receipt: &Receipt) -> LeaseKey {
+    (receipt.requester, receipt.position.1)
 }
 
 /// The consumers of this node by the leases they hold, to inform them of settlements.
@@ -62,7 +62,7 @@ impl LeaseHolders {
     }
 }
 
-/// A consumer. Dropped without [`Consumer::end`], its messages count as failed.
+/// A consumer. Dropped without [`Consumer::close`], its messages count as failed.
 pub struct Consumer(Arc<ConsumerState>);
 
 /// A handle to a consumer, for tasks that do not own it.
@@ -71,28 +71,28 @@ pub struct Handle(Arc<ConsumerState>);
 
 struct ConsumerState {
     messaging: Arc<Messaging>,
-    by: Caller,
+    caller: Caller,
     source: SourceName,
     lease_seconds: Option<i32>,
-    window: FlowControl,
-    state: Mutex<Holdings>,
+    flow_control: FlowControl,
+    state: Mutex<DeliveryState>,
     /// Notified when there may be room.
-    room: Notify,
+    capacity_freed: Notify,
     /// Notified when a message is handed out, and when the consumer is gone.
-    pushed: Arc<Notify>,
+    wake_renewal: Arc<Notify>,
     /// Cancelled when nothing more comes; `State::ended` says why.
-    over: CancellationToken,
+    stop_token: CancellationToken,
     _memory: Reservation,
 }
 
-struct Holdings {
+struct DeliveryState {
     /// Messages that may still be handed out, with [`FlowControl::Credit`].
     credit: usize,
     /// Leased in advance and not handed out yet.
-    ahead: VecDeque<Ahead>,
+    prefetched: VecDeque<PrefetchedMessage>,
     /// Handed out, by lease.
     unsettled: BTreeMap<LeaseKey, PushedLease>,
-    ended: Option<End>,
+    stop_reason: Option<StopReason>,
 }
 
 /// A lease of a message that was handed out.
@@ -102,24 +102,24 @@ struct PushedLease {
     /// Its duration when it began or was last extended, in ms.
     lease_ms: u64,
     /// Its end as last known (boottime, ms).
-    ends_ms: u64,
+    expires_at_ms: u64,
     /// When the message was handed out (boottime, ms).
-    pushed_ms: u64,
+    pushed_at_ms: u64,
 }
 
-struct Ahead {
+struct PrefetchedMessage {
     message: ReceivedMessage,
     receipt: Receipt,
     /// Boottime, in ms.
-    since_ms: u64,
-    ends_ms: u64,
+    leased_at_ms: u64,
+    expires_at_ms: u64,
 }
 
-impl Ahead {
+impl PrefetchedMessage {
     /// Whether it has waited for so long that another consumer should get it.
     fn is_stale(&self, now_ms: u64) -> bool {
-        let time_ms = (self.ends_ms - self.since_ms) / 2;
-        now_ms >= self.since_ms + time_ms.min(limits::CONSUMER_AHEAD_MS_MAX)
+        let half_lease_ms = (self.expires_at_ms - self.leased_at_ms) / 2;
+        now_ms >= self.leased_at_ms + half_lease_ms.min(limits::PREFETCH_AGE_MS_MAX)
     }
 }
 
@@ -127,35 +127,35 @@ impl Messaging {
     /// Begins a consumer.
     ///
     /// # Errors
-    /// [`Refusal`], when the source is unknown, or the caller may not receive from it or has no memory left.
+    /// [`BrokerError`], when the source is unknown, or the caller may not receive from it or has no memory left.
     pub async fn consume(
         self: &Arc<Self>,
-        by: Caller,
-        terms: ConsumerTerms,
+        caller: Caller,
+        options: ConsumerOptions,
     ) -> BrokerResult<Consumer> {
-        let ConsumerTerms { source, lease_seconds, window } = terms;
-        self.judge_receiver(&by, source.as_source()).await?;
-        let credit = match window {
+        let ConsumerOptions { source, lease_seconds, flow_control } = options;
+        self.authorize_consumer(&caller, source.as_source()).await?;
+        let credit = match flow_control {
             FlowControl::Credit(credit) => credit,
             FlowControl::Unsettled(_) => 0,
         };
-        let (ahead, unsettled) = (VecDeque::new(), BTreeMap::new());
+        let (prefetched, unsettled) = (VecDeque::new(), BTreeMap::new());
         let shared = Arc::new(ConsumerState {
-            _memory: self.account(&by).reserve(limits::REQUEST_BYTES)?,
+            _memory: self.account(&caller).reserve(limits::REQUEST_OVERHEAD_BYTES)?,
             messaging: self.clone(),
-            by,
+            caller,
             source,
             lease_seconds,
-            window,
-            state: Mutex::new(Holdings { credit, ahead, unsettled, ended: None }),
-            room: Notify::new(),
-            pushed: Arc::default(),
-            over: CancellationToken::new(),
+            flow_control,
+            state: Mutex::new(DeliveryState { credit, prefetched, unsettled, stop_reason: None }),
+            capacity_freed: Notify::new(),
+            wake_renewal: Arc::default(),
+            stop_token: CancellationToken::new(),
         });
-        let watched = Arc::downgrade(&shared);
+        let weak = Arc::downgrade(&shared);
         let spawn = self.coordinator.replica().spawn();
-        spawn.task(Box::pin(renewal::run(watched.clone(), shared.pushed.clone())));
-        spawn.task(Box::pin(watch(watched)));
+        spawn.task(Box::pin(renewal::run(weak.clone(), shared.wake_renewal.clone())));
+        spawn.task(Box::pin(monitor(weak)));
         Ok(Consumer(shared))
     }
 
@@ -165,26 +165,35 @@ impl Messaging {
     }
 
     /// Informs the consumer that holds a lease, if it is at this node, of what became of the lease.
-    pub(crate) fn tell_consumer(&self, receipt: &Receipt, action: Action, outcome: Settled) {
-        let key = key_of(receipt);
+    pub(crate) fn notify_consumer(
+        &self,
+        receipt: &Receipt,
+        action: Action,
+        outcome: SettleOutcome,
+    ) {
+        let key = lease_key(receipt);
         let consumer = self.consumers.lock().get(&key).and_then(Weak::upgrade);
         let Some(consumer) = consumer else { return };
         match (outcome, action) {
-            (Settled::Done, Action::Extend { lease_seconds }) => {
+            (SettleOutcome::Done, Action::Extend { lease_seconds }) => {
                 let ms = u64::try_from(lease_seconds).unwrap_or(0) * 1_000;
-                consumer.extended(&key, ms);
+                consumer.record_extension(&key, ms);
             }
-            (Settled::Done | Settled::Lost, _) => consumer.forget([key]),
-            (Settled::Refused(_) | Settled::Unknown, _) => {}
+            (SettleOutcome::Done | SettleOutcome::Lost, _) => consumer.forget([key]),
+            (SettleOutcome::Rejected(_) | SettleOutcome::Unknown, _) => {}
         }
     }
 
     /// Gives leases of a reader back, and tries again for a while if that is refused: the messages
     /// would stay hidden until their leases end.
-    async fn give_back(&self, of: (Generation, SubscriptionId), mut items: Vec<SettleItem>) {
-        let (generation, reader) = of;
-        let mut pause = PAUSE_MIN;
-        for _ in 0..GIVE_BACK_TRIES {
+    async fn release_with_retry(
+        &self,
+        target: (Generation, SubscriptionId),
+        mut items: Vec<SettleItem>,
+    ) {
+        let (generation, reader) = target;
+        let mut backoff = BACKOFF_MIN;
+        for _ in 0..RELEASE_ATTEMPTS {
             // Rights are not checked: a caller that lost them gives back too. A deleted stream has no
             // leases.
             let Some((_, record)) = self.catalog.stream_by_generation(generation) else { return };
@@ -192,33 +201,33 @@ impl Messaging {
                 return;
             }
             if let Some(stream) = self.objects.live_stream(&record) {
-                let settled = self.operations.settle(&stream, reader, items.clone(), false).await;
-                self.objects.after_settling(generation);
-                let open = |settled: &Settled| match settled {
+                let outcomes = self.operations.settle(&stream, reader, items.clone(), false).await;
+                self.objects.notify_if_drained(generation);
+                let should_retry = |outcomes: &SettleOutcome| match outcomes {
                     // A deleted reader has no leases either.
-                    Settled::Refused(why) => *why != op::ReplicaRefusal::NoReader,
-                    Settled::Unknown => true,
-                    Settled::Done | Settled::Lost => false,
+                    SettleOutcome::Rejected(error) => *error != op::ReplicaError::NoReader,
+                    SettleOutcome::Unknown => true,
+                    SettleOutcome::Done | SettleOutcome::Lost => false,
                 };
-                let mut open = settled.iter().map(open);
-                items.retain(|_| open.next().unwrap_or(false));
+                let mut should_retry = outcomes.iter().map(should_retry);
+                items.retain(|_| should_retry.next().unwrap_or(false));
             }
             if items.is_empty() {
                 return;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 }
 
 /// Checks a consumer from time to time until it ends.
-async fn watch(consumer: Weak<ConsumerState>) {
+async fn monitor(consumer: Weak<ConsumerState>) {
     loop {
-        tokio::time::sleep(limits::CONSUMER_PERIOD).await;
+        tokio::time::sleep(limits::CONSUMER_CHECK_INTERVAL).await;
         let Some(consumer) = consumer.upgrade() else { return };
-        consumer.look_after();
-        if consumer.over.is_cancelled() {
+        consumer.maintain();
+        if consumer.stop_token.is_cancelled() {
             return;
         }
     }
@@ -226,12 +235,12 @@ async fn watch(consumer: Weak<ConsumerState>) {
 
 impl Drop for ConsumerState {
     fn drop(&mut self) {
-        self.pushed.notify_one();
+        self.wake_renewal.notify_one();
     }
 }
 
 impl ConsumerState {
-    fn lock(&self) -> MutexGuard<'_, Holdings> {
+    fn lock(&self) -> MutexGuard<'_, DeliveryState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -239,48 +248,54 @@ impl ConsumerState {
         self.messaging.clock.boottime_ms()
     }
 
-    fn finish(&self, end: End) {
-        self.lock().ended.get_or_insert(end);
-        self.over.cancel();
+    fn stop(&self, reason: StopReason) {
+        self.lock().stop_reason.get_or_insert(reason);
+        self.stop_token.cancel();
     }
 
-    fn ended(&self) -> Option<End> {
-        self.lock().ended.clone()
+    fn stop_reason(&self) -> Option<StopReason> {
+        self.lock().stop_reason.clone()
     }
 
     /// How many messages may be leased now.
-    fn vacancies(&self) -> usize {
+    fn capacity(&self) -> usize {
         let state = self.lock();
-        let held = state.unsettled.len() + state.ahead.len();
-        match self.window {
-            FlowControl::Unsettled(max) => max.saturating_sub(held),
+        let lease_count = state.unsettled.len() + state.prefetched.len();
+        match self.flow_control {
+            FlowControl::Unsettled(max) => max.saturating_sub(lease_count),
             FlowControl::Credit(_) => {
-                let credit = state.credit.saturating_sub(state.ahead.len());
-                credit.min(limits::CONSUMER_UNSETTLED_MAX.saturating_sub(held))
+                let credit = state.credit.saturating_sub(state.prefetched.len());
+                credit.min(limits::CONSUMER_UNSETTLED_MAX.saturating_sub(lease_count))
             }
         }
     }
 
     /// Leases messages, waiting for one.
-    async fn pull(&self, max: usize, lease_seconds: i32) -> BrokerResult<()> {
+    async fn prefetch(&self, max: usize, lease_seconds: i32) -> BrokerResult<()> {
         // Short leases are taken one at a time: others would run out before their messages are handed out.
-        let max = if lease_seconds < 5 { 1 } else { max.min(limits::CONSUMER_AHEAD_MAX) };
+        let max = if lease_seconds < 5 { 1 } else { max.min(limits::PREFETCH_MESSAGES_MAX) };
         let request = ReceiveRequest {
-            max_messages: clamp(max as u64),
+            max_messages: saturating_i32(max as u64),
             wait_seconds: limits::WAIT_SECONDS_MAX,
             lease_seconds: self.lease_seconds,
             ..ReceiveRequest::default()
         };
-        let (by, source) = (&self.by, self.source.as_source());
-        let bytes_max = limits::CONSUMER_AHEAD_BYTES_MAX;
-        let messages = self.messaging.receive_within(by, source, request, bytes_max, || {}).await?;
+        let (caller, source) = (&self.caller, self.source.as_source());
+        let bytes_max = limits::PREFETCH_BYTES_MAX;
+        let messages =
+            self.messaging.receive_with_limit(caller, source, request, bytes_max, || {}).await?;
         let now_ms = self.now_ms();
-        let ahead = messages.into_iter().filter_map(|message| {
-            let receipt = self.messaging.open_receipt(message.receipt.as_deref()?)?;
-            let left_ms = u64::try_from(message.lease_remaining_ms?).unwrap_or(0);
-            Some(Ahead { message, receipt, since_ms: now_ms, ends_ms: now_ms + left_ms })
+        let prefetched = messages.into_iter().filter_map(|message| {
+            let receipt = self.messaging.decrypt_receipt(message.receipt.as_deref()?)?;
+            let remaining_ms = u64::try_from(message.lease_remaining_ms?).unwrap_or(0);
+            Some(PrefetchedMessage {
+                message,
+                receipt,
+                leased_at_ms: now_ms,
+                expires_at_ms: now_ms + remaining_ms,
+            })
         });
-        self.lock().ahead.extend(ahead);
+        self.lock().prefetched.extend(prefetched);
         Ok(())
     }
 
@@ -288,21 +303,22 @@ impl ConsumerState {
     fn deliver(self: &Arc<Self>) -> Option<ReceivedMessage> {
         let now_ms = self.now_ms();
         let mut state = self.lock();
-        while let Some(ahead) = state.ahead.pop_front() {
-            let Ahead { mut message, receipt, since_ms, ends_ms } = ahead;
+        while let Some(entry) = state.prefetched.pop_front() {
+            let PrefetchedMessage { mut message, receipt, leased_at_ms, expires_at_ms } = entry;
             // A message whose lease ran out may be another consumer's by now.
-            if ends_ms <= now_ms {
+            if expires_at_ms <= now_ms {
                 continue;
             }
-            message.lease_remaining_ms = Some(clamp(ends_ms - now_ms));
+            message.lease_remaining_ms = Some(saturating_i32(expires_at_ms - now_ms));
             state.credit = state.credit.saturating_sub(1);
-            let key = key_of(&receipt);
+            let key = lease_key(&receipt);
             self.messaging.consumers.lock().insert(key, Arc::downgrade(self));
-            let lease_ms = ends_ms - since_ms;
-            state
-                .unsettled
-                .insert(key, PushedLease { receipt, lease_ms, ends_ms, pushed_ms: now_ms });
-            self.pushed.notify_one();
+            let lease_ms = expires_at_ms - leased_at_ms;
+            state.unsettled.insert(
+                key,
+                PushedLease { receipt, lease_ms, expires_at_ms, pushed_at_ms: now_ms },
+            );
+            self.wake_renewal.notify_one();
             metrics::counter!("tertulia_messages_pushed_total").increment(1);
             return Some(message);
         }
@@ -315,58 +331,58 @@ impl Consumer {
     ///
     /// # Errors
     /// [`End`]: nothing more comes.
-    pub async fn next(&mut self) -> Result<ReceivedMessage, End> {
+    pub async fn next(&mut self) -> Result<ReceivedMessage, StopReason> {
         let shared = &self.0;
-        let (mut pause, mut glance) = (PAUSE_MIN, GLANCE_MIN);
+        let (mut backoff, mut poll_interval) = (BACKOFF_MIN, POLL_INTERVAL_MIN);
         loop {
-            let room = shared.room.notified();
-            if let Some(end) = shared.ended() {
-                return Err(end);
+            let capacity_freed = shared.capacity_freed.notified();
+            if let Some(reason) = shared.stop_reason() {
+                return Err(reason);
             }
-            let (by, source) = (&shared.by, shared.source.as_source());
-            let reading = match shared.messaging.judge_receiver(by, source).await {
+            let (caller, source) = (&shared.caller, shared.source.as_source());
+            let info = match shared.messaging.authorize_consumer(caller, source).await {
                 // No majority can confirm the caller's rights now: nothing is handed out until one does.
-                Err(refusal) if is_passing(&refusal) => None,
-                judged => Some(judged.map_err(End::Refused)?),
+                Err(error) if is_transient(&error) => None,
+                result => Some(result.map_err(StopReason::Rejected)?),
             };
             // Paused or suspended: what is leased ahead goes back when it is stale.
-            if reading.as_ref().is_some_and(|reading| !reading.is_paused)
+            if info.as_ref().is_some_and(|info| !info.is_paused)
                 && let Some(message) = shared.deliver()
             {
                 return Ok(message);
             }
-            let vacancies = shared.vacancies();
+            let capacity = shared.capacity();
             let wait = async {
-                let Some(reading) = &reading else {
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(PAUSE_MAX);
+                let Some(info) = &info else {
+                    tokio::time::sleep(backoff).await;
+                    backoff = (backoff * 2).min(BACKOFF_MAX);
                     return Ok(());
                 };
-                let lease_seconds = shared.lease_seconds.unwrap_or(reading.delivery.lease_seconds);
-                if vacancies == 0 {
-                    tokio::pin!(room);
-                    while tokio::time::timeout(glance, &mut room).await.is_err() {
-                        shared.glance();
-                        glance = (glance * 2).min(limits::CONSUMER_PERIOD);
+                let lease_seconds = shared.lease_seconds.unwrap_or(info.delivery.lease_seconds);
+                if capacity == 0 {
+                    tokio::pin!(capacity_freed);
+                    while tokio::time::timeout(poll_interval, &mut capacity_freed).await.is_err() {
+                        shared.refresh_leases();
+                        poll_interval = (poll_interval * 2).min(limits::CONSUMER_CHECK_INTERVAL);
                     }
                     return Ok(());
                 }
-                match shared.pull(vacancies, lease_seconds).await {
-                    Err(refusal) if is_passing(&refusal) => {
-                        tokio::time::sleep(pause).await;
-                        pause = (pause * 2).min(PAUSE_MAX);
+                match shared.prefetch(capacity, lease_seconds).await {
+                    Err(error) if is_transient(&error) => {
+                        tokio::time::sleep(backoff).await;
+                        backoff = (backoff * 2).min(BACKOFF_MAX);
                         Ok(())
                     }
-                    pulled => {
-                        pause = PAUSE_MIN;
-                        pulled
+                    result => {
+                        backoff = BACKOFF_MIN;
+                        result
                     }
                 }
             };
             tokio::select! {
-                waited = wait => waited.map_err(End::Refused)?,
-                () = shared.over.cancelled() => {}
-                () = shared.messaging.stopping.cancelled() => shared.finish(End::Stopping),
+                result = wait => result.map_err(StopReason::Rejected)?,
+                () = shared.stop_token.cancelled() => {}
+                () = shared.messaging.stopping.cancelled() => shared.stop(StopReason::Stopping),
             }
         }
     }
@@ -378,23 +394,24 @@ impl Consumer {
     }
 
     /// Takes back a message that was handed out but did not reach the client: it counts as never leased.
-    pub fn take_back(&self, message: &ReceivedMessage) {
-        let receipt = message.receipt.as_deref().and_then(|it| self.0.messaging.open_receipt(it));
+    pub fn withdraw(&self, message: &ReceivedMessage) {
+        let receipt =
+            message.receipt.as_deref().and_then(|it| self.0.messaging.decrypt_receipt(it));
         if let Some(receipt) = receipt {
-            self.0.forget([key_of(&receipt)]);
+            self.0.forget([lease_key(&receipt)]);
             drop(self.0.release(vec![(receipt, SettleAction::Withdraw)]));
         }
     }
 
     /// Ends it, and returns when its messages are given back.
-    pub async fn end(self, farewell: Farewell) {
-        let _ = self.0.leave(farewell).await;
+    pub async fn close(self, mode: CloseMode) {
+        let _ = self.0.close(mode).await;
     }
 }
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        drop(self.0.leave(Farewell::Failed));
+        drop(self.0.close(CloseMode::Failed));
     }
 }
 
@@ -403,26 +420,27 @@ impl Handle {
     ///
     /// # Errors
     /// `Invalid`, when that is more than a consumer may have.
-    pub fn add_credit(&self, more: usize) -> BrokerResult<()> {
+    pub fn add_credit(&self, amount: usize) -> BrokerResult<()> {
         let max = usize::try_from(limits::CREDIT_MAX).unwrap_or(0);
         {
             let mut state = self.0.lock();
-            if state.credit + more > max {
+            if state.credit + amount > max {
                 let message = format!("{} are left; together at most {max}", state.credit);
-                return Err(Refusal::invalid("credit", "range", message));
+                return Err(BrokerError::invalid("credit", "range", message));
             }
-            state.credit += more;
+            state.credit += amount;
         }
-        self.0.room.notify_one();
+        self.0.capacity_freed.notify_one();
         Ok(())
     }
 
     /// Lets nothing more come. Messages that were handed out stay leased until the consumer ends.
     pub fn cancel(&self) {
-        self.0.finish(End::Cancelled);
-        let ahead = std::mem::take(&mut self.0.lock().ahead);
-        let ahead = ahead.into_iter().map(|ahead| (ahead.receipt, SettleAction::Withdraw));
-        drop(self.0.release(ahead.collect()));
+        self.0.stop(StopReason::Cancelled);
+        let prefetched = std::mem::take(&mut self.0.lock().prefetched);
+        let prefetched =
+            prefetched.into_iter().map(|prefetched| (prefetched.receipt, SettleAction::Withdraw));
+        drop(self.0.release(prefetched.collect()));
     }
 
     /// How many messages are unsettled, as far as this node knows.
@@ -433,10 +451,12 @@ impl Handle {
 }
 
 /// Whether a retry may succeed.
-fn is_passing(refusal: &Refusal) -> bool {
+fn is_transient(error: &BrokerError) -> bool {
     matches!(
-        refusal,
-        Refusal::InFlightLimit | Refusal::Overloaded { .. } | Refusal::NotEnoughReplicas { .. }
+        error,
+        BrokerError::InFlightLimit
+            | BrokerError::Overloaded { .. }
+            | BrokerError::NotEnoughReplicas { .. }
     )
 }
 

@@ -5,10 +5,10 @@
 
 use super::Messaging;
 use crate::Caller;
-use crate::objects::name_of;
+use crate::objects::record_name;
 use tertulia_base::limits::METRICS_QUEUES_MAX;
 use tertulia_protocol::record::{Record, Value};
-use tertulia_replication::operations::census::ReaderCounts;
+use tertulia_replication::operations::cluster_stats::ReaderStats;
 
 /// The states in which messages are counted, in the order of [`Depth::messages`].
 pub const STATES: [&str; 4] = ["ready", "leased", "delayed", "dead"];
@@ -31,40 +31,43 @@ pub struct Depth {
 impl Messaging {
     /// Sets the metrics of all messages together, which name no queue. One node dispatches a stream, so totals over
     /// all nodes count each message once.
-    pub fn show_totals(&self) {
-        let all = self.operations.count_loaded();
-        let own = || all.iter().filter(|counts| counts.is_dispatcher);
-        for (at, state) in STATES.into_iter().enumerate() {
-            let count: u64 = own().map(|counts| counts.messages[at]).sum();
+    pub fn update_total_metrics(&self) {
+        let readers = self.operations.count_loaded();
+        let dispatched_here = || readers.iter().filter(|stats| stats.is_dispatcher);
+        for (index, state) in STATES.into_iter().enumerate() {
+            let count: u64 = dispatched_here().map(|stats| stats.messages[index]).sum();
             metrics::gauge!("tertulia_messages", "state" => state).set(count as f64);
         }
-        let oldest = self.age_seconds(own().filter_map(|counts| counts.oldest_sent_ms).min());
+        let oldest =
+            self.age_seconds(dispatched_here().filter_map(|stats| stats.oldest_sent_ms).min());
         metrics::gauge!("tertulia_oldest_message_age_seconds").set(oldest as f64);
-        let lacking = own().filter(|counts| counts.replicas_behind > 0).count();
-        metrics::gauge!("tertulia_queues_under_replicated").set(lacking as f64);
+        let under_replicated = dispatched_here().filter(|stats| stats.replicas_behind > 0).count();
+        metrics::gauge!("tertulia_queues_under_replicated").set(under_replicated as f64);
     }
 
     /// The [`METRICS_QUEUES_MAX`] deepest queues and subscriptions that the caller may see, and how many more there are.
     #[must_use]
-    pub fn depths_for(&self, by: &Caller) -> (Vec<Depth>, usize) {
-        let may_see = |record: &Record| match &record.value {
-            Value::Queue(queue) => !self.access.rights_on(by, queue).is_empty(),
-            Value::Subscription(it) => by.admin || (it.owner == by.user && by.scopes().is_none()),
+    pub fn visible_depths(&self, caller: &Caller) -> (Vec<Depth>, usize) {
+        let is_visible = |record: &Record| match &record.value {
+            Value::Queue(queue) => !self.access.permissions_on(caller, queue).is_empty(),
+            Value::Subscription(sub) => {
+                caller.is_admin || (sub.owner == caller.user && caller.scopes().is_none())
+            }
             _ => false,
         };
-        let depth = |counts: &ReaderCounts| {
-            let (key, record) = self.objects.reader_record(counts.of)?;
-            may_see(&record).then(|| Depth {
-                name: name_of(&key),
-                messages: counts.messages,
-                bytes: counts.bytes,
-                oldest_age_seconds: self.age_seconds(counts.oldest_sent_ms),
-                replicas_behind: counts.replicas_behind,
+        let to_depth = |stats: &ReaderStats| {
+            let (key, record) = self.objects.reader_record(stats.generation)?;
+            is_visible(&record).then(|| Depth {
+                name: record_name(&key),
+                messages: stats.messages,
+                bytes: stats.bytes,
+                oldest_age_seconds: self.age_seconds(stats.oldest_sent_ms),
+                replicas_behind: stats.replicas_behind,
             })
         };
-        let all = self.operations.count_loaded();
-        let mut seen = all.iter().filter_map(depth);
-        (seen.by_ref().take(METRICS_QUEUES_MAX).collect(), seen.count())
+        let readers = self.operations.count_loaded();
+        let mut depths = readers.iter().filter_map(to_depth);
+        (depths.by_ref().take(METRICS_QUEUES_MAX).collect(), depths.count())
     }
 
     fn age_seconds(&self, sent_ms: Option<u64>) -> u64 {

@@ -13,45 +13,52 @@ use tertulia_base::names::QueueName;
 use tertulia_protocol::op;
 use tertulia_protocol::record::{Phase, Queue, Record, RecordKey, RecordState, Topic, Value};
 use tertulia_protocol::stream::MessageId;
-use tertulia_replication::maintenance::links::{Link, Tells};
-use tertulia_replication::operations::send::Stored;
+use tertulia_replication::maintenance::links::{Link, Provenance};
+use tertulia_replication::operations::send::StoreOutcome;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
 /// Messages moved in one batch.
-const CHUNK: usize = 100;
+const BATCH_SIZE: usize = 100;
 /// After this many batches in a row of which nothing could be moved, the rest waits for a later run.
-const IN_VAIN_MAX: usize = 10;
+const STALLED_BATCHES_MAX: usize = 10;
 
 impl Messaging {
     /// The link of a subscription that delivers into a queue, if it may deliver now.
-    fn link_of(&self, topic: (&Record, &Topic), key: &RecordKey, record: &Record) -> Option<Link> {
+    fn subscription_link(
+        &self,
+        topic: (&Record, &Topic),
+        key: &RecordKey,
+        record: &Record,
+    ) -> Option<Link> {
         let subscription = record.subscription()?;
         let target = subscription.deliver_to.as_ref()?;
         let is_idle = subscription.phase != Phase::Active
             || subscription.config.paused
-            || self.objects.suspension(topic.1, subscription).is_some();
+            || self.objects.suspension_reason(topic.1, subscription).is_some();
         if is_idle {
             return None;
         }
         let (_, queue_record) = self.catalog.stream_by_generation(target.generation)?;
-        let queue =
-            Queue::of(&queue_record.value).filter(|_| queue_record.state == RecordState::Live)?;
-        let name = crate::objects::name_of(key);
+        let queue = Queue::from_value(&queue_record.value)
+            .filter(|_| queue_record.state == RecordState::Live)?;
+        let name = crate::objects::record_name(key);
         let (topic_name, _) = name.split_once('/')?;
         Some(Link {
             id: LinkId(record.generation.0),
-            source: self.objects.stream_of(topic.0, topic.1).ok()?,
-            reader: SubscriptionId::of(record.generation),
-            target: self.objects.stream_of(&queue_record, queue).ok()?,
-            tells: Tells::Topic(topic_name.to_owned()),
+            source: self.objects.stream_ref(topic.0, topic.1).ok()?,
+            reader: SubscriptionId::from_generation(record.generation),
+            target: self.objects.stream_ref(&queue_record, queue).ok()?,
+            provenance: Provenance::Topic(topic_name.to_owned()),
         })
     }
 
-    fn links_of(&self, record: &Record, topic: &Topic) -> Vec<Link> {
+    fn topic_links(&self, record: &Record, topic: &Topic) -> Vec<Link> {
         let subscriptions = self.catalog.subscriptions_of(record.generation);
-        let link = |(key, it): &(RecordKey, Arc<Record>)| self.link_of((record, topic), key, it);
-        subscriptions.iter().filter_map(link).collect()
+        let to_link = |(key, sub): &(RecordKey, Arc<Record>)| {
+            self.subscription_link((record, topic), key, sub)
+        };
+        subscriptions.iter().filter_map(to_link).collect()
     }
 
     /// Forwards what was just published along all links of its topic. What meets an obstacle is
@@ -60,41 +67,41 @@ impl Messaging {
         &self,
         record: &Record,
         topic: &Topic,
-        stored: &[Stored],
+        outcomes: &[StoreOutcome],
     ) {
-        let links = self.links_of(record, topic);
+        let links = self.topic_links(record, topic);
         let Some(source) = links.first().map(|link| &link.source) else { return };
-        let (mut ids, mut is_some_left): (Vec<MessageId>, _) = (Vec::new(), false);
-        for stored in stored {
-            match stored {
-                Stored::Done { id, is_here: true, .. } => ids.push(*id),
-                Stored::Done { .. } => is_some_left = true,
+        let (mut ids, mut has_remaining): (Vec<MessageId>, _) = (Vec::new(), false);
+        for outcomes in outcomes {
+            match outcomes {
+                StoreOutcome::Done { id, is_local: true, .. } => ids.push(*id),
+                StoreOutcome::Done { .. } => has_remaining = true,
                 _ => {}
             }
         }
-        let Ok(places) = self.operations.places_of(source, &ids).await else { return };
+        let Ok(positions) = self.operations.positions_of(source, &ids).await else { return };
         let forwards = links.iter().map(|link| {
-            let moving = Box::pin(self.maintenance.forward(link, places.clone()));
-            (link, self.move_within_quotas(&link.target, moving))
+            let future = Box::pin(self.maintenance.forward(link, positions.clone()));
+            (link, self.move_within_quotas(&link.target, future))
         });
-        is_some_left |= self.run_moves(forwards.collect()).await.is_err();
+        has_remaining |= self.run_moves(forwards.collect()).await.is_err();
         // A message stays on an ordered link while an older one of its group is there.
-        is_some_left |= links
-            .iter()
-            .any(|link| settings::reader(&self.catalog, record.generation, link.reader).is_grouped);
-        if is_some_left {
-            self.coordinator.replica().left_over().note(record.generation);
+        has_remaining |= links.iter().any(|link| {
+            settings::reader_rules(&self.catalog, record.generation, link.reader).is_grouped
+        });
+        if has_remaining {
+            self.coordinator.replica().maintenance_queue().push(record.generation);
         }
     }
 
     /// Moves the messages that wait on the links of a topic. An obstacle on one link does not hold up the
     /// others; the first obstacle is returned.
-    pub(crate) async fn forward_left(
+    pub(crate) async fn forward_pending(
         &self,
         record: &Record,
         topic: &Topic,
-    ) -> Result<(), op::ReplicaRefusal> {
-        let links = self.links_of(record, topic);
+    ) -> Result<(), op::ReplicaError> {
+        let links = self.topic_links(record, topic);
         self.run_moves(links.iter().map(|link| (link, self.move_all(link))).collect()).await
     }
 
@@ -102,62 +109,62 @@ impl Messaging {
     /// other: at once, each would find the same room.
     async fn run_moves<T>(
         &self,
-        moves: Vec<(&Link, impl Future<Output = Result<T, op::ReplicaRefusal>>)>,
-    ) -> Result<(), op::ReplicaRefusal> {
-        let (mut free, mut limited) = (Vec::new(), Vec::new());
-        for (link, moving) in moves {
-            match self.metered_owner(&link.target) {
-                Some(_) => limited.push(Box::pin(moving)),
-                None => free.push(moving),
+        moves: Vec<(&Link, impl Future<Output = Result<T, op::ReplicaError>>)>,
+    ) -> Result<(), op::ReplicaError> {
+        let (mut unlimited, mut limited) = (Vec::new(), Vec::new());
+        for (link, future) in moves {
+            match self.owner_storage_quotas(&link.target) {
+                Some(_) => limited.push(Box::pin(future)),
+                None => unlimited.push(future),
             }
         }
-        let mut results = join_all(free).await;
-        for moving in limited {
-            results.push(moving.await);
+        let mut results = join_all(unlimited).await;
+        for future in limited {
+            results.push(future.await);
         }
-        results.into_iter().try_for_each(|moved| moved.map(drop))
+        results.into_iter().try_for_each(|result| result.map(drop))
     }
 
     /// Moves the messages that a link may move now. One that has to stay does not hold up those behind it.
     /// Returns whether nothing is left.
-    async fn move_all(&self, link: &Link) -> Result<bool, op::ReplicaRefusal> {
+    async fn move_all(&self, link: &Link) -> Result<bool, op::ReplicaError> {
         // Only the dispatcher does this. The other replicas would try again and again to move messages that
         // it has not finished yet.
-        if !self.coordinator.dispatches(&link.source) {
+        if !self.coordinator.is_dispatcher(&link.source) {
             return Ok(true);
         }
-        let (mut after, mut is_some_left, mut in_vain) = (None, false, 0);
-        let mut is_again = false;
+        let (mut after, mut has_remaining, mut stalled_batches) = (None, false, 0);
+        let mut is_retry = false;
         loop {
-            let (places, next) = self.maintenance.movable(link, after, CHUNK).await?;
-            if !places.is_empty() {
-                let count = places.len();
-                let link = link.anew();
-                let moving = Box::pin(self.maintenance.forward_left(&link, places));
-                let moved = self.move_within_quotas(&link.target, moving).await?;
+            let (positions, next) = self.maintenance.scan_movable(link, after, BATCH_SIZE).await?;
+            if !positions.is_empty() {
+                let count = positions.len();
+                let link = link.with_new_deadline();
+                let future = Box::pin(self.maintenance.forward_leftovers(&link, positions));
+                let moved_count = self.move_within_quotas(&link.target, future).await?;
                 // Messages that met an obstacle are tried once more before those behind them.
-                if 0 < moved && moved < count && !is_again {
-                    is_again = true;
+                if 0 < moved_count && moved_count < count && !is_retry {
+                    is_retry = true;
                     continue;
                 }
                 // Messages that a majority has settled may still be open at this replica until its next
                 // repair.
-                is_some_left |= moved < count;
-                in_vain = if moved == 0 { in_vain + 1 } else { 0 };
+                has_remaining |= moved_count < count;
+                stalled_batches = if moved_count == 0 { stalled_batches + 1 } else { 0 };
             }
-            if next.is_none() || in_vain == IN_VAIN_MAX {
-                return Ok(!is_some_left);
+            if next.is_none() || stalled_batches == STALLED_BATCHES_MAX {
+                return Ok(!has_remaining);
             }
-            (after, is_again) = (next, false);
+            (after, is_retry) = (next, false);
         }
     }
 
     /// The link that moves a reader's dead messages into another queue of the same owner.
-    fn death_link(
+    fn dead_letter_link(
         &self,
         source: StreamRef,
         reader: SubscriptionId,
-        (at, owner): (String, UserId),
+        (origin, owner): (String, UserId),
         target: &str,
     ) -> Option<Link> {
         let name = QueueName::parse(target).ok()?;
@@ -171,27 +178,32 @@ impl Messaging {
             .chain_update(record.generation.0)
             .finalize();
         let id = LinkId::for_dead_letters(hash[..16].try_into().expect("16 of 32 bytes"));
-        let target = self.objects.stream_of(&record, queue).ok()?;
-        Some(Link { id, source, reader, target, tells: Tells::Death(at) })
+        let target = self.objects.stream_ref(&record, queue).ok()?;
+        Some(Link { id, source, reader, target, provenance: Provenance::DeadLetter(origin) })
     }
 
     /// The links that move a stream's dead messages to their dead-letter queues.
-    fn death_links(&self, key: &RecordKey, record: &Record, source: &StreamRef) -> Vec<Link> {
-        let name = crate::objects::name_of(key);
+    fn dead_letter_links(&self, key: &RecordKey, record: &Record, source: &StreamRef) -> Vec<Link> {
+        let name = crate::objects::record_name(key);
         match &record.value {
             Value::Queue(queue) => {
-                let link = queue.config.dead_letter.as_ref().and_then(|target| {
-                    let at = (name, queue.owner);
-                    self.death_link(source.clone(), SubscriptionId::QUEUE, at, target)
+                let link = queue.config.dead_letter_queue.as_ref().and_then(|target| {
+                    let origin = (name, queue.owner);
+                    self.dead_letter_link(source.clone(), SubscriptionId::QUEUE, origin, target)
                 });
                 link.into_iter().collect()
             }
             Value::Topic(_) => {
-                let link = |(key, it): &(RecordKey, Arc<Record>)| {
-                    let subscription = it.subscription()?;
-                    let target = subscription.config.dead_letter.as_ref()?;
-                    let at = (crate::objects::name_of(key), subscription.owner);
-                    self.death_link(source.clone(), SubscriptionId::of(it.generation), at, target)
+                let link = |(key, sub): &(RecordKey, Arc<Record>)| {
+                    let subscription = sub.subscription()?;
+                    let target = subscription.config.dead_letter_queue.as_ref()?;
+                    let origin = (crate::objects::record_name(key), subscription.owner);
+                    self.dead_letter_link(
+                        source.clone(),
+                        SubscriptionId::from_generation(sub.generation),
+                        origin,
+                        target,
+                    )
                 };
                 self.catalog.subscriptions_of(record.generation).iter().filter_map(link).collect()
             }
@@ -202,29 +214,29 @@ impl Messaging {
     /// Moves dead messages to their dead-letter queues. Those that cannot be moved stay where they are
     /// [R33]. Returns whether there are any: the worker then pauses, as the attempt itself notifies it
     /// again at once.
-    pub(crate) async fn move_dead(
+    pub(crate) async fn move_dead_letters(
         &self,
         key: &RecordKey,
         record: &Record,
         source: &StreamRef,
     ) -> bool {
-        let mut is_some_left = false;
-        for link in self.death_links(key, record, source) {
-            let moved = self.move_all(&link).await;
-            is_some_left |= !matches!(moved, Ok(true));
-            if let Err(why) = moved {
-                tracing::debug!(%why, stream = %source.generation, "the dead stay in place");
+        let mut has_remaining = false;
+        for link in self.dead_letter_links(key, record, source) {
+            let result = self.move_all(&link).await;
+            has_remaining |= !matches!(result, Ok(true));
+            if let Err(error) = result {
+                tracing::debug!(%error, stream = %source.generation, "the dead stay in place");
                 metrics::counter!("tertulia_dead_letters_stuck_total").increment(1);
             }
         }
-        is_some_left
+        has_remaining
     }
 
     /// Notes every topic with links for the worker, which finds what a crash left between two streams.
-    pub(crate) fn note_links(&self) {
-        for (_, record) in self.catalog.linked() {
+    pub(crate) fn schedule_linked_topics(&self) {
+        for (_, record) in self.catalog.linked_subscriptions() {
             if let Some(subscription) = record.subscription() {
-                self.coordinator.replica().left_over().note(subscription.topic);
+                self.coordinator.replica().maintenance_queue().push(subscription.topic);
             }
         }
     }
@@ -232,14 +244,16 @@ impl Messaging {
     /// Whether the broker moves messages of a stream by itself. Such streams are checked from time to time,
     /// as their messages may have waited for a right or for space.
     pub(crate) fn has_links(&self, record: &Record) -> bool {
-        let moves = |(_, it): &(RecordKey, Arc<Record>)| {
-            it.subscription().is_some_and(|subscription| {
-                subscription.deliver_to.is_some() || subscription.config.dead_letter.is_some()
+        let has_link = |(_, sub): &(RecordKey, Arc<Record>)| {
+            sub.subscription().is_some_and(|subscription| {
+                subscription.deliver_to.is_some() || subscription.config.dead_letter_queue.is_some()
             })
         };
         match &record.value {
-            Value::Queue(queue) => queue.config.dead_letter.is_some(),
-            Value::Topic(_) => self.catalog.subscriptions_of(record.generation).iter().any(moves),
+            Value::Queue(queue) => queue.config.dead_letter_queue.is_some(),
+            Value::Topic(_) => {
+                self.catalog.subscriptions_of(record.generation).iter().any(has_link)
+            }
             _ => false,
         }
     }

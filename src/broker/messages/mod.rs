@@ -3,39 +3,39 @@
 pub mod browse;
 pub mod consumers;
 pub mod depths;
-mod end_lease;
 pub(super) mod expiry;
+mod force_release;
 pub(super) mod links;
-mod moving;
+#[cfg(test)]
+mod maintenance_tests;
+mod moves;
 pub mod publish;
 pub mod receipts;
 pub mod receive;
 pub mod redrive;
-pub(super) mod replica_refusals;
-pub mod requeue;
+pub(super) mod replica_errors;
+pub mod reschedule;
 pub mod send;
 pub mod settle;
 pub mod sources;
 pub mod stats;
-#[cfg(test)]
-mod upkeep_tests;
 pub mod usage;
 
 use super::access::Access;
 use super::objects::Objects;
 use super::records::Records;
-use super::{BrokerParts, Caller};
+use super::{BrokerDeps, Caller};
 use std::sync::Arc;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::UserId;
-use tertulia_base::limits::RECEIVERS_WAITING_MAX;
+use tertulia_base::limits::CONSUMERS_WAITING_MAX;
 use tertulia_base::memory::{Account, Memory};
-use tertulia_base::seams::{Clock, Rng};
-use tertulia_base::shares::Shares;
+use tertulia_base::shares::FairPool;
 use tertulia_metadata::{Catalog, Registers};
 use tertulia_replication::maintenance::Maintenance;
 use tertulia_replication::operations::Operations;
 use tertulia_replication::quorum::coordinator::Coordinator;
-use tertulia_security::{Keys, ReceiptSealer};
+use tertulia_security::{Keys, ReceiptCipher};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -50,23 +50,23 @@ pub struct Messaging {
     pub(super) operations: Arc<Operations>,
     pub(super) maintenance: Arc<Maintenance>,
     keys: Arc<Keys>,
-    receipts: Arc<ReceiptSealer>,
+    receipts: Arc<ReceiptCipher>,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
     stopping: CancellationToken,
     /// The leases of pushed messages, whose consumers are notified when one is settled.
     consumers: consumers::LeaseHolders,
     /// Places for receivers that wait.
-    waits: Shares<UserId>,
+    wait_permits: FairPool<UserId>,
     /// Places for receivers that put off their first try.
-    delays: Semaphore,
+    delay_permits: Semaphore,
     memory: Memory,
     meters: usage::Meters,
 }
 
 impl Messaging {
     pub(super) fn new(
-        parts: &BrokerParts,
+        deps: &BrokerDeps,
         records: &Arc<Records>,
         access: &Arc<Access>,
         objects: &Arc<Objects>,
@@ -76,26 +76,26 @@ impl Messaging {
             records: records.clone(),
             access: access.clone(),
             objects: objects.clone(),
-            catalog: parts.registers.catalog().clone(),
-            registers: parts.registers.clone(),
-            coordinator: parts.replication.coordinator.clone(),
-            operations: parts.replication.operations.clone(),
-            maintenance: parts.replication.maintenance.clone(),
-            keys: parts.keys.clone(),
-            receipts: parts.receipts.clone(),
-            clock: parts.clock.clone(),
-            rng: parts.rng.clone(),
-            stopping: parts.stopping.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            coordinator: deps.replication.coordinator.clone(),
+            operations: deps.replication.operations.clone(),
+            maintenance: deps.replication.maintenance.clone(),
+            keys: deps.keys.clone(),
+            receipts: deps.receipts.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+            stopping: deps.stopping.clone(),
             consumers: consumers::LeaseHolders::default(),
-            waits: Shares::new(RECEIVERS_WAITING_MAX),
-            delays: Semaphore::new(receive::DELAYED_RECEIVERS_MAX),
+            wait_permits: FairPool::new(CONSUMERS_WAITING_MAX),
+            delay_permits: Semaphore::new(receive::DELAYED_RECEIVES_MAX),
             memory: memory.clone(),
             meters: usage::Meters::default(),
         }
     }
 
     /// The account to which a caller's messages and consumers are charged.
-    fn account(&self, by: &Caller) -> Account {
-        self.memory.of_user(by.user, by.origin.address)
+    fn account(&self, caller: &Caller) -> Account {
+        self.memory.user_account(caller.user, caller.origin.address)
     }
 }

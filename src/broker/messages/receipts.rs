@@ -3,20 +3,20 @@
 
 use super::Messaging;
 use super::consumers::SourceName;
-use super::sources::{Address, Reading};
-use crate::objects::name_of;
-use crate::{BrokerResult, Outcome, Refusal};
+use super::sources::{Address, SourceInfo};
+use crate::objects::record_name;
+use crate::{BrokerError, BrokerResult, Outcome};
 use serde::{Deserialize, Serialize};
 use tertulia_base::encode::encode;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
-use tertulia_base::limits::REGISTER_TIME;
+use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_protocol::op::{SettleAction, SettleItem};
-use tertulia_protocol::stream::Place;
+use tertulia_protocol::stream::Position;
 use tertulia_replication::operations::receive::Lease;
-use tertulia_security::ReceiptSealer;
+use tertulia_security::ReceiptCipher;
 
 /// Bytes of a receipt before it is sealed, about.
-const ROOM_BYTES: usize = 160;
+const ENCODED_BYTES_HINT: usize = 160;
 
 /// The sealed content. Fields are only appended: receipts outlive an upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub struct Receipt {
     /// source.
     pub address: u32,
     /// The message.
-    pub place: Place,
+    pub position: Position,
     /// The holder.
     pub requester: RequesterId,
     /// The fence.
@@ -45,20 +45,20 @@ pub struct Receipt {
 impl Receipt {
     /// The text that a client gets.
     #[must_use]
-    pub fn seal(&self, sealer: &ReceiptSealer) -> String {
-        sealer.seal(&encode(self, ROOM_BYTES))
+    pub fn encrypt(&self, cipher: &ReceiptCipher) -> String {
+        cipher.encrypt(&encode(self, ENCODED_BYTES_HINT))
     }
 
     /// Opens a receipt that any node of this cluster sealed; `None` for any other text.
     #[must_use]
-    pub fn open(sealer: &ReceiptSealer, text: &str) -> Option<Self> {
-        postcard::from_bytes(&sealer.open(text)?).ok()
+    pub fn decrypt(cipher: &ReceiptCipher, text: &str) -> Option<Self> {
+        postcard::from_bytes(&cipher.decrypt(text)?).ok()
     }
 
     /// The request to the replicas to settle the message.
-    pub(crate) fn item(&self, action: SettleAction) -> SettleItem {
-        let Self { place, requester, counter, receive_count, failure_count, .. } = *self;
-        SettleItem { place, requester, counter, receive_count, failure_count, action }
+    pub(crate) fn to_settle_item(&self, action: SettleAction) -> SettleItem {
+        let Self { position, requester, counter, receive_count, failure_count, .. } = *self;
+        SettleItem { position, requester, counter, receive_count, failure_count, action }
     }
 }
 
@@ -71,49 +71,54 @@ impl Messaging {
     /// Where the message of a receipt comes from.
     ///
     /// # Errors
-    /// `ReceiptInvalid` for a text that is no receipt, `QueueNotFound`, `SubscriptionNotFound`,
+    /// `InvalidReceipt` for a text that is no receipt, `QueueNotFound`, `SubscriptionNotFound`,
     /// `NotEnoughReplicas`.
-    pub async fn source_of_receipt(&self, receipt: &str) -> BrokerResult<SourceName> {
-        let receipt = self.open_receipt(receipt).ok_or(Refusal::ReceiptInvalid)?;
-        if let Ok(source) = self.known_source(&receipt) {
+    pub async fn receipt_source(&self, receipt: &str) -> BrokerResult<SourceName> {
+        let receipt = self.decrypt_receipt(receipt).ok_or(BrokerError::InvalidReceipt)?;
+        if let Ok(source) = self.find_source_locally(&receipt) {
             return Ok(source);
         }
         // A receipt has no name to ask the homes by: this node waits for the news of all members [R41].
-        if !self.registers.hears_within(REGISTER_TIME).await {
-            return Err(Refusal::NotEnoughReplicas { outcome: Outcome::NotStored });
+        if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+            return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
-        self.known_source(&receipt)
+        self.find_source_locally(&receipt)
     }
 
-    fn known_source(&self, receipt: &Receipt) -> BrokerResult<SourceName> {
+    fn find_source_locally(&self, receipt: &Receipt) -> BrokerResult<SourceName> {
         if receipt.reader == SubscriptionId::QUEUE {
-            let found = self.catalog.stream_by_generation(receipt.generation);
-            let (key, _) = found.ok_or(Refusal::QueueNotFound)?;
-            return Ok(SourceName::Queue(name_of(&key)));
+            let entry = self.catalog.stream_by_generation(receipt.generation);
+            let (key, _) = entry.ok_or(BrokerError::QueueNotFound)?;
+            return Ok(SourceName::Queue(record_name(&key)));
         }
-        let found = self.catalog.subscription_by_generation(Generation(receipt.reader.0));
-        let found = found.map(|(key, _)| name_of(&key));
-        let names = found.as_deref().and_then(|name| name.split_once('/'));
-        let (topic, name) = names.ok_or(Refusal::SubscriptionNotFound)?;
+        let entry = self.catalog.subscription_by_generation(Generation(receipt.reader.0));
+        let entry = entry.map(|(key, _)| record_name(&key));
+        let names = entry.as_deref().and_then(|name| name.split_once('/'));
+        let (topic, name) = names.ok_or(BrokerError::SubscriptionNotFound)?;
         Ok(SourceName::Subscription { topic: topic.to_owned(), name: name.to_owned() })
     }
 
-    pub(crate) fn seal_receipt(&self, reading: &Reading, lease: &Lease, expires_ms: u64) -> String {
+    pub(crate) fn issue_receipt(
+        &self,
+        info: &SourceInfo,
+        lease: &Lease,
+        expires_ms: u64,
+    ) -> String {
         let receipt = Receipt {
-            generation: reading.stream.generation,
-            reader: reading.reader,
-            address: fingerprint(&reading.address),
-            place: lease.place,
+            generation: info.stream.generation,
+            reader: info.reader,
+            address: fingerprint(&info.address),
+            position: lease.position,
             requester: lease.requester,
             counter: lease.counter,
             receive_count: lease.receive_count,
             failure_count: lease.failure_count,
             expires_ms,
         };
-        receipt.seal(&self.receipts)
+        receipt.encrypt(&self.receipts)
     }
 
-    pub(crate) fn open_receipt(&self, text: &str) -> Option<Receipt> {
-        Receipt::open(&self.receipts, text)
+    pub(crate) fn decrypt_receipt(&self, text: &str) -> Option<Receipt> {
+        Receipt::decrypt(&self.receipts, text)
     }
 }

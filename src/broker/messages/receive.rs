@@ -2,8 +2,8 @@
 //! try, and once more before it gets messages [R45].
 
 use super::Messaging;
-use super::sources::{Reading, Source};
-use crate::{BrokerResult, Caller, Outcome, Refusal};
+use super::sources::{Source, SourceInfo};
+use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,20 +13,23 @@ use tertulia_base::memory::Reservation;
 use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::op::SettleAction;
 use tertulia_protocol::stream::MessageId;
-use tertulia_replication::operations::receive::{Delivery, Granted, ReceiveError, Wanted};
-use tertulia_replication::operations::wait::Listening;
+use tertulia_replication::operations::receive::{
+    Delivery, LeasedBatch, ReceiveError, ReceiveOptions,
+};
+use tertulia_replication::operations::wait::MessageListener;
 use tertulia_replication::replica::stream_cell::Side;
 use tokio::time::Instant;
 
 /// The refusal of a try that found messages and won none.
-const CONTENDED: Refusal = Refusal::Overloaded { why: "others got every message that was found" };
+const CONTENDED: BrokerError =
+    BrokerError::Overloaded { reason: "others got every message that was found" };
 
 /// The refusal of a receiver that would have to wait.
-const CROWDED: Refusal =
-    Refusal::Overloaded { why: "you have your share of the receivers that may wait" };
+const TOO_MANY_WAITERS: BrokerError =
+    BrokerError::Overloaded { reason: "you have your share of the receivers that may wait" };
 
 /// Receivers that put off their first try at once; others try at once. Each keeps the slot of its request meanwhile.
-pub(super) const DELAYED_RECEIVERS_MAX: usize = 64;
+pub(super) const DELAYED_RECEIVES_MAX: usize = 64;
 
 /// What a receiver wants.
 #[derive(Clone, Debug, Default)]
@@ -78,83 +81,84 @@ impl Messaging {
     /// before the receiver waits, so that it gives up what it need not hold meanwhile.
     ///
     /// # Errors
-    /// [`Refusal`]; nothing stays leased then.
+    /// [`BrokerError`]; nothing stays leased then.
     pub async fn receive(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
         request: ReceiveRequest,
-        idle: impl FnMut() + Send,
+        on_idle: impl FnMut() + Send,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
-        self.receive_within(by, source, request, self.memory.page_bytes_max(), idle).await
+        self.receive_with_limit(caller, source, request, self.memory.page_bytes_max(), on_idle)
+            .await
     }
 
     /// [`Self::receive`] with another limit on the bytes of all bodies; one message always fits.
-    pub(crate) async fn receive_within(
+    pub(crate) async fn receive_with_limit(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
         request: ReceiveRequest,
         bytes_max: usize,
-        mut idle: impl FnMut() + Send,
+        mut on_idle: impl FnMut() + Send,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         metrics::counter!("tertulia_receives_total").increment(1);
         let wait = Duration::from_secs(u64::try_from(request.wait_seconds).unwrap_or(0));
-        let ends = Instant::now() + wait;
-        let deadline = tokio::time::sleep_until(ends);
+        let until = Instant::now() + wait;
+        let deadline = tokio::time::sleep_until(until);
         tokio::pin!(deadline);
-        let reading = self.judge_receiver(by, source).await?;
+        let info = self.authorize_consumer(caller, source).await?;
         if request.auto_ack && request.key.is_some() {
             // Messages that are settled already cannot be handed out again.
             let message = "not with auto_ack: nothing stays leased under the key";
-            return Err(Refusal::invalid("header.Idempotency-Key", "conflict", message));
+            return Err(BrokerError::invalid("header.Idempotency-Key", "conflict", message));
         }
         let side = if request.from_dead { Side::Dead } else { Side::Ready };
-        let mut heard = (reading.stream.generation, reading.reader);
-        let listen = self.operations.listen(&reading.stream, reading.reader, side).await;
-        let mut listening = self.or_refusal(&reading.address, listen).await?;
+        let mut target = (info.stream.generation, info.reader);
+        let listen = self.operations.listen(&info.stream, info.reader, side).await;
+        let mut listener = self.translate_result(&info.address, listen).await?;
         // A pause may end before the receiver listens, so a paused source is read again.
-        let mut judged =
-            (!reading.is_paused).then(|| Reading { stream: reading.stream.anew(), ..reading });
-        if self.await_first(&request, &listening).await {
-            judged = None;
+        let mut cached = (!info.is_paused)
+            .then(|| SourceInfo { stream: info.stream.with_new_deadline(), ..info });
+        if self.delay_first_attempt(&request, &listener).await {
+            cached = None;
         }
-        let mut place = None;
+        let mut permit = None;
         loop {
-            let mut news = Box::pin(listening.bell().notified());
+            let mut wakeup = Box::pin(listener.notify().notified());
             // From here on no notification is missed.
-            news.as_mut().enable();
-            let reading = match judged.take() {
-                Some(reading) => reading,
-                None => self.judge_receiver(by, source).await?,
+            wakeup.as_mut().enable();
+            let info = match cached.take() {
+                Some(info) => info,
+                None => self.authorize_consumer(caller, source).await?,
             };
-            let is_other = (reading.stream.generation, reading.reader) != heard;
-            if is_other || listening.is_deaf(&reading.stream) {
+            let is_recreated = (info.stream.generation, info.reader) != target;
+            if is_recreated || listener.is_stale(&info.stream) {
                 // The source was created anew, or its replicas changed: it notifies receivers elsewhere.
-                heard = (reading.stream.generation, reading.reader);
-                let listen = self.operations.listen(&reading.stream, reading.reader, side).await;
-                drop(news);
-                listening = self.or_refusal(&reading.address, listen).await?;
+                target = (info.stream.generation, info.reader);
+                let listen = self.operations.listen(&info.stream, info.reader, side).await;
+                drop(wakeup);
+                listener = self.translate_result(&info.address, listen).await?;
                 continue;
             }
-            let granted = match self.look(by, &reading, &request, bytes_max).await {
+            let batch = match self.try_lease(caller, &info, &request, bytes_max).await {
                 // No notification comes for messages that are there already. The try itself has taken its
                 // time.
-                Err(why) if why == CONTENDED && Instant::now() < ends => continue,
-                looked => looked?,
+                Err(error) if error == CONTENDED && Instant::now() < until => continue,
+                result => result?,
             };
-            if !granted.deliveries.is_empty() {
-                return self.hand_out(by, source, &reading, granted, request.auto_ack).await;
+            if !batch.deliveries.is_empty() {
+                return self.deliver(caller, source, &info, batch, request.auto_ack).await;
             }
             if request.wait_seconds == 0 || self.stopping.is_cancelled() {
                 return Ok(Vec::new());
             }
-            if place.is_none() {
-                place = Some(self.waits.take(by.user).ok_or(CROWDED)?);
+            if permit.is_none() {
+                permit = Some(self.wait_permits.try_acquire(caller.user).ok_or(TOO_MANY_WAITERS)?);
             }
-            idle();
+            on_idle();
             tokio::select! {
-                () = &mut news => {}
+                () = &mut wakeup => {}
                 () = &mut deadline => return Ok(Vec::new()),
                 () = self.stopping.cancelled() => return Ok(Vec::new()),
             }
@@ -163,136 +167,147 @@ impl Messaging {
 
     /// Waits a moment for a message if this node has none, and returns whether it has waited. A try would only ask
     /// the other replicas whether the queue is really empty [R26], which is needless if the next message comes soon.
-    async fn await_first(&self, request: &ReceiveRequest, listening: &Listening) -> bool {
-        let mut news = std::pin::pin!(listening.bell().notified());
-        news.as_mut().enable();
-        let may_wait = request.wait_seconds > 0 && request.key.is_none();
-        if !may_wait || !listening.has_none_here() {
+    async fn delay_first_attempt(
+        &self,
+        request: &ReceiveRequest,
+        listener: &MessageListener,
+    ) -> bool {
+        let mut wakeup = std::pin::pin!(listener.notify().notified());
+        wakeup.as_mut().enable();
+        let can_wait = request.wait_seconds > 0 && request.key.is_none();
+        if !can_wait || !listener.is_locally_empty() {
             return false;
         }
-        let Ok(_place) = self.delays.try_acquire() else { return false };
-        let _ = tokio::time::timeout(limits::FIRST_TRY_DELAY, news).await;
+        let Ok(_permit) = self.delay_permits.try_acquire() else { return false };
+        let _ = tokio::time::timeout(limits::FIRST_POLL_DELAY, wakeup).await;
         true
     }
 
-    async fn look(
+    async fn try_lease(
         &self,
-        by: &Caller,
-        reading: &Reading,
+        caller: &Caller,
+        info: &SourceInfo,
         request: &ReceiveRequest,
         bytes_max: usize,
-    ) -> BrokerResult<Granted> {
-        let seconds = request.lease_seconds.unwrap_or(reading.delivery.lease_seconds);
+    ) -> BrokerResult<LeasedBatch> {
+        let seconds = request.lease_seconds.unwrap_or(info.delivery.lease_seconds);
         // A caller that lost its right gets nothing, not even messages that it has under lease. A paused
         // source still answers repeated requests and hands out dead messages.
-        let is_barred = self.require_visible(by, reading).is_err();
-        let key = request.key.as_deref().filter(|_| !is_barred);
-        let is_closed = is_barred || (reading.is_paused && !request.from_dead);
-        let max = if is_closed { 0 } else { usize::try_from(request.max_messages).unwrap_or(1) };
-        let wanted = Wanted {
-            reader: reading.reader,
-            holder: by.name.to_string(),
-            requester: key.map(|key| keyed_requester(reading, by, key)),
+        let is_forbidden = self.require_visible(caller, info).is_err();
+        let key = request.key.as_deref().filter(|_| !is_forbidden);
+        let is_blocked = is_forbidden || (info.is_paused && !request.from_dead);
+        let max = if is_blocked { 0 } else { usize::try_from(request.max_messages).unwrap_or(1) };
+        let options = ReceiveOptions {
+            reader: info.reader,
+            holder: caller.name.to_string(),
+            requester: key.map(|key| keyed_requester(info, caller, key)),
             from_dead: request.from_dead,
             max,
             bytes_max,
             duration_ms: u64::try_from(seconds).unwrap_or(0) * 1_000,
-            in_flight_max: usize::try_from(reading.delivery.max_in_flight).unwrap_or(1),
-            retention_ms: reading.retention_ms,
+            in_flight_max: usize::try_from(info.delivery.max_in_flight).unwrap_or(1),
+            retention_ms: info.retention_ms,
         };
-        let granted = self.operations.try_receive(&reading.stream, &wanted).await;
-        Err(match granted {
-            Ok(granted) => return Ok(granted),
-            Err(ReceiveError::InFlightLimit) => Refusal::InFlightLimit,
-            Err(ReceiveError::Refused(why)) => self.refusal_of(&reading.address, why).await,
+        let batch = self.operations.try_receive(&info.stream, &options).await;
+        Err(match batch {
+            Ok(batch) => return Ok(batch),
+            Err(ReceiveError::InFlightLimit) => BrokerError::InFlightLimit,
+            Err(ReceiveError::Rejected(error)) => self.translate_error(&info.address, error).await,
             // Leases that no majority granted do not count, and run out by themselves.
             Err(ReceiveError::NoQuorum) => {
-                Refusal::NotEnoughReplicas { outcome: Outcome::NotStored }
+                BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }
             }
             Err(ReceiveError::Contended) => CONTENDED,
         })
     }
 
-    async fn hand_out(
+    async fn deliver(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
-        reading: &Reading,
-        mut granted: Granted,
+        info: &SourceInfo,
+        mut batch: LeasedBatch,
         auto_ack: bool,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         // The replicas may have taken their time since the caller was judged [R45].
-        self.require_visible(by, &self.judge_receiver(by, source).await?)?;
-        granted.keep_running();
-        if granted.deliveries.is_empty() {
-            return Err(Refusal::Overloaded {
-                why: "the leases ran out before they were handed out",
+        self.require_visible(caller, &self.authorize_consumer(caller, source).await?)?;
+        batch.retain_active();
+        if batch.deliveries.is_empty() {
+            return Err(BrokerError::Overloaded {
+                reason: "the leases ran out before they were handed out",
             });
         }
         // Before anything is settled: a refusal gives the leases back.
-        let memory = self.charge(by, granted.deliveries.iter().map(|it| &it.content))?;
+        let memory = self.reserve_memory(caller, batch.deliveries.iter().map(|it| &it.content))?;
         if auto_ack {
-            let ack = |d: &Delivery| d.lease.item(SettleAction::Ack);
-            let items = granted.deliveries.iter().map(ack).collect();
-            let settling = self.operations.settle(&reading.stream, reading.reader, items, false);
-            let settled = settling.await;
+            let ack = |delivery: &Delivery| delivery.lease.to_settle_item(SettleAction::Ack);
+            let items = batch.deliveries.iter().map(ack).collect();
+            let request = self.operations.settle(&info.stream, info.reader, items, false);
+            let outcomes = request.await;
             // A message that no majority settled is left out: another consumer may get it [F12].
-            granted.keep_settled(&settled);
-            if granted.deliveries.is_empty() {
-                return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
+            batch.retain_settled(&outcomes);
+            if batch.deliveries.is_empty() {
+                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
-            let allowed =
-                self.recheck_receiver(by, source).and_then(|it| self.require_visible(by, &it));
-            self.objects.after_settling(reading.stream.generation);
+            let access = self
+                .recheck_consumer(caller, source)
+                .and_then(|it| self.require_visible(caller, &it));
+            self.objects.notify_if_drained(info.stream.generation);
             // A caller that lost its right meanwhile gets nothing. The messages are settled all the same,
             // so a plain refusal would be wrong: it says that nothing happened.
-            if allowed.is_err() {
-                return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
+            if access.is_err() {
+                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
         }
-        let deliveries = granted.hand_over();
+        let deliveries = batch.into_deliveries();
         let count = deliveries.len() as u64;
         metrics::counter!("tertulia_messages_received_total").increment(count);
         metrics::counter!("tertulia_leases_total").increment(count);
-        let out = |delivery| ReceivedMessage {
+        let to_message = |delivery| ReceivedMessage {
             memory: memory.clone(),
-            ..self.received(reading, delivery, auto_ack)
+            ..self.to_received_message(info, delivery, auto_ack)
         };
-        Ok(deliveries.into_iter().map(out).collect())
+        Ok(deliveries.into_iter().map(to_message).collect())
     }
 
     /// Charges messages to the caller that gets them. Small ones are covered by what the request is charged.
-    pub(super) fn charge<'a>(
+    pub(super) fn reserve_memory<'a>(
         &self,
-        by: &Caller,
-        all: impl Iterator<Item = &'a Content>,
+        caller: &Caller,
+        contents: impl Iterator<Item = &'a Content>,
     ) -> BrokerResult<Option<Arc<Reservation>>> {
-        let bytes: usize = all.map(Content::size).sum();
-        if bytes <= limits::ANSWER_BYTES {
+        let bytes: usize = contents.map(Content::size).sum();
+        if bytes <= limits::RESPONSE_OVERHEAD_BYTES {
             return Ok(None);
         }
         // Once as they are, and once as JSON.
-        Ok(Some(Arc::new(self.account(by).reserve(2 * bytes)?)))
+        Ok(Some(Arc::new(self.account(caller).reserve(2 * bytes)?)))
     }
 
-    fn received(&self, reading: &Reading, delivery: Delivery, auto_ack: bool) -> ReceivedMessage {
-        let Delivery { header, content, lease, death, detail } = delivery;
-        let elapsed_ms = self.clock.boottime_ms().saturating_sub(lease.began_ms);
+    fn to_received_message(
+        &self,
+        info: &SourceInfo,
+        delivery: Delivery,
+        auto_ack: bool,
+    ) -> ReceivedMessage {
+        let Delivery { header, content, lease, dead_letter: record, failure_reason: detail } =
+            delivery;
+        let elapsed_ms = self.clock.boottime_ms().saturating_sub(lease.started_ms);
         let remaining_ms = lease.duration_ms.saturating_sub(elapsed_ms);
         let expires_ms = self.clock.wall_ms() + remaining_ms;
-        let receipt = (!auto_ack).then(|| self.seal_receipt(reading, &lease, expires_ms));
-        let here = death.map(|death| reading.died(death, detail));
-        let content = Content { died: here.or(content.died), ..content };
+        let receipt = (!auto_ack).then(|| self.issue_receipt(info, &lease, expires_ms));
+        let local_info = record.map(|record| info.dead_letter_info(record, detail));
+        let content = Content { dead_letter: local_info.or(content.dead_letter), ..content };
         ReceivedMessage {
-            id: MessageId::of(lease.place).text(reading.stream.generation),
+            id: MessageId::from_position(lease.position).to_text(info.stream.generation),
             lease_expires_ms: receipt.is_some().then_some(expires_ms),
-            lease_remaining_ms: receipt.is_some().then_some(clamp(remaining_ms)),
+            lease_remaining_ms: receipt.is_some().then_some(saturating_i32(remaining_ms)),
             receipt,
             content,
             sender: header.sender_name,
             sent_ms: header.sent_ms,
-            receive_count: clamp(u64::from(lease.receive_count)),
-            failure_count: clamp(u64::from(lease.failure_count)),
+            receive_count: saturating_i32(u64::from(lease.receive_count)),
+            failure_count: saturating_i32(u64::from(lease.failure_count)),
             fence: i64::try_from(lease.counter).unwrap_or(i64::MAX),
             memory: None,
         }
@@ -300,18 +315,18 @@ impl Messaging {
 }
 
 /// The requester id of a keyed receive, which is the same at every coordinator [F26].
-fn keyed_requester(reading: &Reading, by: &Caller, key: &str) -> RequesterId {
+fn keyed_requester(info: &SourceInfo, caller: &Caller, key: &str) -> RequesterId {
     let hash = Sha256::new()
         .chain_update(b"tertulia/1 receive")
-        .chain_update(reading.stream.generation.0)
-        .chain_update(reading.reader.0)
-        .chain_update(by.user.0)
+        .chain_update(info.stream.generation.0)
+        .chain_update(info.reader.0)
+        .chain_update(caller.user.0)
         .chain_update(key)
         .finalize();
     RequesterId(hash[..16].try_into().expect("16 of 32 bytes"))
 }
 
-pub(crate) fn clamp(n: u64) -> i32 {
+pub(crate) fn saturating_i32(n: u64) -> i32 {
     i32::try_from(n).unwrap_or(i32::MAX)
 }
 
@@ -321,192 +336,207 @@ mod tests {
     use super::*;
     use crate::testing::{broker, broker_and_clock, user};
     use crate::{
-        Action, Broker, Durability, OutgoingMessage, QueueChange, ReleaseOutcome, Settlement,
-        UserPatch, Verdict,
+        Action, Broker, Durability, OutgoingMessage, QueueChange, ReleaseOutcome, SettleStatus,
+        Settlement, UserPatch,
     };
     use std::collections::BTreeSet;
     use tertulia_protocol::message::envelope::Body;
-    use tertulia_protocol::record::Right;
+    use tertulia_protocol::record::Permission;
 
-    fn wait() -> ReceiveRequest {
+    fn long_poll() -> ReceiveRequest {
         ReceiveRequest { max_messages: 1, wait_seconds: 30, ..ReceiveRequest::default() }
     }
 
-    async fn send(broker: &Broker, by: &Caller, text: &str) {
+    async fn send(broker: &Broker, caller: &Caller, text: &str) {
         let body = Body::Text(text.to_owned());
-        let message = OutgoingMessage::of(body);
-        broker.messages.send(by, "q", vec![message], Durability::Quorum, None).await.unwrap();
+        let message = OutgoingMessage::from_body(body);
+        broker.messages.send(caller, "q", vec![message], Durability::Quorum, None).await.unwrap();
     }
 
-    fn dead(max_messages: i32, wait_seconds: i32) -> ReceiveRequest {
+    fn dead_letter_request(max_messages: i32, wait_seconds: i32) -> ReceiveRequest {
         let from_dead = true;
         ReceiveRequest { max_messages, wait_seconds, from_dead, ..ReceiveRequest::default() }
     }
 
     /// Receives a message and says that it is poison.
-    async fn poison(broker: &Broker, by: &Caller) {
+    async fn poison(broker: &Broker, caller: &Caller) {
         let q = Source::Queue("q");
         let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-        let mut got = broker.messages.receive(by, q, request, || {}).await.unwrap();
-        let receipt = got.remove(0).receipt.unwrap();
+        let mut messages = broker.messages.receive(caller, q, request, || {}).await.unwrap();
+        let receipt = messages.remove(0).receipt.unwrap();
         let outcome = ReleaseOutcome::Poison;
         let action = Action::Release { outcome, delay_seconds: None };
-        let settled =
-            broker.messages.settle(by, q, vec![Settlement::new(receipt, action)]).await.unwrap();
-        assert!(matches!(settled[0], Verdict::Done { .. }));
+        let statuses = broker
+            .messages
+            .settle(caller, q, vec![Settlement::new(receipt, action)])
+            .await
+            .unwrap();
+        assert!(matches!(statuses[0], SettleStatus::Done { .. }));
     }
 
     /// Starts a receive and returns once it waits.
-    async fn waiting(
+    async fn spawn_receive(
         broker: &Arc<Broker>,
-        by: &Caller,
+        caller: &Caller,
     ) -> tokio::task::JoinHandle<BrokerResult<Vec<ReceivedMessage>>> {
-        waiting_for(broker, by, wait()).await
+        spawn_receive_with(broker, caller, long_poll()).await
     }
 
-    async fn waiting_for(
+    async fn spawn_receive_with(
         broker: &Arc<Broker>,
-        by: &Caller,
+        caller: &Caller,
         request: ReceiveRequest,
     ) -> tokio::task::JoinHandle<BrokerResult<Vec<ReceivedMessage>>> {
-        let (idle, idles) = tokio::sync::oneshot::channel();
-        let (broker, by, mut idle) = (broker.clone(), by.clone(), Some(idle));
+        let (idle_tx, idle_rx) = tokio::sync::oneshot::channel();
+        let (broker, caller, mut idle_tx) = (broker.clone(), caller.clone(), Some(idle_tx));
         let receive = tokio::spawn(async move {
-            let tell = || {
-                if let Some(idle) = idle.take() {
-                    let _ = idle.send(());
+            let on_idle = || {
+                if let Some(idle_tx) = idle_tx.take() {
+                    let _ = idle_tx.send(());
                 }
             };
-            broker.messages.receive(&by, Source::Queue("q"), request, tell).await
+            broker.messages.receive(&caller, Source::Queue("q"), request, on_idle).await
         });
-        idles.await.unwrap();
+        idle_rx.await.unwrap();
         receive
     }
 
     #[tokio::test]
-    async fn a_receiver_that_may_wait_makes_no_try_in_vain_if_a_message_comes_at_once() {
+    async fn long_poll_skips_empty_attempt_if_message_arrives_quickly() {
         use futures_util::FutureExt as _;
         let broker = broker();
         let ana = user(&broker, "ana").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, "first").await;
         let q = Source::Queue("q");
-        let in_vain = || panic!("a try has found nothing");
-        broker.messages.receive(&ana, q, wait(), in_vain).await.unwrap();
-        let mut receiving = Box::pin(broker.messages.receive(&ana, q, wait(), in_vain));
-        assert!((&mut receiving).now_or_never().is_none());
+        let on_idle = || panic!("a try has found nothing");
+        broker.messages.receive(&ana, q, long_poll(), on_idle).await.unwrap();
+        let mut receive = Box::pin(broker.messages.receive(&ana, q, long_poll(), on_idle));
+        assert!((&mut receive).now_or_never().is_none());
         send(&broker, &ana, "second").await;
-        assert_eq!(receiving.await.unwrap().len(), 1);
+        assert_eq!(receive.await.unwrap().len(), 1);
     }
 
-    async fn soon<T>(task: tokio::task::JoinHandle<T>) -> T {
+    async fn join_with_timeout<T>(task: tokio::task::JoinHandle<T>) -> T {
         tokio::time::timeout(Duration::from_secs(10), task).await.expect("nobody woke it").unwrap()
     }
 
     #[tokio::test]
-    async fn r45_a_receiver_that_lost_its_right_gets_nothing_and_wakes_the_next() {
+    async fn r45_revoked_consumer_gets_nothing_and_wakes_the_next() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker.objects.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
-        let first = waiting(&broker, &eva).await;
-        let second = waiting(&broker, &ana).await;
+        broker
+            .objects
+            .put_grant(&ana, "q", "eva", BTreeSet::from([Permission::Receive]))
+            .await
+            .unwrap();
+        let first = spawn_receive(&broker, &eva).await;
+        let second = spawn_receive(&broker, &ana).await;
         broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
         send(&broker, &ana, "hello").await;
-        assert_eq!(soon(first).await.unwrap_err(), Refusal::Forbidden { needs: "receive" });
-        assert_eq!(soon(second).await.unwrap().len(), 1);
+        assert_eq!(
+            join_with_timeout(first).await.unwrap_err(),
+            BrokerError::Forbidden { required: "receive" }
+        );
+        assert_eq!(join_with_timeout(second).await.unwrap().len(), 1);
     }
 
     #[tokio::test]
-    async fn r45_a_receiver_that_lost_its_right_during_the_vote_gets_nothing() {
+    async fn r45_consumer_revoked_during_lease_vote_gets_nothing() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker.objects.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
+        broker
+            .objects
+            .put_grant(&ana, "q", "eva", BTreeSet::from([Permission::Receive]))
+            .await
+            .unwrap();
         let q = Source::Queue("q");
         for auto_ack in [false, true] {
             send(&broker, &ana, "secret").await;
-            let reading = broker.messages.reading(&eva, q, Right::Receive).await.unwrap();
-            let granted = broker.messages.look(&eva, &reading, &wait(), 1 << 20).await.unwrap();
-            assert_eq!(granted.deliveries.len(), 1);
+            let info = broker.messages.resolve_source(&eva, q, Permission::Receive).await.unwrap();
+            let batch =
+                broker.messages.try_lease(&eva, &info, &long_poll(), 1 << 20).await.unwrap();
+            assert_eq!(batch.deliveries.len(), 1);
             broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
-            let handed = broker.messages.hand_out(&eva, q, &reading, granted, auto_ack).await;
-            assert_eq!(handed.unwrap_err(), Refusal::Forbidden { needs: "receive" });
-            let next = broker.messages.receive(&ana, q, wait(), || {}).await.unwrap();
+            let result = broker.messages.deliver(&eva, q, &info, batch, auto_ack).await;
+            assert_eq!(result.unwrap_err(), BrokerError::Forbidden { required: "receive" });
+            let next = broker.messages.receive(&ana, q, long_poll(), || {}).await.unwrap();
             assert_eq!((next.len(), next[0].receive_count), (1, 1), "nobody had it before");
             broker
                 .objects
-                .put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive]))
+                .put_grant(&ana, "q", "eva", BTreeSet::from([Permission::Receive]))
                 .await
                 .unwrap();
         }
     }
 
     #[tokio::test]
-    async fn r45_a_new_password_ends_a_wait_that_began_with_the_old_one() {
+    async fn r45_password_change_fails_pending_long_poll() {
         let broker = broker();
         let (root, eva) = (user(&broker, "root").await, user(&broker, "eva").await);
         broker.objects.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
-        let receiving = waiting(&broker, &eva).await;
+        let task = spawn_receive(&broker, &eva).await;
         let patch = UserPatch { password: Some("another horse".into()), ..UserPatch::default() };
         broker.access.update_user(&root, "eva", patch, None).await.unwrap();
         send(&broker, &root, "secret").await;
-        assert_eq!(soon(receiving).await.unwrap_err(), Refusal::Unauthenticated);
+        assert_eq!(join_with_timeout(task).await.unwrap_err(), BrokerError::Unauthenticated);
     }
 
     #[tokio::test]
-    async fn r20_a_lease_that_ran_out_while_the_caller_was_judged_is_not_handed_out() {
+    async fn r20_message_is_not_delivered_if_lease_expires_during_authorization() {
         let (broker, clock) = broker_and_clock();
         let (ana, q) = (user(&broker, "ana").await, Source::Queue("q"));
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, "late").await;
-        let reading = broker.messages.reading(&ana, q, Right::Receive).await.unwrap();
-        let granted = broker.messages.look(&ana, &reading, &wait(), 1 << 20).await.unwrap();
-        clock.advance_ms(granted.deliveries[0].lease.duration_ms + 1);
-        let handed = broker.messages.hand_out(&ana, q, &reading, granted, false).await;
-        assert!(matches!(handed, Err(Refusal::Overloaded { .. })), "{handed:?}");
+        let info = broker.messages.resolve_source(&ana, q, Permission::Receive).await.unwrap();
+        let batch = broker.messages.try_lease(&ana, &info, &long_poll(), 1 << 20).await.unwrap();
+        clock.advance_ms(batch.deliveries[0].lease.duration_ms + 1);
+        let result = broker.messages.deliver(&ana, q, &info, batch, false).await;
+        assert!(matches!(result, Err(BrokerError::Overloaded { .. })), "{result:?}");
     }
 
     #[tokio::test]
-    async fn a_cancelled_receive_hands_its_message_to_the_next() {
+    async fn cancelled_receive_leaves_message_for_next_consumer() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        let first = waiting(&broker, &ana).await;
-        let second = waiting(&broker, &ana).await;
+        let first = spawn_receive(&broker, &ana).await;
+        let second = spawn_receive(&broker, &ana).await;
         first.abort();
         send(&broker, &ana, "hello").await;
-        let got = soon(second).await.unwrap();
-        assert_eq!((got.len(), got[0].receive_count), (1, 1), "nobody had it before");
+        let messages = join_with_timeout(second).await.unwrap();
+        assert_eq!((messages.len(), messages[0].receive_count), (1, 1), "nobody had it before");
     }
 
     #[tokio::test]
-    async fn a_receive_of_dead_letters_is_woken_by_a_death_and_not_by_a_send() {
+    async fn dead_letter_receive_wakes_on_dead_lettering_not_on_send() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        let first = waiting_for(&broker, &ana, dead(1, 30)).await;
-        let second = waiting_for(&broker, &ana, dead(1, 30)).await;
+        let first = spawn_receive_with(&broker, &ana, dead_letter_request(1, 30)).await;
+        let second = spawn_receive_with(&broker, &ana, dead_letter_request(1, 30)).await;
         let entry = broker.objects.get_queue(&ana, "q").await.unwrap();
         let stats = broker.messages.queue_stats(&entry).await.unwrap();
-        assert_eq!(stats.receivers_waiting, 2);
+        assert_eq!(stats.consumers_waiting, 2);
         send(&broker, &ana, "one").await;
         poison(&broker, &ana).await;
-        let got = soon(first).await.unwrap();
-        assert_eq!((got.len(), got[0].content.died.is_some()), (1, true));
+        let messages = join_with_timeout(first).await.unwrap();
+        assert_eq!((messages.len(), messages[0].content.dead_letter.is_some()), (1, true));
         // Given back, the message is dead again, which wakes the second receiver.
-        let receipt = got[0].receipt.clone().unwrap();
-        let outcome = ReleaseOutcome::HandedBack;
+        let receipt = messages[0].receipt.clone().unwrap();
+        let outcome = ReleaseOutcome::Requeue;
         let action = Action::Release { outcome, delay_seconds: None };
-        let back = vec![Settlement::new(receipt, action)];
-        broker.messages.settle(&ana, Source::Queue("q"), back).await.unwrap();
-        assert_eq!(soon(second).await.unwrap()[0].id, got[0].id);
+        let settlements = vec![Settlement::new(receipt, action)];
+        broker.messages.settle(&ana, Source::Queue("q"), settlements).await.unwrap();
+        assert_eq!(join_with_timeout(second).await.unwrap()[0].id, messages[0].id);
     }
 
     #[tokio::test]
-    async fn two_receivers_of_the_dead_do_not_reach_for_the_same_one() {
+    async fn concurrent_receives_get_different_dead_letters() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
@@ -514,71 +544,91 @@ mod tests {
             send(&broker, &ana, text).await;
             poison(&broker, &ana).await;
         }
-        let one = || broker.messages.receive(&ana, Source::Queue("q"), dead(1, 0), || {});
-        let (a, b) = tokio::join!(one(), one());
+        let receive =
+            || broker.messages.receive(&ana, Source::Queue("q"), dead_letter_request(1, 0), || {});
+        let (a, b) = tokio::join!(receive(), receive());
         let (a, b) = (a.unwrap(), b.unwrap());
         assert_eq!((a.len(), b.len()), (1, 1));
         assert_ne!(a[0].id, b[0].id);
-        assert!(one().await.unwrap().is_empty(), "both are leased");
+        assert!(receive().await.unwrap().is_empty(), "both are leased");
     }
 
     #[tokio::test]
-    async fn r45_a_receiver_that_lost_its_right_leaves_dead_letters_to_the_next() {
+    async fn r45_revoked_consumer_leaves_dead_letters_for_the_next() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker.objects.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
+        broker
+            .objects
+            .put_grant(&ana, "q", "eva", BTreeSet::from([Permission::Receive]))
+            .await
+            .unwrap();
         send(&broker, &ana, "one").await;
-        let first = waiting_for(&broker, &eva, dead(1, 30)).await;
-        let second = waiting_for(&broker, &ana, dead(1, 30)).await;
+        let first = spawn_receive_with(&broker, &eva, dead_letter_request(1, 30)).await;
+        let second = spawn_receive_with(&broker, &ana, dead_letter_request(1, 30)).await;
         broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
         poison(&broker, &ana).await;
-        assert_eq!(soon(first).await.unwrap_err(), Refusal::Forbidden { needs: "receive" });
-        assert_eq!(soon(second).await.unwrap().len(), 1);
+        assert_eq!(
+            join_with_timeout(first).await.unwrap_err(),
+            BrokerError::Forbidden { required: "receive" }
+        );
+        assert_eq!(join_with_timeout(second).await.unwrap().len(), 1);
     }
 
     #[tokio::test]
-    async fn a_receive_goes_on_when_its_queue_is_deleted_and_made_anew() {
+    async fn receive_fails_on_queue_deletion_and_works_after_recreation() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        let waits = waiting(&broker, &ana).await;
-        let gone = broker.objects.delete_queue(&ana, "q", crate::Messages::Discard, None).await;
-        gone.unwrap();
-        assert_eq!(soon(waits).await.unwrap_err(), Refusal::QueueNotFound);
+        let task = spawn_receive(&broker, &ana).await;
+        let result =
+            broker.objects.delete_queue(&ana, "q", crate::MessagePolicy::Discard, None).await;
+        result.unwrap();
+        assert_eq!(join_with_timeout(task).await.unwrap_err(), BrokerError::QueueNotFound);
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        let waits = waiting(&broker, &ana).await;
+        let task = spawn_receive(&broker, &ana).await;
         send(&broker, &ana, "anew").await;
-        assert_eq!(soon(waits).await.unwrap().len(), 1);
+        assert_eq!(join_with_timeout(task).await.unwrap().len(), 1);
     }
 
     #[tokio::test]
-    async fn a_receiver_without_memory_gets_nothing_and_loses_nothing() {
+    async fn receive_over_memory_limit_fails_without_losing_messages() {
         let broker = broker();
         let (ana, q) = (user(&broker, "ana").await, Source::Queue("q"));
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, &"x".repeat(100_000)).await;
-        let unread = broker.messages.account(&ana).reserve(limits::USERS_BYTES_MAX / 2).unwrap();
-        let take =
-            || broker.messages.receive(&ana, q, ReceiveRequest { auto_ack: true, ..wait() }, || {});
-        assert_eq!(take().await.unwrap_err(), tertulia_base::memory::MemoryFull.into());
-        drop(unread);
-        let got = take().await.unwrap();
-        assert_eq!((got.len(), got[0].receive_count), (1, 1));
-        assert!(broker.memory.taken() >= 100_000, "the message is charged until it is dropped");
+        let reservation =
+            broker.messages.account(&ana).reserve(limits::USER_POOL_BYTES_MAX / 2).unwrap();
+        let receive = || {
+            broker.messages.receive(
+                &ana,
+                q,
+                ReceiveRequest { auto_ack: true, ..long_poll() },
+                || {},
+            )
+        };
+        assert_eq!(receive().await.unwrap_err(), tertulia_base::memory::MemoryFull.into());
+        drop(reservation);
+        let messages = receive().await.unwrap();
+        assert_eq!((messages.len(), messages[0].receive_count), (1, 1));
+        assert!(
+            broker.memory.used_bytes() >= 100_000,
+            "the message is charged until it is dropped"
+        );
     }
 
     #[tokio::test]
-    async fn a_user_with_its_share_of_the_waits_keeps_no_other_from_waiting() {
+    async fn long_poll_limit_of_one_user_does_not_block_others() {
         let broker = broker();
         let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        let _taken: Vec<_> = std::iter::from_fn(|| broker.messages.waits.take(ana.user)).collect();
-        let refused = broker.messages.receive(&ana, Source::Queue("q"), wait(), || {}).await;
-        assert_eq!(refused.unwrap_err(), CROWDED);
-        let waits = waiting(&broker, &root).await;
+        let _permits: Vec<_> =
+            std::iter::from_fn(|| broker.messages.wait_permits.try_acquire(ana.user)).collect();
+        let result = broker.messages.receive(&ana, Source::Queue("q"), long_poll(), || {}).await;
+        assert_eq!(result.unwrap_err(), TOO_MANY_WAITERS);
+        let task = spawn_receive(&broker, &root).await;
         send(&broker, &ana, "hello").await;
-        assert_eq!(soon(waits).await.unwrap().len(), 1);
+        assert_eq!(join_with_timeout(task).await.unwrap().len(), 1);
     }
 }

@@ -2,30 +2,30 @@
 //! a link has moved into a dead-letter queue are moved back.
 
 use super::Messaging;
-use super::browse::whole;
-use super::requeue::successor;
-use super::sources::{Reading, Source};
+use super::browse::saturating_i64;
+use super::reschedule::copy_for_move;
+use super::sources::{Source, SourceInfo};
 use super::stats::QueueStats;
-use crate::{BrokerResult, Caller, Outcome, Refusal};
+use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use std::collections::{BTreeMap, BTreeSet};
-use tertulia_base::limits::{OPERATION_TIME, REDRIVE_BATCH_MAX};
-use tertulia_protocol::record::{Ending, Right};
-use tertulia_protocol::stream::{MessageId, Standing};
-use tertulia_replication::operations::browse::{Browse, Seen};
-use tertulia_replication::operations::send::Outgoing;
-use tertulia_replication::operations::settle::Settled;
+use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
+use tertulia_protocol::record::{DeletionState, Permission};
+use tertulia_protocol::stream::{MessageId, MessageState};
+use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
+use tertulia_replication::operations::send::NewMessage;
+use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::time::Instant;
 
 /// Messages of a dead-letter queue that are read and moved at once.
-pub(super) const PAGE: usize = 100;
+pub(super) const PAGE_SIZE: usize = 100;
 
 /// Which dead letters go back.
 #[derive(Clone, Debug)]
-pub enum Letters {
+pub enum Selection {
     /// The oldest, so many at most.
     Oldest(i32),
     /// Those with these ids.
-    Named(Vec<String>),
+    Ids(Vec<String>),
 }
 
 /// What a redrive did.
@@ -42,15 +42,15 @@ pub struct RedriveReport {
 
 impl RedriveReport {
     /// Decides whether a call that ended so is a success.
-    pub(super) fn conclude(&mut self, ended: BrokerResult<()>) -> BrokerResult<()> {
-        match ended {
-            Err(refusal) if self.moved == 0 => return Err(refusal),
+    pub(super) fn finalize(&mut self, result: BrokerResult<()>) -> BrokerResult<()> {
+        match result {
+            Err(error) if self.moved == 0 => return Err(error),
             // The next call meets the obstacle first, and tells of it.
             Err(_) => self.remaining = self.remaining.max(1),
             // No majority confirmed any of them. An error stops clients that repeat the call until none
             // remains.
             Ok(()) if self.moved == 0 && self.remaining > 0 => {
-                return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
+                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
             Ok(()) => {}
         }
@@ -65,216 +65,247 @@ impl Messaging {
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`, `NotEnoughReplicas`, those of a send.
     pub async fn redrive(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
-        letters: Letters,
+        selection: Selection,
     ) -> BrokerResult<RedriveReport> {
-        let reading = self.reading(by, source, Right::Manage).await?;
-        let mut done = RedriveReport::default();
-        let ended = match letters {
-            Letters::Oldest(max) => {
+        let info = self.resolve_source(caller, source, Permission::Manage).await?;
+        let mut report = RedriveReport::default();
+        let result = match selection {
+            Selection::Oldest(max) => {
                 let max = usize::try_from(max).unwrap_or(0).clamp(1, REDRIVE_BATCH_MAX);
-                self.redrive_oldest(by, &reading, max, &mut done).await
+                self.redrive_oldest(caller, &info, max, &mut report).await
             }
-            Letters::Named(ids) => self.redrive_named(by, source, &ids, &mut done).await,
+            Selection::Ids(ids) => self.redrive_by_ids(caller, source, &ids, &mut report).await,
         };
-        done.conclude(ended)?;
-        let detail = format!("messages={}", done.moved);
-        by.note("redrive", (reading.address.kind(), &reading.address.to_string()), &detail);
-        Ok(done)
+        report.finalize(result)?;
+        let detail = format!("messages={}", report.moved);
+        caller.audit("redrive", (info.address.kind(), &info.address.to_string()), &detail);
+        Ok(report)
     }
 
     async fn redrive_oldest(
         &self,
-        by: &Caller,
-        from: &Reading,
+        caller: &Caller,
+        from: &SourceInfo,
         max: usize,
-        done: &mut RedriveReport,
+        report: &mut RedriveReport,
     ) -> BrokerResult<()> {
         // Letters first: one that has died here once more is on its way only once.
-        let is_whole = self.send_oldest_back(by, from, max, done).await;
-        let room = max.saturating_sub(done.moved as usize);
-        if room > 0 && is_whole.is_ok() {
-            let redriving = self.operations.redrive(&from.stream, from.reader, room);
-            let in_place = self.or_refusal(&from.address, redriving.await).await?;
-            done.moved += whole(in_place.moved);
-            done.remaining = whole(in_place.remaining);
+        let scan_result = self.move_oldest_to_origin(caller, from, max, report).await;
+        let capacity = max.saturating_sub(report.moved as usize);
+        if capacity > 0 && scan_result.is_ok() {
+            let request = self.operations.redrive(&from.stream, from.reader, capacity);
+            let in_place = self.translate_result(&from.address, request.await).await?;
+            report.moved += saturating_i64(in_place.moved);
+            report.remaining = saturating_i64(in_place.remaining);
         }
-        if room == 0 || is_whole != Ok(true) {
-            let counting = self.operations.stats(&from.stream, from.reader);
-            let counted = self.or_refusal(&from.address, counting.await).await?;
-            let QueueStats { ready, delayed, leased, dead, .. } = self.shown(counted, &from.stream);
-            let letters = (ready + delayed + leased - done.skipped).max(0);
-            done.remaining = if is_whole == Ok(true) { dead } else { (dead + letters).max(1) };
+        if capacity == 0 || scan_result != Ok(true) {
+            let stats_query = self.operations.stats(&from.stream, from.reader);
+            let stats = self.translate_result(&from.address, stats_query.await).await?;
+            let QueueStats { ready, delayed, leased, dead, .. } =
+                self.to_queue_stats(stats, &from.stream);
+            let movable = (ready + delayed + leased - report.skipped).max(0);
+            report.remaining = if scan_result == Ok(true) { dead } else { (dead + movable).max(1) };
         }
-        is_whole.map(drop)
+        scan_result.map(drop)
     }
 
     /// Moves up to `max` letters out of a dead-letter queue. Returns whether all of its letters were looked at.
-    async fn send_oldest_back(
+    async fn move_oldest_to_origin(
         &self,
-        by: &Caller,
-        from: &Reading,
+        caller: &Caller,
+        from: &SourceInfo,
         max: usize,
-        done: &mut RedriveReport,
+        report: &mut RedriveReport,
     ) -> BrokerResult<bool> {
         // Half of the time is left for the last page, and for the answer.
-        let ends = Instant::now() + OPERATION_TIME / 2;
-        let mut browse = Browse {
+        let deadline = Instant::now() + OPERATION_TIMEOUT / 2;
+        let mut options = BrowseOptions {
             state: None,
             only_dead_letters: true,
             after: None,
-            limit: PAGE,
+            limit: PAGE_SIZE,
             bytes_max: self.memory.page_bytes_max(),
         };
-        let mut held_groups = BTreeSet::new();
+        let mut blocked_groups = BTreeSet::new();
         while from.is_queue() {
-            let looking =
-                self.operations.browse(&from.stream, from.reader, browse, from.retention_ms);
-            let mut page = self.or_refusal(&from.address, looking.await).await?;
+            let query =
+                self.operations.browse(&from.stream, from.reader, options, from.retention_ms);
+            let mut page = self.translate_result(&from.address, query.await).await?;
 
-            page.items.retain(|seen| seen.content.died.is_some());
-            let _memory = self.charge(by, page.items.iter().map(|seen| &seen.content))?;
-            let is_whole =
-                self.send_back(by, from, &page.items, (max, &mut held_groups), done).await?;
-            if !is_whole || (page.next.is_some() && Instant::now() >= ends) {
+            page.items.retain(|snapshot| snapshot.content.dead_letter.is_some());
+            let _memory =
+                self.reserve_memory(caller, page.items.iter().map(|snapshot| &snapshot.content))?;
+            let is_complete = self
+                .move_to_origin(caller, from, &page.items, (max, &mut blocked_groups), report)
+                .await?;
+            if !is_complete || (page.next.is_some() && Instant::now() >= deadline) {
                 return Ok(false);
             }
             let Some(next) = page.next else { break };
-            browse.after = Some(next);
+            options.after = Some(next);
         }
         Ok(true)
     }
 
     /// Sorts message ids into the order of their queue, so that moving them keeps the order of each group.
-    pub(super) async fn oldest_first<'a>(
+    pub(super) async fn sort_oldest_first<'a>(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
         ids: &'a [String],
     ) -> BrokerResult<Vec<&'a String>> {
-        let mut placed = Vec::with_capacity(ids.len());
+        let mut positions = Vec::with_capacity(ids.len());
         for text in ids {
-            let (from, id) = self.reading_with(by, source, Right::Manage, text).await?;
-            let place = match id {
-                MessageId::At(place) => Some(place),
+            let (from, id) = self.resolve_message(caller, source, Permission::Manage, text).await?;
+            let position = match id {
+                MessageId::At(position) => Some(position),
                 // Only these ids do not contain their place. The payload is not kept: all of them may not fit.
                 MessageId::Keyed(_) => {
-                    let finding =
+                    let lookup =
                         self.operations.find(&from.stream, from.reader, id, from.retention_ms);
-                    self.or_refusal(&from.address, finding.await).await?.map(|seen| seen.place)
+                    self.translate_result(&from.address, lookup.await)
+                        .await?
+                        .map(|snapshot| snapshot.position)
                 }
             };
-            placed.push((place, text));
+            positions.push((position, text));
         }
-        placed.sort();
-        Ok(placed.into_iter().map(|(_, text)| text).collect())
+        positions.sort();
+        Ok(positions.into_iter().map(|(_, text)| text).collect())
     }
 
-    async fn redrive_named(
+    async fn redrive_by_ids(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
         ids: &[String],
-        done: &mut RedriveReport,
+        report: &mut RedriveReport,
     ) -> BrokerResult<()> {
-        let mut held_groups = BTreeSet::new();
-        for id in self.oldest_first(by, source, ids).await? {
-            let (from, id) = self.reading_with(by, source, Right::Manage, id).await?;
-            let finding = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
-            match self.or_refusal(&from.address, finding.await).await? {
-                Some(seen) if seen.content.died.is_some() && from.is_queue() => {
-                    self.send_back(by, &from, &[seen], (usize::MAX, &mut held_groups), done)
-                        .await?;
+        let mut blocked_groups = BTreeSet::new();
+        for id in self.sort_oldest_first(caller, source, ids).await? {
+            let (from, id) = self.resolve_message(caller, source, Permission::Manage, id).await?;
+            let lookup = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
+            match self.translate_result(&from.address, lookup.await).await? {
+                Some(snapshot) if snapshot.content.dead_letter.is_some() && from.is_queue() => {
+                    self.move_to_origin(
+                        caller,
+                        &from,
+                        &[snapshot],
+                        (usize::MAX, &mut blocked_groups),
+                        report,
+                    )
+                    .await?;
                 }
-                Some(seen) if seen.death.is_some() => {
-                    let group = seen.content.group;
-                    let is_held = group.as_ref().is_some_and(|it| held_groups.contains(it));
-                    let settled = match seen.standing == Standing::Dead && !is_held {
+                Some(snapshot) if snapshot.dead_letter.is_some() => {
+                    let group = snapshot.content.group;
+                    let is_blocked = group.as_ref().is_some_and(|it| blocked_groups.contains(it));
+                    let outcome = match snapshot.state == MessageState::Dead && !is_blocked {
                         true => {
-                            self.operations.redrive_at(&from.stream, from.reader, seen.place).await
+                            self.operations
+                                .redrive_at(&from.stream, from.reader, snapshot.position)
+                                .await
                         }
-                        false => Settled::Lost,
+                        false => SettleOutcome::Lost,
                     };
-                    match settled {
-                        Settled::Done => done.moved += 1,
-                        Settled::Lost => done.skipped += 1,
-                        Settled::Refused(_) | Settled::Unknown => done.remaining += 1,
+                    match outcome {
+                        SettleOutcome::Done => report.moved += 1,
+                        SettleOutcome::Lost => report.skipped += 1,
+                        SettleOutcome::Rejected(_) | SettleOutcome::Unknown => {
+                            report.remaining += 1
+                        }
                     }
-                    held_groups.extend(group.filter(|_| settled != Settled::Done));
+                    blocked_groups.extend(group.filter(|_| outcome != SettleOutcome::Done));
                 }
-                _ => done.skipped += 1,
+                _ => report.skipped += 1,
             }
         }
         Ok(())
     }
 
-    /// Moves messages of a dead-letter queue back to where they died, until `done` counts `max` moved ones. Returns
+    /// Moves messages of a dead-letter queue back to where they died, until `report` counts `max` moved ones. Returns
     /// whether all of them were looked at.
-    async fn send_back(
+    async fn move_to_origin(
         &self,
-        by: &Caller,
-        from: &Reading,
-        mut messages: &[Seen],
-        (max, held_groups): (usize, &mut BTreeSet<String>),
-        done: &mut RedriveReport,
+        caller: &Caller,
+        from: &SourceInfo,
+        mut messages: &[MessageSnapshot],
+        (max, blocked_groups): (usize, &mut BTreeSet<String>),
+        report: &mut RedriveReport,
     ) -> BrokerResult<bool> {
-        let mut origins: BTreeMap<&str, Option<Reading>> = BTreeMap::new();
-        for died in messages.iter().filter_map(|seen| seen.content.died.as_ref()) {
-            if !origins.contains_key(died.place.as_str()) {
-                origins.insert(&died.place, self.origin(by, from, &died.place).await?);
+        let mut origins: BTreeMap<&str, Option<SourceInfo>> = BTreeMap::new();
+        for dead_letter in
+            messages.iter().filter_map(|snapshot| snapshot.content.dead_letter.as_ref())
+        {
+            if !origins.contains_key(dead_letter.source.as_str()) {
+                origins.insert(
+                    &dead_letter.source,
+                    self.resolve_origin(caller, from, &dead_letter.source).await?,
+                );
             }
         }
-        let origin = |seen: &Seen| origins[seen.content.died.as_ref()?.place.as_str()].as_ref();
+        let origin_for = |snapshot: &MessageSnapshot| {
+            origins[snapshot.content.dead_letter.as_ref()?.source.as_str()].as_ref()
+        };
         // In batches: a letter that turns out to stay, as when another redrive has it, leaves room for the next one.
         loop {
-            let can_go = |at: &usize| {
-                messages[*at].standing != Standing::Leased && origin(&messages[*at]).is_some()
+            let is_movable = |index: &usize| {
+                messages[*index].state != MessageState::Leased
+                    && origin_for(&messages[*index]).is_some()
             };
-            let room = max.saturating_sub(done.moved as usize);
-            let end = (0..messages.len()).filter(can_go).nth(room).unwrap_or(messages.len());
+            let capacity = max.saturating_sub(report.moved as usize);
+            let end =
+                (0..messages.len()).filter(is_movable).nth(capacity).unwrap_or(messages.len());
             if end == 0 {
                 return Ok(messages.is_empty());
             }
             let (batch, rest) = messages.split_at(end);
-            let mut going = Vec::new();
-            for seen in batch {
+            let mut moves = Vec::new();
+            for snapshot in batch {
                 // A letter without a way back would hold up its group forever, so it holds up nothing.
-                let Some(to) = origin(seen) else {
-                    done.skipped += 1;
+                let Some(to) = origin_for(snapshot) else {
+                    report.skipped += 1;
                     continue;
                 };
-                let only_for = (!to.is_queue()).then_some(to.reader);
-                going.push((seen, to, Some(Outgoing { only_for, ..successor(from, seen, to) })));
+                let only_subscription = (!to.is_queue()).then_some(to.reader);
+                moves.push((
+                    snapshot,
+                    to,
+                    Some(NewMessage { only_subscription, ..copy_for_move(from, snapshot, to) }),
+                ));
             }
-            self.requeue_all(from, going, held_groups, done).await?;
+            self.move_batch(from, moves, blocked_groups, report).await?;
             messages = rest;
         }
     }
 
     /// The queue or subscription in which a message of the dead-letter queue `from` died; `None`: it is gone,
     /// drains, has another owner by now, or the caller may not send there.
-    async fn origin(
+    async fn resolve_origin(
         &self,
-        by: &Caller,
-        from: &Reading,
-        place: &str,
-    ) -> BrokerResult<Option<Reading>> {
-        let (source, right) = match place.split_once('/') {
-            Some((topic, name)) => (Source::Subscription { topic, name }, Right::Manage),
-            None => (Source::Queue(place), Right::Send),
+        caller: &Caller,
+        from: &SourceInfo,
+        origin_name: &str,
+    ) -> BrokerResult<Option<SourceInfo>> {
+        let (source, permission) = match origin_name.split_once('/') {
+            Some((topic, name)) => (Source::Subscription { topic, name }, Permission::Manage),
+            None => (Source::Queue(origin_name), Permission::Send),
         };
-        let origin = match self.reading(by, source, right).await {
+        let origin = match self.resolve_source(caller, source, permission).await {
             Ok(origin) => origin,
-            Err(refusal @ (Refusal::NotEnoughReplicas { .. } | Refusal::Overloaded { .. })) => {
-                return Err(refusal);
+            Err(
+                error @ (BrokerError::NotEnoughReplicas { .. } | BrokerError::Overloaded { .. }),
+            ) => {
+                return Err(error);
             }
             Err(_) => return Ok(None),
         };
         let record = self.catalog.stream_by_generation(origin.stream.generation);
-        let drains = record
-            .is_some_and(|(_, it)| it.queue().is_some_and(|queue| queue.ending != Ending::No));
-        Ok((origin.owner == from.owner && !origin.is_suspended && !drains).then_some(origin))
+        let is_draining = record.is_some_and(|(_, it)| {
+            it.queue().is_some_and(|queue| queue.deletion != DeletionState::NotRequested)
+        });
+        Ok((origin.owner == from.owner && !origin.is_suspended && !is_draining).then_some(origin))
     }
 }
 

@@ -1,18 +1,18 @@
 //! Sending: rights and sizes from the catalog, then one store for the whole batch.
 
 use super::Messaging;
-use crate::access::rights::queue_name;
-use crate::{Address, BrokerResult, Caller, Fault, Refusal};
+use crate::access::permissions::parse_queue_name;
+use crate::{Address, BrokerError, BrokerResult, Caller, FieldViolation};
 use tertulia_base::ids::Generation;
 use tertulia_base::limits;
 use tertulia_protocol::crdt::dot::{DedupKey, SendKey};
 use tertulia_protocol::message::envelope::{Body, Content};
 use tertulia_protocol::op;
-use tertulia_protocol::record::{Ending, Queue, Record, Right};
+use tertulia_protocol::record::{DeletionState, Permission, Queue, Record};
 use tertulia_protocol::settings::TopicConfig;
-use tertulia_replication::operations::send::{Dedup, Outgoing, Sender, Stored};
+use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, StoreOutcome};
 
-const UNKNOWN: &str =
+const UNKNOWN_OUTCOME: &str =
     "no majority confirmed in time: the message may or may not be delivered, once";
 
 /// A message on its way in.
@@ -43,8 +43,8 @@ pub enum Due {
 impl OutgoingMessage {
     /// A message that is a body and nothing else.
     #[must_use]
-    pub fn of(body: Body) -> Self {
-        Self { content: Content::of(body), dedup_id: None, due: Due::Default, ttl_seconds: None }
+    pub fn from_body(body: Body) -> Self {
+        Self { content: Content::new(body), dedup_id: None, due: Due::Default, ttl_seconds: None }
     }
 }
 
@@ -77,13 +77,13 @@ pub enum SendStatus {
         is_duplicate: bool,
     },
     /// It will never be delivered.
-    Failed(Refusal),
+    Failed(BrokerError),
     /// It may or may not be delivered, once.
     Unknown(String),
 }
 
 /// The settings of a stream that apply to messages sent into it.
-pub(crate) struct Intake {
+pub(crate) struct SendTarget {
     pub(crate) address: Address,
     pub(crate) generation: Generation,
     pub(crate) retention: TopicConfig,
@@ -91,8 +91,8 @@ pub(crate) struct Intake {
     pub(crate) purges: u64,
 }
 
-impl Intake {
-    fn of_queue(
+impl SendTarget {
+    fn for_queue(
         name: tertulia_base::names::QueueName,
         generation: Generation,
         queue: &Queue,
@@ -112,33 +112,33 @@ impl Messaging {
     /// caller is known as (key, `i`) during the queue's deduplication window.
     ///
     /// # Errors
-    /// [`Refusal`] when the request as a whole is refused; nothing is stored then.
+    /// [`BrokerError`] when the request as a whole is refused; nothing is stored then.
     pub async fn send(
         &self,
-        by: &Caller,
+        caller: &Caller,
         queue: &str,
         messages: Vec<OutgoingMessage>,
         durability: Durability,
         key: Option<&str>,
     ) -> BrokerResult<Vec<SendResult>> {
-        let admit = |_: &Record, queue: &Queue| {
-            self.access.require(by, queue, Right::Send)?;
-            if queue.ending == Ending::Drain { Err(Refusal::Draining) } else { Ok(()) }
+        let authorize = |_: &Record, queue: &Queue| {
+            self.access.require(caller, queue, Permission::Send)?;
+            if queue.deletion == DeletionState::Drain { Err(BrokerError::Draining) } else { Ok(()) }
         };
-        let (_, record) = self.objects.object_named(queue, admit).await?;
-        let value = record.queue().ok_or(Refusal::QueueNotFound)?;
-        let intake = Intake::of_queue(queue_name(queue)?, record.generation, value);
-        let stream = self.objects.stream_of(&record, value)?;
-        let (fits, verdicts) = self.take_in(by, &intake, messages, key)?;
-        self.charge_owner(value.owner, &fits).await?;
-        let stored = if fits.is_empty() {
+        let (_, record) = self.objects.find_object(queue, authorize).await?;
+        let value = record.queue().ok_or(BrokerError::QueueNotFound)?;
+        let target = SendTarget::for_queue(parse_queue_name(queue)?, record.generation, value);
+        let stream = self.objects.stream_ref(&record, value)?;
+        let (accepted, errors) = self.prepare_batch(caller, &target, messages, key)?;
+        self.charge_owner(value.owner, &accepted).await?;
+        let outcomes = if accepted.is_empty() {
             Vec::new()
         } else {
-            let sender = Sender { id: by.user, name: by.name.to_string() };
-            let all = durability == Durability::All;
-            self.operations.store(&stream, &sender, fits, all).await
+            let sender = Sender { id: caller.user, name: caller.name.to_string() };
+            let wait_for_all = durability == Durability::All;
+            self.operations.store(&stream, &sender, accepted, wait_for_all).await
         };
-        let results = self.results(&intake, stored, verdicts).await;
+        let results = self.to_results(&target, outcomes, errors).await;
         let count =
             results.iter().filter(|r| matches!(r.status, SendStatus::Stored { .. })).count();
         metrics::counter!("tertulia_messages_sent_total").increment(count as u64);
@@ -146,49 +146,49 @@ impl Messaging {
     }
 
     /// The messages that fit the stream, and for each message the reason why it does not.
-    pub(crate) fn take_in(
+    pub(crate) fn prepare_batch(
         &self,
-        by: &Caller,
-        intake: &Intake,
+        caller: &Caller,
+        target: &SendTarget,
         messages: Vec<OutgoingMessage>,
         key: Option<&str>,
-    ) -> BrokerResult<(Vec<Outgoing>, Vec<Option<Refusal>>)> {
+    ) -> BrokerResult<(Vec<NewMessage>, Vec<Option<BrokerError>>)> {
         check_batch(messages.len())?;
-        if intake.retention.dedup_seconds == 0 {
+        if target.retention.dedup_window_seconds == 0 {
             check_no_keys(&messages, key)?;
         }
-        check_times(&messages, intake, self.clock.wall_ms())?;
-        check_distinct(&messages)?;
-        let limit = intake.retention.max_message_bytes;
+        check_times(&messages, target, self.clock.wall_ms())?;
+        check_unique_dedup_ids(&messages)?;
+        let limit = target.retention.max_message_bytes;
         let max = usize::try_from(limit).unwrap_or(0);
-        let (mut fits, mut verdicts) = (Vec::new(), Vec::new());
+        let (mut accepted, mut errors) = (Vec::new(), Vec::new());
         for (index, message) in (0u32..).zip(messages) {
-            let outgoing = self.outgoing(by, intake, message, key, index);
-            if outgoing.content.size() > max {
-                verdicts.push(Some(Refusal::TooLarge { limit }));
+            let new_message = self.to_new_message(caller, target, message, key, index);
+            if new_message.content.size() > max {
+                errors.push(Some(BrokerError::TooLarge { limit }));
             } else {
-                verdicts.push(None);
-                fits.push(outgoing);
+                errors.push(None);
+                accepted.push(new_message);
             }
         }
-        Ok((fits, verdicts))
+        Ok((accepted, errors))
     }
 
-    fn outgoing(
+    fn to_new_message(
         &self,
-        by: &Caller,
-        intake: &Intake,
+        caller: &Caller,
+        target: &SendTarget,
         message: OutgoingMessage,
         key: Option<&str>,
         index: u32,
-    ) -> Outgoing {
+    ) -> NewMessage {
         let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
         let delay_ms = match message.due {
-            Due::Default => ms(intake.delay_seconds),
+            Due::Default => ms(target.delay_seconds),
             Due::After(seconds) => ms(seconds),
             Due::At(at_ms) => at_ms.saturating_sub(self.clock.wall_ms()),
         };
-        let given = match message.due {
+        let requested_due = match message.due {
             Due::Default => (0u8, 0u64),
             Due::After(seconds) => (1, ms(seconds)),
             Due::At(at_ms) => (2, at_ms),
@@ -200,45 +200,54 @@ impl Messaging {
             (None, Some(key)) => Some(SendKey::Item(key, index)),
             (None, None) => None,
         };
-        Outgoing {
+        NewMessage {
             dedup: send_key.map(|key| {
-                Dedup::Key(DedupKey::new(intake.generation, intake.purges, by.user, key))
+                Dedup::Key(DedupKey::new(target.generation, target.purges, caller.user, key))
             }),
-            only_for: None,
+            only_subscription: None,
             delay_ms,
             ttl_ms,
-            times_given: postcard::to_stdvec(&(given, ttl_ms)).expect("numbers always encode"),
+            requested_times: postcard::to_stdvec(&(requested_due, ttl_ms))
+                .expect("numbers always encode"),
             content: message.content,
         }
     }
 
-    pub(crate) async fn results(
+    pub(crate) async fn to_results(
         &self,
-        intake: &Intake,
-        stored: Vec<Stored>,
-        verdicts: Vec<Option<Refusal>>,
+        target: &SendTarget,
+        outcomes: Vec<StoreOutcome>,
+        errors: Vec<Option<BrokerError>>,
     ) -> Vec<SendResult> {
-        let is_sealed = |it: &Stored| matches!(it, Stored::NotStored(op::ReplicaRefusal::Sealed));
-        let refusal_of = self.refusals_of(&intake.address, stored.iter().any(is_sealed)).await;
-        let mut stored = stored.into_iter();
-        let status = |verdict: Option<Refusal>| match verdict {
-            Some(refusal) => SendStatus::Failed(refusal),
-            None => match stored.next() {
-                Some(Stored::Done { id, copies, is_duplicate, .. }) => SendStatus::Stored {
-                    id: id.text(intake.generation),
+        let is_sealed =
+            |it: &StoreOutcome| matches!(it, StoreOutcome::NotStored(op::ReplicaError::Sealed));
+        let translate =
+            self.error_translator(&target.address, outcomes.iter().any(is_sealed)).await;
+        let mut outcomes = outcomes.into_iter();
+        let to_status = |rejection: Option<BrokerError>| match rejection {
+            Some(error) => SendStatus::Failed(error),
+            None => match outcomes.next() {
+                Some(StoreOutcome::Done { id, copies, is_duplicate, .. }) => SendStatus::Stored {
+                    id: id.to_text(target.generation),
                     replicas: i32::try_from(copies).unwrap_or(i32::MAX),
                     is_duplicate,
                 },
-                Some(Stored::NotStored(why)) => SendStatus::Failed(refusal_of(why)),
-                Some(Stored::Unknown) | None => SendStatus::Unknown(UNKNOWN.to_owned()),
+                Some(StoreOutcome::NotStored(error)) => SendStatus::Failed(translate(error)),
+                Some(StoreOutcome::Unknown) | None => {
+                    SendStatus::Unknown(UNKNOWN_OUTCOME.to_owned())
+                }
             },
         };
-        let results: Vec<SendResult> =
-            verdicts.into_iter().map(status).map(|status| SendResult { status }).collect();
-        let is = |wanted: fn(&SendStatus) -> bool| results.iter().any(|r| wanted(&r.status));
-        let outcome = if is(|status| matches!(status, SendStatus::Stored { .. })) {
+        let results: Vec<SendResult> = errors
+            .into_iter()
+            .map(to_status)
+            .map(|to_status| SendResult { status: to_status })
+            .collect();
+        let has_status =
+            |predicate: fn(&SendStatus) -> bool| results.iter().any(|r| predicate(&r.status));
+        let outcome = if has_status(|to_status| matches!(to_status, SendStatus::Stored { .. })) {
             "stored"
-        } else if is(|status| matches!(status, SendStatus::Unknown(_))) {
+        } else if has_status(|to_status| matches!(to_status, SendStatus::Unknown(_))) {
             "unknown"
         } else {
             "failed"
@@ -253,7 +262,11 @@ fn check_batch(count: usize) -> BrokerResult<()> {
         return Ok(());
     }
     let message = format!("between 1 and {} messages", limits::SEND_BATCH_MAX);
-    Err(Refusal::Invalid(vec![Fault { field: "messages".into(), message, code: "size" }]))
+    Err(BrokerError::Invalid(vec![FieldViolation {
+        field: "messages".into(),
+        message,
+        code: "size",
+    }]))
 }
 
 /// A stream without a deduplication window refuses keys, so that no client believes a repeat to be safe.
@@ -263,35 +276,35 @@ fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerResul
         (None, Some(index)) => format!("messages[{index}].dedup_id"),
         (None, None) => return Ok(()),
     };
-    let message = "nothing is remembered here: dedup_seconds is 0".to_owned();
-    Err(Refusal::Invalid(vec![Fault { field, message, code: "no-dedup" }]))
+    let message = "nothing is remembered here: dedup_window_seconds is 0".to_owned();
+    Err(BrokerError::Invalid(vec![FieldViolation { field, message, code: "no-dedup" }]))
 }
 
 /// Refuses times beyond the stream's retention, and messages that expire before they are due.
-fn check_times(messages: &[OutgoingMessage], intake: &Intake, now_ms: u64) -> BrokerResult<()> {
-    let retention_seconds = intake.retention.retention_seconds;
+fn check_times(messages: &[OutgoingMessage], target: &SendTarget, now_ms: u64) -> BrokerResult<()> {
+    let retention_seconds = target.retention.retention_seconds;
     let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
-    let last_ms = now_ms + ms(retention_seconds);
-    let mut faults = Vec::new();
+    let latest_ms = now_ms + ms(retention_seconds);
+    let mut violations = Vec::new();
     for (index, message) in messages.iter().enumerate() {
         let delay = match message.due {
             Due::After(seconds) => Some(seconds),
             Due::Default | Due::At(_) => None,
         };
-        if matches!(message.due, Due::At(at_ms) if at_ms > last_ms) {
+        if matches!(message.due, Due::At(at_ms) if at_ms > latest_ms) {
             let field = format!("messages[{index}].deliver_at");
             let message = format!("later than the retention of {retention_seconds} s from now");
-            faults.push(Fault { field, message, code: "range" });
+            violations.push(FieldViolation { field, message, code: "range" });
         }
         for (name, seconds) in [("delay_seconds", delay), ("ttl_seconds", message.ttl_seconds)] {
             if seconds.is_some_and(|seconds| seconds > retention_seconds) {
                 let field = format!("messages[{index}].{name}");
                 let message = format!("more than the retention of {retention_seconds} s");
-                faults.push(Fault { field, message, code: "range" });
+                violations.push(FieldViolation { field, message, code: "range" });
             }
         }
         let due_in_ms = match message.due {
-            Due::Default => ms(intake.delay_seconds),
+            Due::Default => ms(target.delay_seconds),
             Due::After(seconds) => ms(seconds),
             Due::At(at_ms) => at_ms.saturating_sub(now_ms),
         };
@@ -299,22 +312,26 @@ fn check_times(messages: &[OutgoingMessage], intake: &Intake, now_ms: u64) -> Br
             let field = format!("messages[{index}].ttl_seconds");
             let due_in = due_in_ms.div_ceil(1_000);
             let message = format!("over before the message is due, in {due_in} s: make it more");
-            faults.push(Fault { field, message, code: "range" });
+            violations.push(FieldViolation { field, message, code: "range" });
         }
     }
-    if faults.is_empty() { Ok(()) } else { Err(Refusal::Invalid(faults)) }
+    if violations.is_empty() { Ok(()) } else { Err(BrokerError::Invalid(violations)) }
 }
 
 /// Refuses two messages of one request under one `dedup_id`, as they contradict each other.
-fn check_distinct(messages: &[OutgoingMessage]) -> BrokerResult<()> {
-    let mut seen = std::collections::BTreeSet::new();
+fn check_unique_dedup_ids(messages: &[OutgoingMessage]) -> BrokerResult<()> {
+    let mut dedup_ids = std::collections::BTreeSet::new();
     for (index, message) in messages.iter().enumerate() {
         if let Some(id) = &message.dedup_id
-            && !seen.insert(id)
+            && !dedup_ids.insert(id)
         {
             let field = format!("messages[{index}].dedup_id");
             let message = "each dedup_id at most once in a request".to_owned();
-            return Err(Refusal::Invalid(vec![Fault { field, message, code: "repeated" }]));
+            return Err(BrokerError::Invalid(vec![FieldViolation {
+                field,
+                message,
+                code: "repeated",
+            }]));
         }
     }
     Ok(())

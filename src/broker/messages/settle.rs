@@ -2,14 +2,14 @@
 
 use super::Messaging;
 use super::receipts::{Receipt, fingerprint};
-use super::receive::clamp;
-use super::sources::{Reading, Source};
-use crate::{BrokerResult, Caller, Fault, Refusal};
+use super::receive::saturating_i32;
+use super::sources::{Source, SourceInfo};
+use crate::{BrokerError, BrokerResult, Caller, FieldViolation};
 use tertulia_base::limits;
 use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
-use tertulia_protocol::record::Right;
-use tertulia_replication::operations::settle::Settled;
+use tertulia_protocol::record::Permission;
+use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_replication::replica::settings;
 
 /// What to do with one receipt.
@@ -64,7 +64,7 @@ pub struct ExtendedLease {
 
 /// How the settlement of one receipt ended.
 #[derive(Clone, Debug)]
-pub enum Verdict {
+pub enum SettleStatus {
     /// Durable on a majority.
     Done {
         /// The new end of an extended lease.
@@ -77,159 +77,161 @@ pub enum Verdict {
     /// It may or may not be recorded; repeating it is safe.
     Unknown,
     /// Refused before any write.
-    Refused(Refusal),
+    Rejected(BrokerError),
 }
 
 impl Messaging {
     /// Settles receipts of a queue. One verdict per receipt, in order.
     ///
     /// # Errors
-    /// [`Refusal`] when the request as a whole is refused; nothing is recorded then.
+    /// [`BrokerError`] when the request as a whole is refused; nothing is recorded then.
     pub async fn settle(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
         settlements: Vec<Settlement>,
-    ) -> BrokerResult<Vec<Verdict>> {
-        self.settle_with(Right::Receive, by, source, settlements).await
+    ) -> BrokerResult<Vec<SettleStatus>> {
+        self.settle_with_permission(Permission::Receive, caller, source, settlements).await
     }
 
     /// [`Self::settle`] for a caller who needs this right.
-    pub(super) async fn settle_with(
+    pub(super) async fn settle_with_permission(
         &self,
-        right: Right,
-        by: &Caller,
+        permission: Permission,
+        caller: &Caller,
         source: Source<'_>,
         settlements: Vec<Settlement>,
-    ) -> BrokerResult<Vec<Verdict>> {
-        let mut reading = self.reading(by, source, right).await?;
+    ) -> BrokerResult<Vec<SettleStatus>> {
+        let mut info = self.resolve_source(caller, source, permission).await?;
         check_batch(&settlements)?;
-        let mut opened = self.judge_receipts(&reading, &settlements);
-        let is_stale = |it: &Result<Receipt, Verdict>| matches!(it, Err(Verdict::Lost));
-        if opened.iter().any(is_stale) {
+        let mut receipts = self.check_receipts(&info, &settlements);
+        let is_stale = |it: &Result<Receipt, SettleStatus>| matches!(it, Err(SettleStatus::Lost));
+        if receipts.iter().any(is_stale) {
             match self.records.confirm_all(&source.keys()?).await {
                 Ok(()) => {
-                    reading = self.reading(by, source, right).await?;
-                    opened = self.judge_receipts(&reading, &settlements);
+                    info = self.resolve_source(caller, source, permission).await?;
+                    receipts = self.check_receipts(&info, &settlements);
                 }
                 // Without the homes these stay unknown. The other receipts are settled all the same.
-                Err(_) => opened.iter_mut().filter(|it| is_stale(it)).for_each(|it| {
-                    *it = Err(Verdict::Unknown);
+                Err(_) => receipts.iter_mut().filter(|it| is_stale(it)).for_each(|it| {
+                    *it = Err(SettleStatus::Unknown);
                 }),
             }
         }
-        check_delays(&settlements, reading.retention_ms)?;
-        let began_ms = self.clock.boottime_ms();
+        check_delays(&settlements, info.retention_ms)?;
+        let started_ms = self.clock.boottime_ms();
         let now_ms = self.clock.wall_ms();
-        let (mut in_time, mut late) = (Vec::new(), Vec::new());
-        for (i, receipt) in opened.iter().enumerate() {
+        let (mut on_time, mut late) = (Vec::new(), Vec::new());
+        for (i, receipt) in receipts.iter().enumerate() {
             if let Ok(receipt) = receipt {
-                let item = item_of(receipt, settlements[i].action);
-                let group = if receipt.expires_ms > now_ms { &mut in_time } else { &mut late };
+                let item = to_settle_item(receipt, settlements[i].action);
+                let group = if receipt.expires_ms > now_ms { &mut on_time } else { &mut late };
                 group.push((i, item));
             }
         }
-        let mut settled = vec![None; settlements.len()];
-        for (group, is_late) in [(in_time, false), (late, true)] {
+        let mut results = vec![None; settlements.len()];
+        for (group, is_late) in [(on_time, false), (late, true)] {
             let items = group.iter().map(|(_, item)| *item).collect();
-            let reasons = self.seal_reasons(&reading, &settlements, &group);
-            let (stream, reader) = (&reading.stream, reading.reader);
-            let settling = self.operations.settle_because(stream, reader, items, is_late, reasons);
-            let outcomes = settling.await;
+            let reasons = self.encrypt_reasons(&info, &settlements, &group);
+            let (stream, reader) = (&info.stream, info.reader);
+            let request =
+                self.operations.settle_with_reasons(stream, reader, items, is_late, reasons);
+            let outcomes = request.await;
             for ((i, _), outcome) in group.into_iter().zip(outcomes) {
-                settled[i] = Some(outcome);
+                results[i] = Some(outcome);
             }
         }
-        self.objects.after_settling(reading.stream.generation);
-        let is_sealed = settled.contains(&Some(Settled::Refused(op::ReplicaRefusal::Sealed)));
-        let refusal_of = self.refusals_of(&reading.address, is_sealed).await;
-        let elapsed_ms = self.clock.boottime_ms().saturating_sub(began_ms);
-        let verdict = |(i, opened): (usize, Result<Receipt, Verdict>)| match opened {
-            Err(verdict) => verdict,
+        self.objects.notify_if_drained(info.stream.generation);
+        let is_sealed = results.contains(&Some(SettleOutcome::Rejected(op::ReplicaError::Sealed)));
+        let translate = self.error_translator(&info.address, is_sealed).await;
+        let elapsed_ms = self.clock.boottime_ms().saturating_sub(started_ms);
+        let to_status = |(i, receipts): (usize, Result<Receipt, SettleStatus>)| match receipts {
+            Err(to_status) => to_status,
             Ok(receipt) => {
                 let action = settlements[i].action;
-                let outcome = settled[i].unwrap_or(Settled::Unknown);
-                count(action, outcome);
-                self.tell_consumer(&receipt, action, outcome);
+                let outcome = results[i].unwrap_or(SettleOutcome::Unknown);
+                record_metric(action, outcome);
+                self.notify_consumer(&receipt, action, outcome);
                 match outcome {
-                    Settled::Done => self.done(&receipt, action, elapsed_ms),
-                    Settled::Lost => Verdict::Lost,
-                    Settled::Unknown => Verdict::Unknown,
-                    Settled::Refused(why) => Verdict::Refused(refusal_of(why)),
+                    SettleOutcome::Done => self.success_status(&receipt, action, elapsed_ms),
+                    SettleOutcome::Lost => SettleStatus::Lost,
+                    SettleOutcome::Unknown => SettleStatus::Unknown,
+                    SettleOutcome::Rejected(error) => SettleStatus::Rejected(translate(error)),
                 }
             }
         };
-        Ok(opened.into_iter().enumerate().map(verdict).collect())
+        Ok(receipts.into_iter().enumerate().map(to_status).collect())
     }
 
     /// Seals the reasons of failures, which the replicas need not read.
-    fn seal_reasons(
+    fn encrypt_reasons(
         &self,
-        reading: &Reading,
+        info: &SourceInfo,
         settlements: &[Settlement],
         items: &[(usize, SettleItem)],
     ) -> Reasons {
-        let seal = |(i, item): &(usize, SettleItem)| {
+        let encrypt = |(i, item): &(usize, SettleItem)| {
             let reason = settlements[*i].reason.as_ref().filter(|reason| !reason.0.is_empty())?;
             let SettleAction::Release { outcome, .. } = item.action else { return None };
-            let (dot, operations) = (item.place.1, &self.operations);
-            (outcome != ReleaseOutcome::HandedBack).then(|| {
-                let sealed = operations.seal_reason(&reading.stream, reading.reader, dot, reason);
-                ((dot, item.counter), sealed)
+            let (dot, operations) = (item.position.1, &self.operations);
+            (outcome != ReleaseOutcome::Requeue).then(|| {
+                let ciphertext = operations.encrypt_reason(&info.stream, info.reader, dot, reason);
+                ((dot, item.counter), ciphertext)
             })
         };
-        items.iter().filter_map(seal).collect()
+        items.iter().filter_map(encrypt).collect()
     }
 
-    fn judge_receipts(
+    fn check_receipts(
         &self,
-        reading: &Reading,
+        info: &SourceInfo,
         settlements: &[Settlement],
-    ) -> Vec<Result<Receipt, Verdict>> {
-        settlements.iter().map(|it| self.judge_receipt(reading, &it.receipt)).collect()
+    ) -> Vec<Result<Receipt, SettleStatus>> {
+        settlements.iter().map(|it| self.check_receipt(info, &it.receipt)).collect()
     }
 
-    fn judge_receipt(&self, reading: &Reading, text: &str) -> Result<Receipt, Verdict> {
-        let receipt = self.open_receipt(text).ok_or(Verdict::Invalid)?;
-        if receipt.generation == reading.stream.generation && receipt.reader == reading.reader {
+    fn check_receipt(&self, info: &SourceInfo, text: &str) -> Result<Receipt, SettleStatus> {
+        let receipt = self.decrypt_receipt(text).ok_or(SettleStatus::Invalid)?;
+        if receipt.generation == info.stream.generation && receipt.reader == info.reader {
             return Ok(receipt);
         }
         // A receipt of an earlier queue or subscription of this name is lost with its messages. Any other
         // is invalid.
-        let earlier = receipt.address == fingerprint(&reading.address);
-        Err(if earlier { Verdict::Lost } else { Verdict::Invalid })
+        let is_same_name = receipt.address == fingerprint(&info.address);
+        Err(if is_same_name { SettleStatus::Lost } else { SettleStatus::Invalid })
     }
 
-    fn done(&self, receipt: &Receipt, action: Action, elapsed_ms: u64) -> Verdict {
+    fn success_status(&self, receipt: &Receipt, action: Action, elapsed_ms: u64) -> SettleStatus {
         let lease = match action {
             Action::Extend { lease_seconds } => {
                 let duration_ms = u64::try_from(lease_seconds).unwrap_or(0) * 1_000;
                 let remaining_ms = duration_ms.saturating_sub(elapsed_ms);
                 Some(ExtendedLease {
                     expires_ms: self.clock.wall_ms() + remaining_ms,
-                    remaining_ms: clamp(remaining_ms),
+                    remaining_ms: saturating_i32(remaining_ms),
                     fence: i64::try_from(receipt.counter).unwrap_or(i64::MAX),
                 })
             }
             Action::Release { outcome, .. } => {
                 metrics::counter!("tertulia_messages_dead_total")
-                    .increment(self.is_fatal(receipt, outcome).into());
+                    .increment(self.causes_dead_letter(receipt, outcome).into());
                 None
             }
             Action::Ack => None,
         };
-        Verdict::Done { lease }
+        SettleStatus::Done { lease }
     }
 
     /// Whether a release makes its message a dead letter, for the metrics.
-    fn is_fatal(&self, receipt: &Receipt, outcome: ReleaseOutcome) -> bool {
-        let rules = || settings::reader(&self.catalog, receipt.generation, receipt.reader);
+    fn causes_dead_letter(&self, receipt: &Receipt, outcome: ReleaseOutcome) -> bool {
+        let rules = || settings::reader_rules(&self.catalog, receipt.generation, receipt.reader);
         outcome == ReleaseOutcome::Poison
-            || (outcome == ReleaseOutcome::Failed && rules().is_too_many(receipt.failure_count + 1))
+            || (outcome == ReleaseOutcome::Failed
+                && rules().is_exhausted(receipt.failure_count + 1))
     }
 }
 
-fn item_of(receipt: &Receipt, action: Action) -> SettleItem {
+fn to_settle_item(receipt: &Receipt, action: Action) -> SettleItem {
     let action = match action {
         Action::Ack => SettleAction::Ack,
         Action::Extend { lease_seconds } => {
@@ -240,7 +242,7 @@ fn item_of(receipt: &Receipt, action: Action) -> SettleItem {
             SettleAction::Release { outcome, delay_ms: delay_seconds.map(ms) }
         }
     };
-    receipt.item(action)
+    receipt.to_settle_item(action)
 }
 
 /// Checks the size of a batch. A receipt may be in it twice: replicas judge the items in their order.
@@ -249,7 +251,7 @@ fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
     if (1..=max).contains(&settlements.len()) {
         return Ok(());
     }
-    Err(Refusal::invalid(
+    Err(BrokerError::invalid(
         "receipts",
         "size",
         format!("between 1 and {max} receipts in all lists together"),
@@ -260,28 +262,29 @@ fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
 /// own field.
 fn check_delays(settlements: &[Settlement], retention_ms: u64) -> BrokerResult<()> {
     let seconds = i32::try_from(retention_ms / 1_000).unwrap_or(i32::MAX);
-    let is_long = |s: &Settlement| matches!(s.action, Action::Release { delay_seconds: Some(delay), .. } if delay > seconds);
-    let faults = settlements.iter().enumerate().filter(|(_, s)| is_long(s)).map(|(i, _)| {
-        let message = format!("more than the retention of {seconds} s");
-        Fault::new(&format!("settlements[{i}].delay_seconds"), "range", message)
-    });
-    match faults.collect::<Vec<_>>() {
-        faults if faults.is_empty() => Ok(()),
-        faults => Err(Refusal::Invalid(faults)),
+    let is_too_long = |s: &Settlement| matches!(s.action, Action::Release { delay_seconds: Some(delay), .. } if delay > seconds);
+    let violations =
+        settlements.iter().enumerate().filter(|(_, s)| is_too_long(s)).map(|(i, _)| {
+            let message = format!("more than the retention of {seconds} s");
+            FieldViolation::new(&format!("settlements[{i}].delay_seconds"), "range", message)
+        });
+    match violations.collect::<Vec<_>>() {
+        violations if violations.is_empty() => Ok(()),
+        violations => Err(BrokerError::Invalid(violations)),
     }
 }
 
-fn count(action: Action, outcome: Settled) {
+fn record_metric(action: Action, outcome: SettleOutcome) {
     let action = match action {
         Action::Ack => "ack",
         Action::Extend { .. } => "extend",
         Action::Release { .. } => "release",
     };
     let outcome = match outcome {
-        Settled::Done => "done",
-        Settled::Lost => "lost",
-        Settled::Refused(_) => "refused",
-        Settled::Unknown => "unknown",
+        SettleOutcome::Done => "done",
+        SettleOutcome::Lost => "lost",
+        SettleOutcome::Rejected(_) => "refused",
+        SettleOutcome::Unknown => "unknown",
     };
     metrics::counter!("tertulia_settles_total", "action" => action, "outcome" => outcome)
         .increment(1);

@@ -1,15 +1,15 @@
 //! The queues and subscriptions that messages are received from, and the settings that apply there.
 
 use super::Messaging;
-use crate::access::rights::{queue_name, right_name};
+use crate::access::permissions::{parse_queue_name, permission_name};
 use crate::object::Object as _;
 use crate::objects::subscriptions::subscription_keys;
-use crate::{BrokerResult, Caller, Refusal};
+use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::names::{QueueName, TopicName};
-use tertulia_protocol::lease::Death;
-use tertulia_protocol::message::envelope::{Died, Reason};
-use tertulia_protocol::record::{Phase, Queue, RecordKey, Right};
+use tertulia_protocol::lease::DeadLetterRecord;
+use tertulia_protocol::message::envelope::{DeadLetterInfo, Reason};
+use tertulia_protocol::record::{Permission, Phase, Queue, RecordKey};
 use tertulia_protocol::settings::SubscriptionConfig;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
@@ -73,7 +73,7 @@ impl std::fmt::Display for Address {
 
 /// A reader with its present settings. The caller's rights are checked.
 #[derive(Clone)]
-pub struct Reading {
+pub struct SourceInfo {
     /// Its name.
     pub address: Address,
     /// The owner of the queue, or the creator of the subscription.
@@ -94,16 +94,20 @@ pub struct Reading {
     pub purges: u64,
 }
 
-impl Reading {
+impl SourceInfo {
     /// Whether it is a queue, and no subscription.
     pub(super) fn is_queue(&self) -> bool {
         self.reader == SubscriptionId::QUEUE
     }
 
     /// Where and why a message died that is dead for this reader.
-    pub(crate) fn died(&self, death: Death, detail: Option<Reason>) -> Died {
-        let Death { reason, died_ms } = death;
-        Died { place: self.address.to_string(), reason, died_ms, detail }
+    pub(crate) fn dead_letter_info(
+        &self,
+        record: DeadLetterRecord,
+        detail: Option<Reason>,
+    ) -> DeadLetterInfo {
+        let DeadLetterRecord { reason, dead_lettered_ms } = record;
+        DeadLetterInfo { source: self.address.to_string(), reason, dead_lettered_ms, detail }
     }
 }
 
@@ -113,103 +117,119 @@ impl Messaging {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
-    pub(crate) async fn reading(
+    pub(crate) async fn resolve_source(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
-        right: Right,
-    ) -> BrokerResult<Reading> {
-        self.records.look_up(&source.keys()?, || self.known_reading(by, source, right)).await
+        permission: Permission,
+    ) -> BrokerResult<SourceInfo> {
+        self.records
+            .look_up(&source.keys()?, || self.resolve_locally(caller, source, permission))
+            .await
     }
 
     /// The reader for a receive, if the caller's credential and right still hold [R45].
-    pub(super) async fn judge_receiver(
+    pub(super) async fn authorize_consumer(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
-    ) -> BrokerResult<Reading> {
-        self.access.refresh_credential(by).await?;
+    ) -> BrokerResult<SourceInfo> {
+        self.access.refresh_credential(caller).await?;
         // Credential and right are judged together, after the last wait.
-        self.records.look_up(&source.keys()?, || self.recheck_receiver(by, source)).await
+        self.records.look_up(&source.keys()?, || self.recheck_consumer(caller, source)).await
     }
 
-    /// [`Self::judge_receiver`] by this node's copies alone, for a caller that has passed it before: a refusal
+    /// [`Self::authorize_consumer`] by this node's copies alone, for a caller that has passed it before: a refusal
     /// then comes from a later record, and needs no confirmation.
-    pub(super) fn recheck_receiver(
+    pub(super) fn recheck_consumer(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
-    ) -> BrokerResult<Reading> {
-        if !self.access.is_current(by) {
-            return Err(Refusal::Unauthenticated);
+    ) -> BrokerResult<SourceInfo> {
+        if !self.access.is_credential_valid(caller) {
+            return Err(BrokerError::Unauthenticated);
         }
-        self.known_reading(by, source, Right::Receive)
+        self.resolve_locally(caller, source, Permission::Receive)
     }
 
-    fn known_reading(
+    fn resolve_locally(
         &self,
-        by: &Caller,
+        caller: &Caller,
         source: Source<'_>,
-        right: Right,
-    ) -> BrokerResult<Reading> {
-        let reading = match source {
-            Source::Queue(name) => self.reading_queue(by, name, right)?,
-            Source::Subscription { topic, name } => self.reading_subscription(by, topic, name)?,
+        permission: Permission,
+    ) -> BrokerResult<SourceInfo> {
+        let info = match source {
+            Source::Queue(name) => self.resolve_queue(caller, name, permission)?,
+            Source::Subscription { topic, name } => {
+                self.resolve_subscription(caller, topic, name)?
+            }
         };
-        if right == Right::Browse {
-            self.require_visible(by, &reading)?;
+        if permission == Permission::Browse {
+            self.require_visible(caller, &info)?;
         }
-        Ok(reading)
+        Ok(info)
     }
 
     /// Refuses when the messages are hidden from the caller, as the creator lost the right to subscribe.
     /// Administrators see them.
-    pub(super) fn require_visible(&self, by: &Caller, reading: &Reading) -> BrokerResult<()> {
-        match reading.is_suspended && !self.access.is_admin(by) {
-            true => Err(Refusal::Forbidden { needs: right_name(Right::Subscribe) }),
+    pub(super) fn require_visible(&self, caller: &Caller, info: &SourceInfo) -> BrokerResult<()> {
+        match info.is_suspended && !self.access.is_admin(caller) {
+            true => {
+                Err(BrokerError::Forbidden { required: permission_name(Permission::Subscribe) })
+            }
             false => Ok(()),
         }
     }
 
     /// Subscriptions have no grants: the caller must be the creator or an administrator.
-    fn reading_subscription(&self, by: &Caller, topic: &str, name: &str) -> BrokerResult<Reading> {
-        let found = self.objects.known_subscription(&subscription_keys(topic, name)?)?;
-        let subscription = found.record.subscription().ok_or(Refusal::SubscriptionNotFound)?;
-        self.objects.require_creator_of(by, subscription)?;
+    fn resolve_subscription(
+        &self,
+        caller: &Caller,
+        topic: &str,
+        name: &str,
+    ) -> BrokerResult<SourceInfo> {
+        let entry = self.objects.local_subscription(&subscription_keys(topic, name)?)?;
+        let subscription = entry.record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
+        self.objects.require_creator_of(caller, subscription)?;
         if subscription.deliver_to.is_some() {
-            return Err(Refusal::DeliversToQueue);
+            return Err(BrokerError::DeliversToQueue);
         }
-        let record = &found.topic;
-        let topic = record.topic().ok_or(Refusal::TopicNotFound)?;
+        let record = &entry.topic;
+        let topic = record.topic().ok_or(BrokerError::TopicNotFound)?;
         // Suspended, or not yet in the set: nothing is delivered.
         let is_active = subscription.phase == Phase::Active;
-        let is_suspended = self.objects.suspension(topic, subscription).is_some();
+        let is_suspended = self.objects.suspension_reason(topic, subscription).is_some();
         let config = &subscription.config;
-        Ok(Reading {
-            stream: self.objects.stream_of(record, topic)?,
-            address: Address::Subscription(crate::objects::name_of(&found.key)),
+        Ok(SourceInfo {
+            stream: self.objects.stream_ref(record, topic)?,
+            address: Address::Subscription(crate::objects::record_name(&entry.key)),
             owner: subscription.owner,
-            reader: SubscriptionId::of(found.record.generation),
+            reader: SubscriptionId::from_generation(entry.record.generation),
             delivery: config.clone(),
-            retention_ms: settings::of_subscription(config, &topic.config).retention_ms,
+            retention_ms: settings::subscription_rules(config, &topic.config).retention_ms,
             is_paused: config.paused || !is_active || is_suspended,
             is_suspended,
             purges: 0,
         })
     }
 
-    fn reading_queue(&self, by: &Caller, name: &str, right: Right) -> BrokerResult<Reading> {
-        let name = queue_name(name)?;
-        let record = self.catalog.queue(&name).ok_or(Refusal::QueueNotFound)?;
-        let queue = record.queue().ok_or(Refusal::QueueNotFound)?;
-        self.access.require(by, queue, right)?;
-        Ok(Reading {
-            stream: self.objects.stream_of(&record, queue)?,
+    fn resolve_queue(
+        &self,
+        caller: &Caller,
+        name: &str,
+        permission: Permission,
+    ) -> BrokerResult<SourceInfo> {
+        let name = parse_queue_name(name)?;
+        let record = self.catalog.queue(&name).ok_or(BrokerError::QueueNotFound)?;
+        let queue = record.queue().ok_or(BrokerError::QueueNotFound)?;
+        self.access.require(caller, queue, permission)?;
+        Ok(SourceInfo {
+            stream: self.objects.stream_ref(&record, queue)?,
             address: Address::Queue(name),
             owner: queue.owner,
             reader: SubscriptionId::QUEUE,
             delivery: queue.config.delivery(),
-            retention_ms: settings::of_queue(&queue.config).retention_ms,
+            retention_ms: settings::queue_rules(&queue.config).retention_ms,
             is_paused: queue.config.paused,
             is_suspended: false,
             purges: queue.purges,

@@ -1,19 +1,19 @@
 //! How many messages there are: of a queue, of a subscription, of a topic.
 
 use super::Messaging;
-use super::browse::whole;
+use super::browse::saturating_i64;
 use super::sources::Address;
-use crate::{BrokerResult, Entry, Refusal};
+use crate::{BrokerError, BrokerResult, Entry};
 use futures_util::future::{FutureExt as _, join_all};
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::names::QueueName;
 use tertulia_protocol::record::{Queue, Subscription, Topic};
-pub use tertulia_replication::operations::stats::CopyState;
-use tertulia_replication::operations::stats::Counted;
+use tertulia_replication::operations::stats::QuorumStats;
+pub use tertulia_replication::operations::stats::SyncState;
 use tertulia_replication::quorum::coordinator::StreamRef;
 
 /// Queues of one page that are counted at once.
-const COUNTS_AT_ONCE: usize = 32;
+const STATS_CONCURRENCY: usize = 32;
 
 /// How many messages of a queue, or of a subscription, are in which state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,9 +31,9 @@ pub struct QueueStats {
     /// Age of the oldest, in seconds; 0: there is none.
     pub oldest_age_seconds: i64,
     /// Receivers that wait, at any node.
-    pub receivers_waiting: i32,
+    pub consumers_waiting: i32,
     /// The replicas, and the apparent state of each one's copy.
-    pub replicas: Vec<(String, CopyState)>,
+    pub replicas: Vec<(String, SyncState)>,
     /// The replicas do not agree yet, or one did not answer.
     pub approximate: bool,
 }
@@ -55,24 +55,27 @@ impl Messaging {
     /// # Errors
     /// `QueueNotFound`, `Overloaded`.
     pub async fn queue_stats(&self, entry: &Entry<Queue>) -> BrokerResult<QueueStats> {
-        let stream = self.objects.stream_of(&entry.record, &entry.value)?;
-        let counting = self.operations.stats(&stream, SubscriptionId::QUEUE);
-        match (counting.await, QueueName::parse(&entry.name)) {
-            (Ok(counted), _) => Ok(self.shown(counted, &stream)),
-            (Err(why), Ok(name)) => Err(self.refusal_of(&Address::Queue(name), why).await),
-            (Err(_), Err(_)) => Err(Refusal::QueueNotFound),
+        let stream = self.objects.stream_ref(&entry.record, &entry.value)?;
+        let query = self.operations.stats(&stream, SubscriptionId::QUEUE);
+        match (query.await, QueueName::parse(&entry.name)) {
+            (Ok(quorum_stats), _) => Ok(self.to_queue_stats(quorum_stats, &stream)),
+            (Err(error), Ok(name)) => Err(self.translate_error(&Address::Queue(name), error).await),
+            (Err(_), Err(_)) => Err(BrokerError::QueueNotFound),
         }
     }
 
     /// [`Self::queue_stats`] of many queues, in their order. They are counted concurrently, so that
     /// timeouts of silent replicas do not add up.
-    pub async fn queues_stats(&self, entries: &[Entry<Queue>]) -> Vec<BrokerResult<QueueStats>> {
-        let mut counted = Vec::with_capacity(entries.len());
-        for some in entries.chunks(COUNTS_AT_ONCE) {
-            let counting = some.iter().map(|entry| self.queue_stats(entry).boxed());
-            counted.extend(join_all(counting.collect::<Vec<_>>()).await);
+    pub async fn queue_stats_batch(
+        &self,
+        entries: &[Entry<Queue>],
+    ) -> Vec<BrokerResult<QueueStats>> {
+        let mut results = Vec::with_capacity(entries.len());
+        for batch in entries.chunks(STATS_CONCURRENCY) {
+            let queries = batch.iter().map(|entry| self.queue_stats(entry).boxed());
+            results.extend(join_all(queries.collect::<Vec<_>>()).await);
         }
-        counted
+        results
     }
 
     /// Counts the messages of a subscription that the caller was given.
@@ -83,11 +86,12 @@ impl Messaging {
         &self,
         entry: &Entry<Subscription>,
     ) -> BrokerResult<QueueStats> {
-        let (_, stream) = self.objects.topic_of(&entry.record).ok_or(Refusal::TopicNotFound)?;
-        let reader = SubscriptionId::of(entry.record.generation);
-        let counted = self.operations.stats(&stream, reader).await;
-        let counted = self.objects.or_refusal_of_topic(stream.generation, counted).await?;
-        Ok(self.shown(counted, &stream))
+        let (_, stream) =
+            self.objects.topic_stream(&entry.record).ok_or(BrokerError::TopicNotFound)?;
+        let reader = SubscriptionId::from_generation(entry.record.generation);
+        let stats = self.operations.stats(&stream, reader).await;
+        let stats = self.objects.map_topic_error(stream.generation, stats).await?;
+        Ok(self.to_queue_stats(stats, &stream))
     }
 
     /// Counts what a topic that the caller was given keeps, each message once.
@@ -95,25 +99,33 @@ impl Messaging {
     /// # Errors
     /// `TopicNotFound`, `Overloaded`.
     pub async fn topic_stats(&self, entry: &Entry<Topic>) -> BrokerResult<TopicStats> {
-        let stream = self.objects.stream_of(&entry.record, &entry.value)?;
-        let kept = self.operations.kept(&stream).await;
-        let kept = self.objects.or_refusal_of_topic(stream.generation, kept).await?;
-        let approximate = kept.is_being_purged;
-        Ok(TopicStats { messages: whole(kept.messages), bytes: whole(kept.bytes), approximate })
+        let stream = self.objects.stream_ref(&entry.record, &entry.value)?;
+        let totals = self.operations.totals(&stream).await;
+        let totals = self.objects.map_topic_error(stream.generation, totals).await?;
+        let approximate = totals.is_being_purged;
+        Ok(TopicStats {
+            messages: saturating_i64(totals.messages),
+            bytes: saturating_i64(totals.bytes),
+            approximate,
+        })
     }
 
-    pub(super) fn shown(&self, counted: Counted, stream: &StreamRef) -> QueueStats {
-        let Counted { stats, is_estimate } = counted;
-        let state = |node| self.operations.copy_state(node, stream.generation);
+    pub(super) fn to_queue_stats(
+        &self,
+        quorum_stats: QuorumStats,
+        stream: &StreamRef,
+    ) -> QueueStats {
+        let QuorumStats { stats, is_estimate } = quorum_stats;
+        let state = |node| self.operations.sync_state(node, stream.generation);
         let replicas = stream.view.replicas();
         QueueStats {
-            ready: whole(stats.ready),
-            leased: whole(stats.leased),
-            delayed: whole(stats.delayed),
-            dead: whole(stats.dead),
-            bytes: whole(stats.bytes),
-            oldest_age_seconds: whole(stats.oldest_age_ms / 1_000),
-            receivers_waiting: i32::try_from(stats.waiting).unwrap_or(i32::MAX),
+            ready: saturating_i64(stats.ready),
+            leased: saturating_i64(stats.leased),
+            delayed: saturating_i64(stats.delayed),
+            dead: saturating_i64(stats.dead),
+            bytes: saturating_i64(stats.bytes),
+            oldest_age_seconds: saturating_i64(stats.oldest_age_ms / 1_000),
+            consumers_waiting: i32::try_from(stats.waiting).unwrap_or(i32::MAX),
             replicas: replicas.into_iter().map(|node| (node.to_string(), state(node))).collect(),
             approximate: is_estimate,
         }

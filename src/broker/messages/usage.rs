@@ -5,21 +5,21 @@
 //! has moved.
 
 use super::Messaging;
-use crate::access::quotas::Limited;
+use crate::access::quotas::UserQuotas;
 use crate::{BrokerResult, Quota};
 use futures_util::stream::{self, StreamExt as _};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::ids::UserId;
-use tertulia_base::limits::USAGE_TIME;
-use tertulia_protocol::op::ReplicaRefusal;
-use tertulia_replication::operations::send::Outgoing;
+use tertulia_base::limits::USAGE_CACHE_TTL;
+use tertulia_protocol::op::ReplicaError;
+use tertulia_replication::operations::send::NewMessage;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Queues and topics that are counted at once.
-const COUNTS_AT_ONCE: usize = 32;
+const COUNT_CONCURRENCY: usize = 32;
 
 /// What a user's queues and topics hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct Usage {
 impl Usage {
     /// How much of a quota is used; `None`: the quota limits a rate.
     #[must_use]
-    pub fn of(&self, quota: Quota) -> Option<u64> {
+    pub fn for_quota(&self, quota: Quota) -> Option<u64> {
         match quota {
             Quota::Messages => Some(self.messages),
             Quota::Bytes => Some(self.bytes),
@@ -52,106 +52,118 @@ type Amount = (u64, u64);
 #[derive(Default)]
 struct Meter {
     /// The last count, with all that this node has accepted since it began.
-    held: Amount,
+    total: Amount,
     /// What this node has accepted since the latest count began, which may still run.
-    accepted: Amount,
+    added_since_count: Amount,
     /// Until when the last count is used; `None`: none has ended yet.
-    good_until: Option<Instant>,
+    valid_until: Option<Instant>,
     /// From when on a count may be made early, because a send would be refused by the last one.
-    rested_at: Option<Instant>,
+    earliest_recount: Option<Instant>,
     is_counting: bool,
 }
 
 impl Meter {
-    fn accept(&mut self, more: Amount) {
-        (self.held, self.accepted) = (plus(self.held, more), plus(self.accepted, more));
+    fn add(&mut self, amount: Amount) {
+        (self.total, self.added_since_count) =
+            (sum(self.total, amount), sum(self.added_since_count, amount));
     }
 }
 
 /// Changes a meter without waking those that wait for the end of a count.
-fn adjust(meter: &watch::Sender<Meter>, change: impl FnOnce(&mut Meter)) {
+fn update_silently(meter: &watch::Sender<Meter>, change: impl FnOnce(&mut Meter)) {
     meter.send_if_modified(|meter| {
         change(meter);
         false
     });
 }
 
-fn allow(owner: &Limited, (messages, bytes): Amount) -> BrokerResult<()> {
-    owner.allow(Quota::Messages, messages).and(owner.allow(Quota::Bytes, bytes))
+fn check_quotas(owner: &UserQuotas, (messages, bytes): Amount) -> BrokerResult<()> {
+    owner.check(Quota::Messages, messages).and(owner.check(Quota::Bytes, bytes))
 }
 
 /// The counts of the users whose usage was asked for.
 #[derive(Default)]
 pub(super) struct Meters(Mutex<BTreeMap<UserId, Arc<watch::Sender<Meter>>>>);
 
-fn plus(one: Amount, other: Amount) -> Amount {
-    (one.0.saturating_add(other.0), one.1.saturating_add(other.1))
+fn sum(a: Amount, b: Amount) -> Amount {
+    (a.0.saturating_add(b.0), a.1.saturating_add(b.1))
 }
 
 impl Messaging {
     /// What a user's queues and topics hold; the count may be a second old.
-    pub async fn usage_of(&self, user: UserId) -> Usage {
-        let (messages, bytes) = self.meter_of(user).await.borrow().held;
+    pub async fn user_usage(&self, user: UserId) -> Usage {
+        let (messages, bytes) = self.current_meter(user).await.borrow().total;
         Usage { messages, bytes, queues: self.access.count_owned(user) }
     }
 
     /// Counts messages against the quotas of the owner of their queue or topic.
     ///
     /// # Errors
-    /// `UserQuota`, and none of them is counted.
-    pub(super) async fn charge_owner(&self, owner: UserId, all: &[Outgoing]) -> BrokerResult<()> {
-        let Some(owner) = self.metered(owner) else { return Ok(()) };
-        let more = (all.len() as u64, all.iter().map(|it| it.content.size() as u64).sum());
-        let mut allowed = Ok(());
+    /// `UserQuotaExceeded`, and none of them is counted.
+    pub(super) async fn charge_owner(
+        &self,
+        owner: UserId,
+        messages: &[NewMessage],
+    ) -> BrokerResult<()> {
+        let Some(owner) = self.storage_quotas(owner) else { return Ok(()) };
+        let amount =
+            (messages.len() as u64, messages.iter().map(|it| it.content.size() as u64).sum());
+        let mut result = Ok(());
         // Boxed: few sends get here, and all would carry the size of this future.
-        adjust(&*Box::pin(self.meter_for(&owner, more)).await, |meter| {
-            allowed = allow(&owner, plus(meter.held, more)).map(|()| meter.accept(more));
+        update_silently(&*Box::pin(self.meter_for_amount(&owner, amount)).await, |meter| {
+            result = check_quotas(&owner, sum(meter.total, amount)).map(|()| meter.add(amount));
         });
-        allowed
+        result
     }
 
     /// A user's quotas, if one of them limits messages or bytes.
-    fn metered(&self, user: UserId) -> Option<Limited> {
-        self.access.limited(user).filter(|it| it.quotas.messages > 0 || it.quotas.bytes > 0)
+    fn storage_quotas(&self, user: UserId) -> Option<UserQuotas> {
+        self.access.user_quotas(user).filter(|it| it.quotas.messages > 0 || it.quotas.bytes > 0)
     }
 
     /// The quotas of a queue's owner, if one of them limits messages or bytes.
-    pub(super) fn metered_owner(&self, queue: &StreamRef) -> Option<Limited> {
+    pub(super) fn owner_storage_quotas(&self, queue: &StreamRef) -> Option<UserQuotas> {
         let (_, record) = self.catalog.stream_by_generation(queue.generation)?;
-        self.metered(record.queue()?.owner)
+        self.storage_quotas(record.queue()?.owner)
     }
 
     /// Has a link move messages into a queue, and counts them against the quotas of its owner. An empty queue
     /// takes them in any case: its owner could otherwise never make room.
     ///
     /// # Errors
-    /// `Overloaded` if a quota is used up, and `moving` is not begun; those of `moving`.
+    /// `Overloaded` if a quota is used up, and `forward` is not begun; those of `forward`.
     pub(super) async fn move_within_quotas(
         &self,
         queue: &StreamRef,
-        moving: impl Future<Output = Result<usize, ReplicaRefusal>>,
-    ) -> Result<usize, ReplicaRefusal> {
-        let Some(owner) = self.metered_owner(queue) else { return moving.await };
-        let meter = self.meter_for(&owner, (1, 1)).await;
-        let is_full = allow(&owner, plus(meter.borrow().held, (1, 1))).is_err();
-        let before = self.operations.kept(queue).await?;
+        forward: impl Future<Output = Result<usize, ReplicaError>>,
+    ) -> Result<usize, ReplicaError> {
+        let Some(owner) = self.owner_storage_quotas(queue) else { return forward.await };
+        let meter = self.meter_for_amount(&owner, (1, 1)).await;
+        let is_full = check_quotas(&owner, sum(meter.borrow().total, (1, 1))).is_err();
+        let before = self.operations.totals(queue).await?;
         if is_full && before.messages > 0 {
-            return Err(ReplicaRefusal::Overloaded);
+            return Err(ReplicaError::Overloaded);
         }
-        let moved = moving.await?;
-        let bytes = self.operations.kept(queue).await.map_or(before.bytes, |it| it.bytes);
-        adjust(&meter, |meter| meter.accept((moved as u64, bytes.saturating_sub(before.bytes))));
-        Ok(moved)
+        let moved_count = forward.await?;
+        let bytes = self.operations.totals(queue).await.map_or(before.bytes, |it| it.bytes);
+        update_silently(&meter, |meter| {
+            meter.add((moved_count as u64, bytes.saturating_sub(before.bytes)))
+        });
+        Ok(moved_count)
     }
 
-    /// A user's meter, counted anew if it has no room for `more`: acknowledgements show only in a count.
-    async fn meter_for(&self, owner: &Limited, more: Amount) -> Arc<watch::Sender<Meter>> {
-        adjust(&self.meter(owner.id), |meter| {
-            if allow(owner, plus(meter.held, more)).is_err() {
-                meter.good_until = meter.rested_at;
+    /// A user's meter, counted anew if it has no room for `amount`: acknowledgements show only in a count.
+    async fn meter_for_amount(
+        &self,
+        owner: &UserQuotas,
+        amount: Amount,
+    ) -> Arc<watch::Sender<Meter>> {
+        update_silently(&self.meter(owner.id), |meter| {
+            if check_quotas(owner, sum(meter.total, amount)).is_err() {
+                meter.valid_until = meter.earliest_recount;
             }
         });
-        self.meter_of(owner.id).await
+        self.current_meter(owner.id).await
     }
 
     fn meter(&self, user: UserId) -> Arc<watch::Sender<Meter>> {
@@ -161,47 +173,48 @@ impl Messaging {
 
     /// A user's meter. If its count is too old, this call has it renewed and waits for that a little; other
     /// calls go by the old count meanwhile, if there is one.
-    async fn meter_of(&self, user: UserId) -> Arc<watch::Sender<Meter>> {
+    async fn current_meter(&self, user: UserId) -> Arc<watch::Sender<Meter>> {
         let meter = self.meter(user);
         let is_due = meter.send_if_modified(|meter| {
             let is_due =
-                !meter.is_counting && meter.good_until.is_none_or(|at| at <= Instant::now());
+                !meter.is_counting && meter.valid_until.is_none_or(|at| at <= Instant::now());
             if is_due {
-                (meter.is_counting, meter.accepted) = (true, (0, 0));
+                (meter.is_counting, meter.added_since_count) = (true, (0, 0));
             }
             is_due
         });
         if is_due {
-            self.count_anew(user, meter.clone());
+            self.spawn_recount(user, meter.clone());
         }
-        let mut watched = meter.subscribe();
-        let is_usable = |it: &Meter| !it.is_counting || (!is_due && it.good_until.is_some());
-        let _ = tokio::time::timeout(USAGE_TIME, watched.wait_for(is_usable)).await;
+        let mut receiver = meter.subscribe();
+        let is_usable = |it: &Meter| !it.is_counting || (!is_due && it.valid_until.is_some());
+        let _ = tokio::time::timeout(USAGE_CACHE_TTL, receiver.wait_for(is_usable)).await;
         meter
     }
 
     /// Counts in a task of its own. A queue of which no replica answers counts as empty.
-    fn count_anew(&self, user: UserId, meter: Arc<watch::Sender<Meter>>) {
+    fn spawn_recount(&self, user: UserId, meter: Arc<watch::Sender<Meter>>) {
         let queues = self.catalog.queues_of(user).into_iter().map(|(_, it)| it.generation);
         let topics = self.catalog.topics_of(user).into_iter().map(|(_, it)| it.generation);
         let streams: Vec<_> = queues.chain(topics).collect();
         let (coordinator, operations) = (self.coordinator.clone(), self.operations.clone());
-        let count = move |generation| {
-            let (stream, operations) = (coordinator.stream_of(generation), operations.clone());
-            async move { operations.kept(&stream?).await.ok().map(|it| (it.messages, it.bytes)) }
+        let count_stream = move |generation| {
+            let (stream, operations) = (coordinator.find_stream(generation), operations.clone());
+            async move { operations.totals(&stream?).await.ok().map(|it| (it.messages, it.bytes)) }
         };
         self.coordinator.replica().spawn().task(Box::pin(async move {
-            let began = Instant::now();
-            let mut counts = stream::iter(streams).map(count).buffer_unordered(COUNTS_AT_ONCE);
-            let mut held = (0, 0);
-            while let Some(count) = counts.next().await {
-                held = plus(held, count.unwrap_or_default());
+            let started_at = Instant::now();
+            let mut counts =
+                stream::iter(streams).map(count_stream).buffer_unordered(COUNT_CONCURRENCY);
+            let mut total = (0, 0);
+            while let Some(count_stream) = counts.next().await {
+                total = sum(total, count_stream.unwrap_or_default());
             }
             meter.send_modify(|meter| {
-                meter.held = plus(held, meter.accepted);
-                let (now, rest) = (Instant::now(), 10 * began.elapsed());
-                meter.rested_at = Some(now + rest);
-                meter.good_until = Some(now + USAGE_TIME.max(rest));
+                meter.total = sum(total, meter.added_since_count);
+                let (now, cooldown) = (Instant::now(), 10 * started_at.elapsed());
+                meter.earliest_recount = Some(now + cooldown);
+                meter.valid_until = Some(now + USAGE_CACHE_TTL.max(cooldown));
                 meter.is_counting = false;
             });
         }));
@@ -214,27 +227,32 @@ mod tests {
     use super::*;
     use crate::testing::{broker, broker_and_clock, user};
     use crate::{
-        Body, Broker, Caller, Durability, Messages, OutgoingMessage, QueueChange, QuotaChange,
-        Refusal, SubscriptionChange, TopicChange, UserPatch,
+        Body, Broker, BrokerError, Caller, Durability, MessagePolicy, OutgoingMessage, QueueChange,
+        QuotaChange, SubscriptionChange, TopicChange, UserPatch,
     };
 
-    async fn limit(broker: &Broker, by: &Caller, quota: Quota, value: u64) -> BrokerResult<()> {
+    async fn set_quota(
+        broker: &Broker,
+        caller: &Caller,
+        quota: Quota,
+        value: u64,
+    ) -> BrokerResult<()> {
         let quotas = Some(QuotaChange(Quota::ALL.map(|it| (it == quota).then_some(value))));
         let patch = UserPatch { quotas, ..UserPatch::default() };
-        broker.access.update_user(by, "ana", patch, None).await.map(drop)
+        broker.access.update_user(caller, "ana", patch, None).await.map(drop)
     }
 
-    async fn send(broker: &Broker, by: &Caller, queue: &str, bytes: usize) -> BrokerResult<()> {
-        let message = OutgoingMessage::of(Body::Text("x".repeat(bytes)));
-        broker.messages.send(by, queue, vec![message], Durability::Quorum, None).await.map(drop)
+    async fn send(broker: &Broker, caller: &Caller, queue: &str, bytes: usize) -> BrokerResult<()> {
+        let message = OutgoingMessage::from_body(Body::Text("x".repeat(bytes)));
+        broker.messages.send(caller, queue, vec![message], Durability::Quorum, None).await.map(drop)
     }
 
-    fn used_up(quota: Quota, limit: u64) -> BrokerResult<()> {
-        Err(Refusal::UserQuota { user: "ana".to_owned(), quota, limit })
+    fn quota_exceeded(quota: Quota, limit: u64) -> BrokerResult<()> {
+        Err(BrokerError::UserQuotaExceeded { user: "ana".to_owned(), quota, limit })
     }
 
     #[tokio::test]
-    async fn the_messages_of_all_queues_and_topics_count_against_their_owner() {
+    async fn messages_in_all_queues_and_topics_count_toward_owner_quota() {
         let broker = broker();
         let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
         for name in ["a", "b"] {
@@ -242,58 +260,62 @@ mod tests {
             send(&broker, &ana, name, 1).await.unwrap();
         }
         broker.objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
-        limit(&broker, &root, Quota::Messages, 3).await.unwrap();
+        set_quota(&broker, &root, Quota::Messages, 3).await.unwrap();
         send(&broker, &ana, "a", 1).await.unwrap();
-        assert_eq!(send(&broker, &root, "b", 1).await, used_up(Quota::Messages, 3));
-        let message = vec![OutgoingMessage::of(Body::Text("x".into()))];
-        let published =
-            broker.messages.publish(&ana, "t", message, Durability::Quorum, false, None);
-        assert_eq!(published.await.map(drop), used_up(Quota::Messages, 3));
-        let Usage { messages, queues, .. } = broker.messages.usage_of(ana.user).await;
+        assert_eq!(send(&broker, &root, "b", 1).await, quota_exceeded(Quota::Messages, 3));
+        let message = vec![OutgoingMessage::from_body(Body::Text("x".into()))];
+        let result = broker.messages.publish(&ana, "t", message, Durability::Quorum, false, None);
+        assert_eq!(result.await.map(drop), quota_exceeded(Quota::Messages, 3));
+        let Usage { messages, queues, .. } = broker.messages.user_usage(ana.user).await;
         assert_eq!((messages, queues), (3, 3));
-        broker.objects.delete_queue(&ana, "a", Messages::Discard, None).await.unwrap();
-        let meter = broker.messages.meter_of(ana.user).await;
+        broker.objects.delete_queue(&ana, "a", MessagePolicy::Discard, None).await.unwrap();
+        let meter = broker.messages.current_meter(ana.user).await;
         let now = Instant::now();
-        let late = now + 100 * USAGE_TIME;
-        meter.send_modify(|meter| (meter.rested_at, meter.good_until) = (Some(now), Some(late)));
+        let far_future = now + 100 * USAGE_CACHE_TTL;
+        meter.send_modify(|meter| {
+            (meter.earliest_recount, meter.valid_until) = (Some(now), Some(far_future))
+        });
         assert_eq!(send(&broker, &ana, "b", 1).await, Ok(()), "it counts anew before it refuses");
-        limit(&broker, &root, Quota::Bytes, 1_000).await.unwrap();
-        assert_eq!(send(&broker, &ana, "b", 1_000).await, used_up(Quota::Bytes, 1_000));
-        limit(&broker, &root, Quota::Bytes, 0).await.unwrap();
+        set_quota(&broker, &root, Quota::Bytes, 1_000).await.unwrap();
+        assert_eq!(send(&broker, &ana, "b", 1_000).await, quota_exceeded(Quota::Bytes, 1_000));
+        set_quota(&broker, &root, Quota::Bytes, 0).await.unwrap();
         assert_eq!(send(&broker, &ana, "b", 1_000).await, Ok(()));
     }
 
     #[tokio::test]
-    async fn only_an_administrator_sets_quotas_of_queues_and_requests() {
+    async fn only_admin_sets_queue_and_request_quotas() {
         let (broker, clock) = broker_and_clock();
         let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
-        let own = limit(&broker, &ana, Quota::Queues, 0).await;
-        assert_eq!(own, Err(Refusal::Forbidden { needs: "admin" }));
-        limit(&broker, &root, Quota::Queues, 1).await.unwrap();
+        let result = set_quota(&broker, &ana, Quota::Queues, 0).await;
+        assert_eq!(result, Err(BrokerError::Forbidden { required: "admin" }));
+        set_quota(&broker, &root, Quota::Queues, 1).await.unwrap();
         let put = async |name| {
             broker.objects.put_queue(&ana, name, QueueChange::default()).await.map(drop)
         };
         assert_eq!(
             [put("a").await, put("a").await, put("b").await],
-            [Ok(()), Ok(()), used_up(Quota::Queues, 1)]
+            [Ok(()), Ok(()), quota_exceeded(Quota::Queues, 1)]
         );
         let topic = broker.objects.put_topic(&ana, "t", TopicChange::default()).await;
-        assert_eq!(topic.map(drop), used_up(Quota::Queues, 1));
-        limit(&broker, &root, Quota::RequestsPerSecond, 2).await.unwrap();
+        assert_eq!(topic.map(drop), quota_exceeded(Quota::Queues, 1));
+        set_quota(&broker, &root, Quota::RequestsPerSecond, 2).await.unwrap();
         for _ in 0..2 {
-            let three = [(); 3].map(|()| broker.access.count_request(&ana));
-            assert_eq!(three, [Ok(()), Ok(()), used_up(Quota::RequestsPerSecond, 2)]);
+            let results = [(); 3].map(|()| broker.access.count_request(&ana));
+            assert_eq!(results, [Ok(()), Ok(()), quota_exceeded(Quota::RequestsPerSecond, 2)]);
             assert_eq!(broker.access.count_request(&root), Ok(()));
             clock.advance_ms(1_000);
         }
         assert_eq!(
-            (broker.access.all_limited(&root).len(), broker.access.all_limited(&ana).len()),
+            (
+                broker.access.list_user_quotas(&root).len(),
+                broker.access.list_user_quotas(&ana).len()
+            ),
             (1, 0)
         );
     }
 
     #[tokio::test]
-    async fn links_stop_at_the_quota_but_never_at_an_empty_queue() {
+    async fn links_stop_at_quota_unless_target_is_empty() {
         let broker = broker();
         let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
         broker.objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
@@ -302,11 +324,11 @@ mod tests {
         for n in 0..10 {
             broker.objects.put_subscription(&ana, "t", &format!("s{n}"), &link).await.unwrap();
         }
-        limit(&broker, &root, Quota::Messages, 1).await.unwrap();
-        let message = vec![OutgoingMessage::of(Body::Text("x".into()))];
+        set_quota(&broker, &root, Quota::Messages, 1).await.unwrap();
+        let message = vec![OutgoingMessage::from_body(Body::Text("x".into()))];
         broker.messages.publish(&ana, "t", message, Durability::Quorum, false, None).await.unwrap();
         let queue = broker.messages.catalog.queues_of(ana.user).remove(0).1;
-        let queue = broker.messages.coordinator.stream_of(queue.generation).unwrap();
-        assert_eq!(broker.messages.operations.kept(&queue).await.unwrap().messages, 1);
+        let queue = broker.messages.coordinator.find_stream(queue.generation).unwrap();
+        assert_eq!(broker.messages.operations.totals(&queue).await.unwrap().messages, 1);
     }
 }

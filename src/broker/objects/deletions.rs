@@ -7,42 +7,43 @@
 //! topic, target queue or creator is gone.
 
 use super::Objects;
-use super::{Object, name_of};
-use crate::{BrokerResult, Caller, Outcome, Refusal, check_if_match};
+use super::{Object, record_name};
+use crate::{BrokerError, BrokerResult, Caller, Outcome, check_if_match};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
+use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, UserId};
-use tertulia_base::roster::Worker;
-use tertulia_base::seams::blocking;
+use tertulia_base::tasks::Task;
 use tertulia_metadata::{ChangeError, Draft};
-use tertulia_protocol::op::{self, Closes, Seal};
+use tertulia_protocol::op::{self, Seal, SealScope};
 use tertulia_protocol::record::{
-    Ending, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
+    DeletionState, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
 };
 use tertulia_replication::replica::scan;
 
 /// Attempts at a deletion when other requests change the record at the same time.
-const TRIES_MAX: usize = 16;
-const CONTENDED: Refusal = Refusal::Overloaded { why: "others keep changing the same object" };
+const ATTEMPTS_MAX: usize = 16;
+const CONTENDED: BrokerError =
+    BrokerError::Overloaded { reason: "others keep changing the same object" };
 /// How often the worker runs without being notified.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// What happens to the messages of a deleted queue or topic. Topics do not drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Messages {
+pub enum MessagePolicy {
     /// Gone at once and for good.
     Discard,
     /// Sends are refused; the queue goes when the last message is settled.
     Drain,
     /// Deleted only if empty, leased messages counted.
-    Refuse,
+    IfEmpty,
 }
 
 /// How a deletion was answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Deleted {
+pub enum DeletionOutcome {
     /// The queue is gone.
-    Gone,
+    Deleted,
     /// The queue goes when its last message is settled.
     Draining,
 }
@@ -51,48 +52,50 @@ impl Objects {
     /// Deletes a queue.
     ///
     /// # Errors
-    /// [`Refusal`]; `NotEnoughReplicas` with an unknown outcome: the deletion has begun and will
+    /// [`BrokerError`]; `NotEnoughReplicas` with an unknown outcome: the deletion has begun and will
     /// be completed.
     pub async fn delete_queue(
         &self,
-        by: &Caller,
+        caller: &Caller,
         name: &str,
-        messages: Messages,
+        policy: MessagePolicy,
         if_match: Option<&str>,
-    ) -> BrokerResult<Deleted> {
-        self.delete_object::<Queue>(by, name, messages, if_match).await
+    ) -> BrokerResult<DeletionOutcome> {
+        self.delete_object::<Queue>(caller, name, policy, if_match).await
     }
 
     /// Deletes a queue or a topic.
     pub(crate) async fn delete_object<T: Object>(
         &self,
-        by: &Caller,
+        caller: &Caller,
         name: &str,
-        messages: Messages,
+        policy: MessagePolicy,
         if_match: Option<&str>,
-    ) -> BrokerResult<Deleted> {
-        let admit = |record: &Record, object: &T| {
-            self.access.require_owner(by, object)?;
+    ) -> BrokerResult<DeletionOutcome> {
+        let authorize = |record: &Record, object: &T| {
+            self.access.require_owner(caller, object)?;
             check_if_match(if_match, record)
         };
-        for _ in 0..TRIES_MAX {
-            let (key, record) = self.object_named(name, admit).await?;
-            let object = T::of(&record.value).ok_or(T::NOT_FOUND)?.clone();
-            match self.delete_version(&key, &record, object, messages).await {
+        for _ in 0..ATTEMPTS_MAX {
+            let (key, record) = self.find_object(name, authorize).await?;
+            let object = T::from_value(&record.value).ok_or(T::NOT_FOUND)?.clone();
+            match self.delete_version(&key, &record, object, policy).await {
                 // Another request changed the record meanwhile: try again, unless the caller named a
                 // version.
-                Err(Refusal::PreconditionFailed) if if_match.is_none() => {}
-                Err(refusal) => return Err(refusal),
-                Ok(deleted) => {
-                    let (event, detail) = match (T::KIND, messages) {
-                        (Kind::Topic, Messages::Refuse) => ("delete_topic", "messages=refuse"),
+                Err(BrokerError::PreconditionFailed) if if_match.is_none() => {}
+                Err(error) => return Err(error),
+                Ok(outcome) => {
+                    let (event, detail) = match (T::KIND, policy) {
+                        (Kind::Topic, MessagePolicy::IfEmpty) => {
+                            ("delete_topic", "messages=refuse")
+                        }
                         (Kind::Topic, _) => ("delete_topic", "messages=discard"),
-                        (_, Messages::Discard) => ("delete_queue", "messages=discard"),
-                        (_, Messages::Drain) => ("delete_queue", "messages=drain"),
-                        (_, Messages::Refuse) => ("delete_queue", "messages=refuse"),
+                        (_, MessagePolicy::Discard) => ("delete_queue", "messages=discard"),
+                        (_, MessagePolicy::Drain) => ("delete_queue", "messages=drain"),
+                        (_, MessagePolicy::IfEmpty) => ("delete_queue", "messages=refuse"),
                     };
-                    by.note(event, (T::WORD, &name_of(&key)), detail);
-                    return Ok(deleted);
+                    caller.audit(event, (T::KIND_NAME, &record_name(&key)), detail);
+                    return Ok(outcome);
                 }
             }
         }
@@ -104,22 +107,22 @@ impl Objects {
         key: &RecordKey,
         record: &Record,
         object: T,
-        messages: Messages,
-    ) -> BrokerResult<Deleted> {
-        let ending = match messages {
-            Messages::Drain => return self.drain(key, record, object).await,
-            Messages::Discard => Ending::Discard,
-            Messages::Refuse => {
+        policy: MessagePolicy,
+    ) -> BrokerResult<DeletionOutcome> {
+        let deletion = match policy {
+            MessagePolicy::Drain => return self.drain(key, record, object).await,
+            MessagePolicy::Discard => DeletionState::Discard,
+            MessagePolicy::IfEmpty => {
                 // The count comes before any write, so that a refusal changes neither the etag nor a drain.
                 // A draining queue is sealed in the same call, or a late send could follow the count.
-                let is_draining = object.ending() == Ending::Drain;
-                let seal = is_draining.then(|| seal_of(key, record, Closes::Sends));
+                let is_draining = object.deletion() == DeletionState::Drain;
+                let seal = is_draining.then(|| build_seal(key, record, SealScope::Sends));
                 self.require_empty(record, &object, seal).await?;
-                if is_draining { Ending::Discard } else { Ending::IfEmpty }
+                if is_draining { DeletionState::Discard } else { DeletionState::IfEmpty }
             }
         };
-        self.end(key, record, object, ending).await?;
-        Ok(Deleted::Gone)
+        self.seal_and_delete(key, record, object, deletion).await?;
+        Ok(DeletionOutcome::Deleted)
     }
 
     /// Deletes an object whose owner is deleted.
@@ -128,12 +131,12 @@ impl Objects {
         key: &RecordKey,
         record: &Record,
     ) -> BrokerResult<()> {
-        for _ in 0..TRIES_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             let latest = self.catalog.live(key).filter(|it| it.generation == record.generation);
             let Some(latest) = latest else { return Ok(()) };
-            let Some(object) = T::of(&latest.value) else { return Ok(()) };
-            match self.end(key, &latest, object.clone(), Ending::Discard).await {
-                Err(Refusal::PreconditionFailed) => {}
+            let Some(object) = T::from_value(&latest.value) else { return Ok(()) };
+            match self.seal_and_delete(key, &latest, object.clone(), DeletionState::Discard).await {
+                Err(BrokerError::PreconditionFailed) => {}
                 other => return other,
             }
         }
@@ -142,14 +145,14 @@ impl Objects {
 
     /// Decides the deletions of a user's objects that go only if they are empty. Such an object may come back,
     /// and must not be without an owner then.
-    pub(super) async fn decide_deletions_of(&self, user: UserId) -> BrokerResult<()> {
-        for (key, record) in self.catalog.sealed() {
-            let (owner, ending) = match &record.value {
-                Value::Queue(queue) => (queue.owner, queue.ending),
-                Value::Topic(topic) => (topic.owner, topic.ending),
+    pub(super) async fn resolve_pending_deletions(&self, user: UserId) -> BrokerResult<()> {
+        for (key, record) in self.catalog.sealed_records() {
+            let (owner, deletion) = match &record.value {
+                Value::Queue(queue) => (queue.owner, queue.deletion),
+                Value::Topic(topic) => (topic.owner, topic.deletion),
                 _ => continue,
             };
-            if owner == user && ending == Ending::IfEmpty {
+            if owner == user && deletion == DeletionState::IfEmpty {
                 self.finish_deletion(&key).await?;
             }
         }
@@ -163,26 +166,26 @@ impl Objects {
         self.records.confirm(key).await?;
         let record = self.catalog.get(key).filter(|record| record.state == RecordState::Sealed);
         let Some(record) = record else { return Ok(()) };
-        let completed = match key.kind {
-            Kind::Queue => self.complete::<Queue>(key, &record).await,
-            Kind::Topic => self.complete::<Topic>(key, &record).await,
-            Kind::Subscription => self.stop_reading(key, &record).await,
+        let result = match key.kind {
+            Kind::Queue => self.complete_deletion::<Queue>(key, &record).await,
+            Kind::Topic => self.complete_deletion::<Topic>(key, &record).await,
+            Kind::Subscription => self.finish_removal(key, &record).await,
             _ => Ok(()),
         };
-        if completed == Err(Refusal::NotEmpty) { Ok(()) } else { completed }
+        if result == Err(BrokerError::NotEmpty) { Ok(()) } else { result }
     }
 
     /// Step one: the record is sealed and says how the object ends. The other steps follow.
-    async fn end<T: Object>(
+    async fn seal_and_delete<T: Object>(
         &self,
         key: &RecordKey,
         record: &Record,
         object: T,
-        ending: Ending,
+        deletion: DeletionState,
     ) -> BrokerResult<()> {
-        let value = object.with_ending(ending).into_value();
-        let sealed = self.write(key, record, RecordState::Sealed, value).await?;
-        self.complete::<T>(key, &sealed).await.map_err(once_begun)
+        let value = object.with_deletion(deletion).into_value();
+        let sealed = self.write_record(key, record, RecordState::Sealed, value).await?;
+        self.complete_deletion::<T>(key, &sealed).await.map_err(to_unknown_outcome)
     }
 
     async fn drain<T: Object>(
@@ -190,64 +193,76 @@ impl Objects {
         key: &RecordKey,
         record: &Record,
         object: T,
-    ) -> BrokerResult<Deleted> {
-        if object.ending() == Ending::Drain {
-            return Ok(Deleted::Draining);
+    ) -> BrokerResult<DeletionOutcome> {
+        if object.deletion() == DeletionState::Drain {
+            return Ok(DeletionOutcome::Draining);
         }
-        let value = object.with_ending(Ending::Drain).into_value();
-        let draining = self.write(key, record, RecordState::Live, value).await?;
-        self.seal_data::<T>(key, &draining, Closes::Sends).await?;
-        self.deletions.notify_one();
-        Ok(Deleted::Draining)
+        let value = object.with_deletion(DeletionState::Drain).into_value();
+        let updated = self.write_record(key, record, RecordState::Live, value).await?;
+        self.seal_data::<T>(key, &updated, SealScope::Sends).await?;
+        self.deletion_signal.notify_one();
+        Ok(DeletionOutcome::Draining)
     }
 
     /// Steps two and three, from wherever an earlier attempt stopped.
-    async fn complete<T: Object>(&self, key: &RecordKey, sealed: &Arc<Record>) -> BrokerResult<()> {
-        let Some(object) = T::of(&sealed.value) else { return Ok(()) };
-        if object.ending() == Ending::IfEmpty {
+    async fn complete_deletion<T: Object>(
+        &self,
+        key: &RecordKey,
+        sealed: &Arc<Record>,
+    ) -> BrokerResult<()> {
+        let Some(object) = T::from_value(&sealed.value) else { return Ok(()) };
+        if object.deletion() == DeletionState::IfEmpty {
             // One call seals and counts, so that each replica of the majority closes the stream before it
             // counts.
-            let seal = seal_of(key, sealed, Closes::All);
+            let seal = build_seal(key, sealed, SealScope::All);
             match self.require_empty(sealed, object, Some(seal)).await {
-                Err(Refusal::NotEmpty) => return self.revive(key, sealed, object.clone()).await,
+                Err(BrokerError::NotEmpty) => {
+                    return self.cancel_deletion(key, sealed, object.clone()).await;
+                }
                 other => other?,
             }
             // Decided before any subscription is ended: another node that counts at the same time may find
             // a message, and then the object stays with all its subscriptions.
-            let value = object.clone().with_ending(Ending::Discard).into_value();
-            return match self.go_on(key, sealed, RecordState::Sealed, value).await {
-                Ok(doomed) => Box::pin(self.complete::<T>(key, &doomed)).await,
-                Err(Refusal::PreconditionFailed) => self.heed_faster::<T>(key, sealed).await,
-                Err(refusal) => Err(refusal),
+            let value = object.clone().with_deletion(DeletionState::Discard).into_value();
+            return match self.advance(key, sealed, RecordState::Sealed, value).await {
+                Ok(discarding) => Box::pin(self.complete_deletion::<T>(key, &discarding)).await,
+                Err(BrokerError::PreconditionFailed) => {
+                    self.resume_from_latest::<T>(key, sealed).await
+                }
+                Err(error) => Err(error),
             };
         }
-        self.seal_data::<T>(key, sealed, Closes::All).await?;
-        self.end_dependents(sealed.generation).await?;
+        self.seal_data::<T>(key, sealed, SealScope::All).await?;
+        self.delete_dependents(sealed.generation).await?;
         if T::KIND == Kind::Topic {
             self.free_readers(sealed.generation).await?;
         }
         // Noted before the name is freed, so that the worker drops the data even if another node frees the
         // name or this request is cancelled.
-        self.dropped.lock().unwrap_or_else(PoisonError::into_inner).insert(sealed.generation);
-        let freed = self.go_on(key, sealed, RecordState::Free, Value::Nothing).await;
-        self.deletions.notify_one();
-        match freed {
-            Err(Refusal::PreconditionFailed) => self.heed_faster::<T>(key, sealed).await,
+        self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).insert(sealed.generation);
+        let result = self.advance(key, sealed, RecordState::Free, Value::Empty).await;
+        self.deletion_signal.notify_one();
+        match result {
+            Err(BrokerError::PreconditionFailed) => self.resume_from_latest::<T>(key, sealed).await,
             other => other.map(|_| ()),
         }
     }
 
     /// Another node changed the record first: its decision stands, and is completed.
-    async fn heed_faster<T: Object>(&self, key: &RecordKey, sealed: &Record) -> BrokerResult<()> {
+    async fn resume_from_latest<T: Object>(
+        &self,
+        key: &RecordKey,
+        sealed: &Record,
+    ) -> BrokerResult<()> {
         match self.catalog.get(key).filter(|latest| latest.generation == sealed.generation) {
-            Some(latest) if latest.state == RecordState::Live => Err(Refusal::NotEmpty),
+            Some(latest) if latest.state == RecordState::Live => Err(BrokerError::NotEmpty),
             Some(latest)
                 if latest.state == RecordState::Sealed && latest.version > sealed.version =>
             {
-                Box::pin(self.complete::<T>(key, &latest)).await
+                Box::pin(self.complete_deletion::<T>(key, &latest)).await
             }
             Some(latest) if latest.state == RecordState::Sealed => {
-                Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown })
+                Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
             }
             _ => Ok(()),
         }
@@ -259,27 +274,27 @@ impl Objects {
         object: &T,
         seal: Option<Seal>,
     ) -> BrokerResult<()> {
-        let stream = self.stream_of(record, object)?;
-        match self.coordinator.census(&stream, seal).await {
+        let stream = self.stream_ref(record, object)?;
+        match self.coordinator.message_count(&stream, seal).await {
             Some(0) => Ok(()),
-            Some(_) => Err(Refusal::NotEmpty),
-            None => Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }),
+            Some(_) => Err(BrokerError::NotEmpty),
+            None => Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
         }
     }
 
     /// Makes the object live again, as a message was found. The greater version of the record lifts the
     /// seal.
-    async fn revive<T: Object>(
+    async fn cancel_deletion<T: Object>(
         &self,
         key: &RecordKey,
         sealed: &Record,
         object: T,
     ) -> BrokerResult<()> {
-        let value = object.with_ending(Ending::No).into_value();
-        match self.go_on(key, sealed, RecordState::Live, value).await {
-            Ok(_) => Err(Refusal::NotEmpty),
-            Err(Refusal::PreconditionFailed) => self.heed_faster::<T>(key, sealed).await,
-            Err(refusal) => Err(refusal),
+        let value = object.with_deletion(DeletionState::NotRequested).into_value();
+        match self.advance(key, sealed, RecordState::Live, value).await {
+            Ok(_) => Err(BrokerError::NotEmpty),
+            Err(BrokerError::PreconditionFailed) => self.resume_from_latest::<T>(key, sealed).await,
+            Err(error) => Err(error),
         }
     }
 
@@ -287,47 +302,47 @@ impl Objects {
         &self,
         key: &RecordKey,
         record: &Record,
-        closes: Closes,
+        scope: SealScope,
     ) -> BrokerResult<()> {
-        let Some(object) = T::of(&record.value) else { return Ok(()) };
-        let stream = self.stream_of(record, object)?;
-        match self.coordinator.seal(&stream, seal_of(key, record, closes)).await {
+        let Some(object) = T::from_value(&record.value) else { return Ok(()) };
+        let stream = self.stream_ref(record, object)?;
+        match self.coordinator.seal(&stream, build_seal(key, record, scope)).await {
             op::QuorumOutcome::Done => Ok(()),
             // The record says that the stream is closed, so the worker completes this.
             op::QuorumOutcome::NotStored | op::QuorumOutcome::Unknown => {
-                Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown })
+                Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
             }
         }
     }
 
-    async fn write(
+    async fn write_record(
         &self,
         key: &RecordKey,
         from: &Record,
         state: RecordState,
         value: Value,
     ) -> BrokerResult<Arc<Record>> {
-        let changed = self.decide(key, from, state, value).await;
-        changed.map_err(|error| crate::refusal_of_change(&error))
+        let result = self.propose(key, from, state, value).await;
+        result.map_err(|error| crate::map_change_error(&error))
     }
 
     /// Writes the next step of a deletion that other nodes may be completing too. If it was overtaken, it
     /// is unknown whose step was decided: like after a version conflict, the record tells.
-    async fn go_on(
+    async fn advance(
         &self,
         key: &RecordKey,
         from: &Record,
         state: RecordState,
         value: Value,
     ) -> BrokerResult<Arc<Record>> {
-        let changed = self.decide(key, from, state, value).await;
-        changed.map_err(|error| match error {
-            ChangeError::Overtaken => Refusal::PreconditionFailed,
-            other => crate::refusal_of_change(&other),
+        let result = self.propose(key, from, state, value).await;
+        result.map_err(|error| match error {
+            ChangeError::Superseded => BrokerError::PreconditionFailed,
+            other => crate::map_change_error(&other),
         })
     }
 
-    async fn decide(
+    async fn propose(
         &self,
         key: &RecordKey,
         from: &Record,
@@ -339,26 +354,27 @@ impl Objects {
     }
 
     /// After a settle: wakes the worker if a draining queue seems to be empty.
-    pub(crate) fn after_settling(&self, stream: Generation) {
+    pub(crate) fn notify_if_drained(&self, stream: Generation) {
         let Some((_, record)) = self.catalog.stream_by_generation(stream) else { return };
-        let drains = record.queue().is_some_and(|queue| queue.ending == Ending::Drain);
-        if drains && self.coordinator.replica().count_loaded(stream) == Some(0) {
-            self.deletions.notify_one();
+        let is_draining =
+            record.queue().is_some_and(|queue| queue.deletion == DeletionState::Drain);
+        if is_draining && self.coordinator.replica().loaded_message_count(stream) == Some(0) {
+            self.deletion_signal.notify_one();
         }
     }
 
     /// Worker: finishes deletions until the node stops.
-    pub async fn run_deletions(self: Arc<Self>, worker: Worker) {
-        worker.begins();
-        self.find_dropped().await;
+    pub async fn run_deletions(self: Arc<Self>, task: Task) {
+        task.start_run();
+        self.find_pending_drops().await;
         loop {
-            worker.begins();
-            let obstacle = self.finish_deletions().await;
-            let dropped = self.dropped.lock().unwrap_or_else(PoisonError::into_inner).len();
-            worker.rests(self.catalog.sealed().len() + dropped, obstacle);
+            task.start_run();
+            let last_error = self.finish_deletions().await;
+            let pending = self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).len();
+            task.finish_run(self.catalog.sealed_records().len() + pending, last_error);
             tokio::select! {
-                () = self.deletions.notified() => {}
-                () = self.catalog.has_ended() => {}
+                () = self.deletion_signal.notified() => {}
+                () = self.catalog.wait_for_deleted_stream() => {}
                 () = tokio::time::sleep(PERIOD) => {}
                 () = self.stopping.cancelled() => return,
             }
@@ -367,74 +383,78 @@ impl Objects {
 
     /// Completes all deletions that can be completed. Returns the last obstacle.
     pub(crate) async fn finish_deletions(&self) -> Option<String> {
-        let mut obstacle = None;
-        for (key, _) in self.catalog.sealed() {
-            if let Err(refusal) = self.finish_deletion(&key).await {
-                tracing::warn!(kind = ?key.kind, name = name_of(&key), ?refusal, "a deletion has to wait");
-                obstacle = Some(refusal.to_string());
+        let mut last_error = None;
+        for (key, _) in self.catalog.sealed_records() {
+            if let Err(error) = self.finish_deletion(&key).await {
+                tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "a deletion has to wait");
+                last_error = Some(error.to_string());
             }
         }
-        self.finish_subscriptions().await;
-        for (key, record) in self.draining() {
-            if let Err(refusal) = self.end_drained(&key, &record).await {
-                tracing::warn!(queue = name_of(&key), ?refusal, "a drained queue has to wait");
-                obstacle = Some(refusal.to_string());
+        self.reconcile_subscriptions().await;
+        for (key, record) in self.draining_queues() {
+            if let Err(error) = self.delete_if_drained(&key, &record).await {
+                tracing::warn!(queue = record_name(&key), ?error, "a drained queue has to wait");
+                last_error = Some(error.to_string());
             }
         }
         // Other nodes may have freed names whose data is still on this node.
-        let ended = self.catalog.take_ended();
-        self.dropped.lock().unwrap_or_else(PoisonError::into_inner).extend(ended);
-        let dropped =
-            std::mem::take(&mut *self.dropped.lock().unwrap_or_else(PoisonError::into_inner));
-        for generation in dropped {
+        let deleted_streams = self.catalog.take_deleted_streams();
+        self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).extend(deleted_streams);
+        let drops =
+            std::mem::take(&mut *self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner));
+        for generation in drops {
             match self.catalog.stream_by_generation(generation) {
                 // Not freed yet: the record, not this list, decides when the data is dropped.
                 Some((_, record)) if record.state == RecordState::Sealed => {
-                    let mut dropped = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
-                    dropped.insert(generation);
+                    let mut drops =
+                        self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner);
+                    drops.insert(generation);
                     continue;
                 }
                 // The object is live again.
                 Some(_) => continue,
                 None => {}
             }
-            let dropped = self.repairer.drop_rows(generation).await;
-            if let Err(reason) = dropped.map(|()| self.coordinator.forget(generation)) {
+            let drops = self.repairer.drop_rows(generation).await;
+            if let Err(reason) = drops.map(|()| self.coordinator.forget(generation)) {
                 tracing::warn!(stream = %generation, reason, "data of what is deleted has to wait");
-                self.dropped.lock().unwrap_or_else(PoisonError::into_inner).insert(generation);
-                obstacle = Some(reason.to_owned());
+                self.pending_drops
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .insert(generation);
+                last_error = Some(reason.to_owned());
             }
         }
-        obstacle
+        last_error
     }
 
-    fn draining(&self) -> Vec<(RecordKey, Arc<Record>)> {
-        let keep = |_: &RecordKey, record: &Record| matches!(&record.value, Value::Queue(q) if q.ending == Ending::Drain);
-        self.catalog.page(Kind::Queue, b"", None, usize::MAX, &keep)
+    fn draining_queues(&self) -> Vec<(RecordKey, Arc<Record>)> {
+        let is_draining = |_: &RecordKey, record: &Record| matches!(&record.value, Value::Queue(q) if q.deletion == DeletionState::Drain);
+        self.catalog.page(Kind::Queue, b"", None, usize::MAX, &is_draining)
     }
 
-    async fn end_drained(&self, key: &RecordKey, record: &Arc<Record>) -> BrokerResult<()> {
+    async fn delete_if_drained(&self, key: &RecordKey, record: &Arc<Record>) -> BrokerResult<()> {
         let Value::Queue(value) = &record.value else { return Ok(()) };
         // Sealed again, as a crash may have come between the write of the record and its seal.
-        let seal = seal_of(key, record, Closes::Sends);
+        let seal = build_seal(key, record, SealScope::Sends);
         match self.require_empty(record, value, Some(seal)).await {
-            Err(Refusal::NotEmpty) => return Ok(()),
-            counted => counted?,
+            Err(BrokerError::NotEmpty) => return Ok(()),
+            result => result?,
         }
-        tracing::info!(queue = name_of(key), "a drained queue ends");
-        self.end(key, record, value.clone(), Ending::Discard).await
+        tracing::info!(queue = record_name(key), "a drained queue ends");
+        self.seal_and_delete(key, record, value.clone(), DeletionState::Discard).await
     }
 
     /// Finds streams that are deleted according to their records but still have rows here: a crash came
     /// between freeing the name and dropping the rows.
-    async fn find_dropped(&self) {
+    async fn find_pending_drops(&self) {
         let store = self.coordinator.replica().store().clone();
         let mut after = None;
         loop {
             let (store, from) = (store.clone(), after);
             let spawn = self.coordinator.replica().spawn();
-            let read = blocking(&**spawn, move || scan::streams(&store, from)).await;
-            let streams = match read {
+            let result = blocking(&**spawn, move || scan::streams(&store, from)).await;
+            let streams = match result {
                 Ok(streams) => streams,
                 Err(error) => {
                     tracing::error!(%error, "streams cannot be listed");
@@ -443,56 +463,56 @@ impl Objects {
             };
             let Some((last, _)) = streams.last() else { return };
             after = Some(*last);
-            let mut dropped = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner);
             for (generation, meta) in streams {
                 if meta.seal.is_some_and(|seal| self.is_deleted(generation, &seal)) {
-                    dropped.insert(generation);
+                    pending.insert(generation);
                 }
             }
         }
     }
 
     fn is_deleted(&self, generation: Generation, seal: &Seal) -> bool {
-        if seal.closes != Closes::All {
+        if seal.scope != SealScope::All {
             return false;
         }
-        self.catalog.get(&key_of_seal(&seal.name)).is_some_and(|record| {
-            let gone = record.state == RecordState::Free || record.generation != generation;
-            gone && record.version > seal.record_version
+        self.catalog.get(&key_from_seal_name(&seal.name)).is_some_and(|record| {
+            let is_gone = record.state == RecordState::Free || record.generation != generation;
+            is_gone && record.version > seal.record_version
         })
     }
 }
 
 /// The error of a deletion that is recorded but not completed. Its outcome is unknown, never "not done", as
 /// any node that reads the record completes the deletion.
-pub(super) fn once_begun(refusal: Refusal) -> Refusal {
-    match refusal {
-        Refusal::NotEnoughReplicas { .. } | Refusal::Overloaded { .. } => {
-            Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }
+pub(super) fn to_unknown_outcome(error: BrokerError) -> BrokerError {
+    match error {
+        BrokerError::NotEnoughReplicas { .. } | BrokerError::Overloaded { .. } => {
+            BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }
         }
         other => other,
     }
 }
 
 /// Begins the name of a topic in a seal. Names have no slash, so it cannot be taken for a queue's.
-const TOPIC_SEAL: &str = "topic/";
+const TOPIC_SEAL_PREFIX: &str = "topic/";
 
 /// The seal that tells replicas what a record closes.
-fn seal_of(key: &RecordKey, record: &Record, closes: Closes) -> Seal {
-    Seal { record_version: record.version, closes, name: sealed_name(key) }
+fn build_seal(key: &RecordKey, record: &Record, scope: SealScope) -> Seal {
+    Seal { record_version: record.version, scope, name: seal_name(key) }
 }
 
 /// The name by which a seal finds its record again. Persisted.
-fn sealed_name(key: &RecordKey) -> String {
+fn seal_name(key: &RecordKey) -> String {
     match key.kind {
-        Kind::Topic => format!("{TOPIC_SEAL}{}", name_of(key)),
-        _ => name_of(key),
+        Kind::Topic => format!("{TOPIC_SEAL_PREFIX}{}", record_name(key)),
+        _ => record_name(key),
     }
 }
 
 /// The record that a seal means.
-fn key_of_seal(name: &str) -> RecordKey {
-    match name.strip_prefix(TOPIC_SEAL) {
+fn key_from_seal_name(name: &str) -> RecordKey {
+    match name.strip_prefix(TOPIC_SEAL_PREFIX) {
         Some(topic) => RecordKey::new(Kind::Topic, topic),
         None => RecordKey::new(Kind::Queue, name),
     }
@@ -504,21 +524,21 @@ mod tests {
 
     /// Found by the simulation: the last step had no majority, and the queue was gone later.
     #[test]
-    fn r30_of_a_deletion_that_has_begun_nobody_says_that_nothing_was_done() {
-        let unknown = Refusal::NotEnoughReplicas { outcome: Outcome::Unknown };
-        let none = Refusal::NotEnoughReplicas { outcome: Outcome::NotStored };
-        assert_eq!(once_begun(none), unknown);
-        assert_eq!(once_begun(CONTENDED), unknown);
-        assert_eq!(once_begun(Refusal::NotEmpty), Refusal::NotEmpty);
+    fn r30_started_deletion_reports_unknown_outcome() {
+        let unknown = BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };
+        let not_stored = BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored };
+        assert_eq!(to_unknown_outcome(not_stored), unknown);
+        assert_eq!(to_unknown_outcome(CONTENDED), unknown);
+        assert_eq!(to_unknown_outcome(BrokerError::NotEmpty), BrokerError::NotEmpty);
     }
 
     #[test]
-    fn a_seal_finds_its_record_again() {
+    fn seal_name_round_trips_to_record_key() {
         for kind in [Kind::Queue, Kind::Topic] {
             let key = RecordKey::new(kind, "topic");
-            assert_eq!(key_of_seal(&sealed_name(&key)), key);
+            assert_eq!(key_from_seal_name(&seal_name(&key)), key);
         }
-        assert_eq!(sealed_name(&RecordKey::new(Kind::Queue, "news")), "news");
-        assert_eq!(sealed_name(&RecordKey::new(Kind::Topic, "news")), "topic/news");
+        assert_eq!(seal_name(&RecordKey::new(Kind::Queue, "news")), "news");
+        assert_eq!(seal_name(&RecordKey::new(Kind::Topic, "news")), "topic/news");
     }
 }

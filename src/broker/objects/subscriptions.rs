@@ -6,33 +6,35 @@
 //! step completes it.
 
 use super::Objects;
-use super::{Object, live, name_of, named_queue};
-use crate::access::rights::{queue_name, require_scope};
-use crate::cursors::{List, page_limit};
+use super::{Object, optional_queue_key, record_name, require_live};
+use crate::access::permissions::{parse_queue_name, require_scope};
+use crate::cursors::{Paginator, page_limit};
+use crate::error::CHANGED_CONCURRENTLY;
 use crate::records::{Step, free_draft};
-use crate::refusal::CHANGED;
-use crate::{BrokerResult, Caller, Difference, Entry, Fault, Page, Refusal, check_if_match};
+use crate::{
+    BrokerError, BrokerResult, Caller, Difference, Entry, FieldViolation, Page, check_if_match,
+};
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use tertulia_base::names::{QueueName, SubscriptionName};
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
-    Ending, Filter, Kind, Phase, Record, RecordKey, RecordState, Right, Start, Subscription,
-    Target, Topic, Value,
+    DeletionState, Filter, Kind, Permission, Phase, Record, RecordKey, RecordState, Start,
+    Subscription, Target, Topic, Value,
 };
 use tertulia_protocol::settings::Change as _;
 use tertulia_replication::quorum::coordinator::StreamRef;
 
 mod change;
-mod life;
+pub mod filter_test;
+mod lifecycle;
 pub(crate) mod readers;
-pub mod trial;
 
 pub use change::SubscriptionChange;
 
 /// A live subscription, its key, and the topic that it reads.
-pub(crate) struct FoundSubscription {
+pub(crate) struct ResolvedSubscription {
     /// The topic's record.
     pub(crate) topic: Arc<Record>,
     /// The subscription's key.
@@ -46,61 +48,64 @@ impl Objects {
     /// settings. Returns whether it was created.
     ///
     /// # Errors
-    /// `Invalid`, `OutOfScope`, `TopicNotFound`, `QueueNotFound`, `Forbidden`, `NameTaken`,
-    /// `ConfigDiffers`, `Draining`, `Quota`, `Overloaded`, `NotEnoughReplicas`.
+    /// `Invalid`, `OutOfScope`, `TopicNotFound`, `QueueNotFound`, `Forbidden`, `AlreadyExists`,
+    /// `ConfigConflict`, `Draining`, `Quota`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn put_subscription(
         &self,
-        by: &Caller,
+        caller: &Caller,
         topic: &str,
         name: &str,
-        given: &SubscriptionChange,
+        change: &SubscriptionChange,
     ) -> BrokerResult<(bool, Entry<Subscription>)> {
         let [topic_key, key] = subscription_keys(topic, name)?;
-        require_scope(by, Right::Subscribe)?;
-        given.check()?;
+        require_scope(caller, Permission::Subscribe)?;
+        change.validate()?;
         let mut related = vec![topic_key.clone()];
-        related.extend(named_queue(given.deliver_to.as_deref()));
-        related.extend(named_queue(given.delivery.dead_letter.as_deref()));
+        related.extend(optional_queue_key(change.deliver_to.as_deref()));
+        related.extend(optional_queue_key(change.delivery.dead_letter_queue.as_deref()));
         // A subscription of another creation of the topic is replaced only if that creation is the older one.
         // So the topic is confirmed after the subscription was seen.
-        let in_use = |it: &Arc<Record>| (it.state != RecordState::Free).then_some(it.generation);
-        let seen = self.catalog.get(&key).as_ref().and_then(in_use);
-        if seen.is_some() {
+        let used_generation =
+            |it: &Arc<Record>| (it.state != RecordState::Free).then_some(it.generation);
+        let observed = self.catalog.get(&key).as_ref().and_then(used_generation);
+        if observed.is_some() {
             self.records.confirm(&topic_key).await?;
         }
-        let mut created = false;
+        let mut is_created = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let topic_record = self.catalog.live(&topic_key);
-            let (topic_record, topic) = live::<Topic>(topic_record.as_ref())?;
-            match latest.filter(|latest| reads(latest, topic_record)) {
+            let (topic_record, topic) = require_live::<Topic>(topic_record.as_ref())?;
+            match latest.filter(|latest| belongs_to_topic(latest, topic_record)) {
                 Some(latest) => {
-                    created = false;
-                    self.compare_subscription(by, topic, latest, given)?;
+                    is_created = false;
+                    self.compare_subscription(caller, topic, latest, change)?;
                     Ok(Step::Keep(Arc::clone(latest)))
                 }
-                None if latest.and_then(in_use).is_some_and(|it| Some(it) != seen) => Err(CHANGED),
+                None if latest.and_then(used_generation).is_some_and(|it| Some(it) != observed) => {
+                    Err(CHANGED_CONCURRENTLY)
+                }
                 None => {
-                    created = true;
-                    self.new_subscription(by, topic_record, topic, given).map(Step::Write)
+                    is_created = true;
+                    self.new_subscription(caller, topic_record, topic, change).map(Step::Write)
                 }
             }
         };
-        let record = self.records.alter_with(&key, &related, rule).await?;
-        if created {
-            self.require_surroundings(&key, &record).await?;
+        let record = self.records.update_with(&key, &related, rule).await?;
+        if is_created {
+            self.require_dependencies(&key, &record).await?;
         }
-        let record = self.started(&key, record).await.map_err(|refusal| match refusal {
+        let record = self.ensure_active(&key, record).await.map_err(|error| match error {
             // It was deleted before it became active: with its topic, or by another request.
-            Refusal::SubscriptionNotFound if self.catalog.live(&topic_key).is_none() => {
-                Refusal::TopicNotFound
+            BrokerError::SubscriptionNotFound if self.catalog.live(&topic_key).is_none() => {
+                BrokerError::TopicNotFound
             }
-            Refusal::SubscriptionNotFound => CHANGED,
+            BrokerError::SubscriptionNotFound => CHANGED_CONCURRENTLY,
             other => other,
         })?;
-        if created {
-            by.note("create_subscription", ("subscription", &name_of(&key)), "");
+        if is_created {
+            caller.audit("create_subscription", ("subscription", &record_name(&key)), "");
         }
-        Ok((created, entry(name, record)?))
+        Ok((is_created, subscription_entry(name, record)?))
     }
 
     /// A subscription, for its creator and the topic's owner.
@@ -110,12 +115,13 @@ impl Objects {
     /// `NotEnoughReplicas`.
     pub async fn get_subscription(
         &self,
-        by: &Caller,
+        caller: &Caller,
         topic: &str,
         name: &str,
     ) -> BrokerResult<Entry<Subscription>> {
-        let found = self.subscription_named(topic, name, |it| self.require_seen(by, it)).await?;
-        entry(name, self.started(&found.key, found.record).await?)
+        let resolved =
+            self.find_subscription(topic, name, |it| self.require_visible(caller, it)).await?;
+        subscription_entry(name, self.ensure_active(&resolved.key, resolved.record).await?)
     }
 
     /// The subscriptions of a topic that the caller may see, in the order of names: all for the
@@ -125,46 +131,49 @@ impl Objects {
     /// `Invalid`, `TopicNotFound`.
     pub async fn list_subscriptions(
         &self,
-        by: &Caller,
+        caller: &Caller,
         topic: &str,
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<Entry<Subscription>>> {
         let limit = page_limit(limit)?;
-        let (_, topic_record) = self.object_named::<Topic>(topic, |_, _| Ok(())).await?;
+        let (_, topic_record) = self.find_object::<Topic>(topic, |_, _| Ok(())).await?;
         let parts: [&[u8]; 2] = [b"subscriptions", &topic_record.generation.0];
-        let list = List::new(&parts);
-        let after = list.after(&self.keys, cursor)?;
-        let mut found = Vec::new();
-        for (key, record) in self.subscriptions_seen(by, &topic_record) {
-            let name = name_of(&key).split_off(topic.len() + 1);
+        let paginator = Paginator::new(&parts);
+        let after = paginator.decode_cursor(&self.keys, cursor)?;
+        let mut entries = Vec::new();
+        for (key, record) in self.visible_subscriptions(caller, &topic_record) {
+            let name = record_name(&key).split_off(topic.len() + 1);
             if after.as_ref().is_none_or(|after| name.as_bytes() > after.as_slice()) {
-                found.push(entry(&name, record)?);
+                entries.push(subscription_entry(&name, record)?);
             }
-            if found.len() > limit {
+            if entries.len() > limit {
                 break;
             }
         }
         let name = |entry: &Entry<Subscription>| entry.name.clone().into_bytes();
-        Ok(list.page(&self.keys, found, limit, name))
+        Ok(paginator.page(&self.keys, entries, limit, name))
     }
 
     /// The record of a queue or a subscription by its generation, live or sealed.
-    pub(crate) fn reader_record(&self, of: Generation) -> Option<(RecordKey, Arc<Record>)> {
+    pub(crate) fn reader_record(&self, generation: Generation) -> Option<(RecordKey, Arc<Record>)> {
         self.catalog
-            .stream_by_generation(of)
-            .or_else(|| self.catalog.subscription_by_generation(of))
+            .stream_by_generation(generation)
+            .or_else(|| self.catalog.subscription_by_generation(generation))
     }
 
     /// The live subscriptions of a topic that the caller may see, in the order of names.
-    pub(crate) fn subscriptions_seen(
+    pub(crate) fn visible_subscriptions(
         &self,
-        by: &Caller,
+        caller: &Caller,
         topic: &Arc<Record>,
     ) -> Vec<(RecordKey, Arc<Record>)> {
-        let all = self.catalog.subscriptions_of(topic.generation).into_iter();
-        all.map(|(key, record)| FoundSubscription { topic: topic.clone(), key, record })
-            .filter(|it| it.record.state == RecordState::Live && self.require_seen(by, it).is_ok())
+        let subscriptions = self.catalog.subscriptions_of(topic.generation).into_iter();
+        subscriptions
+            .map(|(key, record)| ResolvedSubscription { topic: topic.clone(), key, record })
+            .filter(|it| {
+                it.record.state == RecordState::Live && self.require_visible(caller, it).is_ok()
+            })
             .map(|it| (it.key, it.record))
             .collect()
     }
@@ -176,45 +185,49 @@ impl Objects {
     /// `SubscriptionNotFound`, `NotOwner`, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn update_subscription(
         &self,
-        by: &Caller,
+        caller: &Caller,
         topic: &str,
         name: &str,
         change: &SubscriptionChange,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Subscription>> {
-        change.check()?;
-        let admit = |found: &FoundSubscription| {
-            self.require_creator(by, &found.record)?;
-            check_if_match(if_match, &found.record)
+        change.validate()?;
+        let authorize = |resolved: &ResolvedSubscription| {
+            self.require_creator(caller, &resolved.record)?;
+            check_if_match(if_match, &resolved.record)
         };
-        let found = self.subscription_named(topic, name, admit).await?;
-        let generation = self.started(&found.key, found.record).await?.generation;
-        let mut changed = false;
+        let resolved = self.find_subscription(topic, name, authorize).await?;
+        let generation = self.ensure_active(&resolved.key, resolved.record).await?.generation;
+        let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, generation)?;
-            self.require_creator(by, latest)?;
+            self.require_creator(caller, latest)?;
             check_if_match(if_match, latest)?;
-            change.check_fixed(subscription)?;
+            change.check_immutable(subscription)?;
             let config = change.delivery.update(&subscription.config)?;
-            changed = config != subscription.config;
-            if !changed {
+            is_changed = config != subscription.config;
+            if !is_changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
-            if config.dead_letter != subscription.config.dead_letter {
-                self.require_dead_letter(by, subscription.owner, config.dead_letter.as_deref())?;
+            if config.dead_letter_queue != subscription.config.dead_letter_queue {
+                self.require_dead_letter_queue(
+                    caller,
+                    subscription.owner,
+                    config.dead_letter_queue.as_deref(),
+                )?;
             }
             let updated_ms = self.clock.wall_ms();
             let next = Subscription { config, updated_ms, ..subscription.clone() };
-            Ok(Step::Write(draft(latest.generation, RecordState::Live, next)))
+            Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, next)))
         };
-        let related = named_queue(change.delivery.dead_letter.as_deref());
-        let record = self.records.alter_with(&found.key, related.as_slice(), rule).await?;
-        if changed {
-            by.note("update_subscription", ("subscription", &name_of(&found.key)), "");
-            let reader = SubscriptionId::of(record.generation);
-            self.look_again(found.topic.generation, reader).await;
+        let related = optional_queue_key(change.delivery.dead_letter_queue.as_deref());
+        let record = self.records.update_with(&resolved.key, related.as_slice(), rule).await?;
+        if is_changed {
+            caller.audit("update_subscription", ("subscription", &record_name(&resolved.key)), "");
+            let reader = SubscriptionId::from_generation(record.generation);
+            self.wake_consumers(resolved.topic.generation, reader).await;
         }
-        entry(name, record)
+        subscription_entry(name, record)
     }
 
     /// Deletes a subscription. Its unsettled messages are dropped for this subscription only.
@@ -225,33 +238,41 @@ impl Objects {
     /// deletion has begun and will be completed.
     pub async fn delete_subscription(
         &self,
-        by: &Caller,
+        caller: &Caller,
         topic: &str,
         name: &str,
         if_match: Option<&str>,
     ) -> BrokerResult<()> {
-        let admit = |found: &FoundSubscription| {
-            self.require_seen(by, found)?;
-            check_if_match(if_match, &found.record)
+        let authorize = |resolved: &ResolvedSubscription| {
+            self.require_visible(caller, resolved)?;
+            check_if_match(if_match, &resolved.record)
         };
-        let found = self.subscription_named(topic, name, admit).await?;
-        let generation = found.record.generation;
+        let resolved = self.find_subscription(topic, name, authorize).await?;
+        let generation = resolved.record.generation;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, generation)?;
             check_if_match(if_match, latest)?;
-            Ok(Step::Write(draft(generation, RecordState::Sealed, subscription.clone())))
+            Ok(Step::Write(subscription_draft(
+                generation,
+                RecordState::Sealed,
+                subscription.clone(),
+            )))
         };
-        let sealed = self.records.alter(&found.key, rule).await?;
-        self.stop_reading(&found.key, &sealed).await?;
-        by.note("delete_subscription", ("subscription", &name_of(&found.key)), "");
+        let sealed = self.records.update(&resolved.key, rule).await?;
+        self.finish_removal(&resolved.key, &sealed).await?;
+        caller.audit("delete_subscription", ("subscription", &record_name(&resolved.key)), "");
         Ok(())
     }
 
     /// Why nothing is delivered for a subscription now, in words; `None`: it is active. Depends on the
     /// present rights of its creator, not on those at its creation.
     #[must_use]
-    pub fn suspension(&self, topic: &Topic, subscription: &Subscription) -> Option<&'static str> {
-        if !self.access.rights_of(subscription.owner, topic).contains(&Right::Subscribe) {
+    pub fn suspension_reason(
+        &self,
+        topic: &Topic,
+        subscription: &Subscription,
+    ) -> Option<&'static str> {
+        if !self.access.permissions_of(subscription.owner, topic).contains(&Permission::Subscribe) {
             return Some("its creator lacks the right `subscribe` on the topic");
         }
         let target = subscription.deliver_to.as_ref()?;
@@ -261,122 +282,131 @@ impl Objects {
         let Some(queue) = record.queue() else {
             return Some("the queue that it delivers into is being deleted");
         };
-        let may_send = self.access.rights_of(subscription.owner, queue).contains(&Right::Send);
-        (!may_send).then_some("its creator lacks the right `send` on the queue")
+        let can_send =
+            self.access.permissions_of(subscription.owner, queue).contains(&Permission::Send);
+        (!can_send).then_some("its creator lacks the right `send` on the queue")
     }
 
-    /// [`Self::suspension`] for callers that know only the topic's name.
+    /// [`Self::suspension_reason`] for callers that know only the topic's name.
     #[must_use]
-    pub fn suspension_in(&self, topic: &str, subscription: &Subscription) -> Option<&'static str> {
+    pub fn suspension_reason_by_name(
+        &self,
+        topic: &str,
+        subscription: &Subscription,
+    ) -> Option<&'static str> {
         let record = Topic::key(topic).ok().and_then(|key| self.catalog.live(&key))?;
-        self.suspension(record.topic()?, subscription)
+        self.suspension_reason(record.topic()?, subscription)
     }
 
     /// The live subscriptions that deliver into a queue: their topics' names and their own.
     #[must_use]
     pub fn links_into(&self, queue: Generation) -> Vec<(String, String)> {
-        let live = |(key, record): (RecordKey, Arc<Record>)| {
+        let to_names = |(key, record): (RecordKey, Arc<Record>)| {
             record.subscription()?;
-            let (topic, name) = name_of(&key).split_once('/').map(owned)?;
+            let (topic, name) = record_name(&key).split_once('/').map(to_owned_pair)?;
             Some((topic, name))
         };
-        self.catalog.links_into(queue).into_iter().filter_map(live).collect()
+        self.catalog.links_into(queue).into_iter().filter_map(to_names).collect()
     }
 
-    /// The live subscription of these names in the path, if `admit` lets the request pass.
-    async fn subscription_named(
+    /// The live subscription of these names in the path, if `authorize` lets the request pass.
+    async fn find_subscription(
         &self,
         topic: &str,
         name: &str,
-        admit: impl Fn(&FoundSubscription) -> BrokerResult<()> + Sync,
-    ) -> BrokerResult<FoundSubscription> {
+        authorize: impl Fn(&ResolvedSubscription) -> BrokerResult<()> + Sync,
+    ) -> BrokerResult<ResolvedSubscription> {
         let keys = subscription_keys(topic, name)?;
-        let judge = || self.known_subscription(&keys).and_then(|it| admit(&it).map(|()| it));
-        self.records.look_up(&keys, judge).await
+        let check = || self.local_subscription(&keys).and_then(|it| authorize(&it).map(|()| it));
+        self.records.look_up(&keys, check).await
     }
 
     /// A live subscription by this node's copies of its topic's record and its own.
-    pub(crate) fn known_subscription(
+    pub(crate) fn local_subscription(
         &self,
         [topic, key]: &[RecordKey; 2],
-    ) -> BrokerResult<FoundSubscription> {
-        let topic = self.catalog.live(topic).ok_or(Refusal::TopicNotFound)?;
-        let record = self.catalog.live(key).filter(|it| reads(it, &topic));
-        let record = record.ok_or(Refusal::SubscriptionNotFound)?;
-        Ok(FoundSubscription { topic, key: key.clone(), record })
+    ) -> BrokerResult<ResolvedSubscription> {
+        let topic = self.catalog.live(topic).ok_or(BrokerError::TopicNotFound)?;
+        let record = self.catalog.live(key).filter(|it| belongs_to_topic(it, &topic));
+        let record = record.ok_or(BrokerError::SubscriptionNotFound)?;
+        Ok(ResolvedSubscription { topic, key: key.clone(), record })
     }
 
     /// Checks that an existing subscription has the settings that the caller asks for.
     fn compare_subscription(
         &self,
-        by: &Caller,
+        caller: &Caller,
         topic: &Topic,
         latest: &Record,
-        given: &SubscriptionChange,
+        change: &SubscriptionChange,
     ) -> BrokerResult<()> {
-        let taken = Refusal::NameTaken { what: "subscription" };
-        let Some(subscription) = latest.subscription() else { return Err(taken) };
-        if !self.access.may_act_for(by, subscription.owner) {
-            self.access.require(by, topic, Right::Subscribe)?;
-            return Err(taken);
+        let name_taken = BrokerError::AlreadyExists { kind: "subscription" };
+        let Some(subscription) = latest.subscription() else { return Err(name_taken) };
+        if !self.access.may_act_for(caller, subscription.owner) {
+            self.access.require(caller, topic, Permission::Subscribe)?;
+            return Err(name_taken);
         }
-        match given.differences(subscription) {
+        match change.differences(subscription) {
             differences if differences.is_empty() => Ok(()),
-            differences => Err(Refusal::ConfigDiffers(differences)),
+            differences => Err(BrokerError::ConfigConflict(differences)),
         }
     }
 
     fn new_subscription(
         &self,
-        by: &Caller,
+        caller: &Caller,
         topic_record: &Record,
         topic: &Topic,
-        given: &SubscriptionChange,
+        change: &SubscriptionChange,
     ) -> BrokerResult<Draft> {
-        self.access.require(by, topic, Right::Subscribe)?;
-        let deliver_to = match &given.deliver_to {
-            Some(name) => Some(self.target(by, name)?),
+        self.access.require(caller, topic, Permission::Subscribe)?;
+        let deliver_to = match &change.deliver_to {
+            Some(name) => Some(self.resolve_target(caller, name)?),
             None => None,
         };
-        let config = given.delivery.create()?;
-        self.require_dead_letter(by, by.user, config.dead_letter.as_deref())?;
+        let config = change.delivery.create()?;
+        self.require_dead_letter_queue(caller, caller.user, config.dead_letter_queue.as_deref())?;
         let count = self.catalog.count_subscriptions_of(topic_record.generation);
         if count >= SUBSCRIPTIONS_PER_TOPIC_MAX {
             let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
-            return Err(Refusal::Quota { what: "subscriptions of one topic", limit });
+            return Err(BrokerError::QuotaExceeded {
+                resource: "subscriptions of one topic",
+                limit,
+            });
         }
         let now_ms = self.clock.wall_ms();
         let subscription = Subscription {
             topic: topic_record.generation,
-            owner: by.user,
+            owner: caller.user,
             config,
-            filter: given.filter.clone().unwrap_or_default(),
-            start: given.start.unwrap_or(Start::New),
+            filter: change.filter.clone().unwrap_or_default(),
+            start: change.start.unwrap_or(Start::New),
             deliver_to,
             phase: Phase::Starting,
             created_ms: now_ms,
             updated_ms: now_ms,
         };
-        Ok(draft(Generation::random(&*self.rng), RecordState::Live, subscription))
+        Ok(subscription_draft(Generation::random(&*self.rng), RecordState::Live, subscription))
     }
 
     /// The queue that a new subscription delivers into. It is named by its generation, so a later queue of
     /// that name gets nothing [F17].
-    fn target(&self, by: &Caller, name: &str) -> BrokerResult<Target> {
-        let record = self.catalog.queue(&queue_name(name)?).ok_or(Refusal::QueueNotFound)?;
-        let queue = record.queue().ok_or(Refusal::QueueNotFound)?;
-        self.access.require(by, queue, Right::Send)?;
-        if queue.ending != Ending::No {
-            return Err(Refusal::Draining);
+    fn resolve_target(&self, caller: &Caller, name: &str) -> BrokerResult<Target> {
+        let record =
+            self.catalog.queue(&parse_queue_name(name)?).ok_or(BrokerError::QueueNotFound)?;
+        let queue = record.queue().ok_or(BrokerError::QueueNotFound)?;
+        self.access.require(caller, queue, Permission::Send)?;
+        if queue.deletion != DeletionState::NotRequested {
+            return Err(BrokerError::Draining);
         }
         Ok(Target { name: name.to_owned(), generation: record.generation })
     }
 
     /// Checks that the dead-letter queue belongs to the subscription's creator, and that the caller may send
     /// there.
-    fn require_dead_letter(
+    fn require_dead_letter_queue(
         &self,
-        by: &Caller,
+        caller: &Caller,
         owner: UserId,
         name: Option<&str>,
     ) -> BrokerResult<()> {
@@ -384,51 +414,62 @@ impl Objects {
         let record = QueueName::parse(name).ok().and_then(|name| self.catalog.queue(&name));
         let queue = record.as_ref().and_then(|record| record.queue());
         if let Some(queue) = queue.filter(|queue| queue.owner == owner) {
-            return self.access.require(by, queue, Right::Send);
+            return self.access.require(caller, queue, Permission::Send);
         }
         let message = "it must name a queue that the subscription's creator owns";
-        Err(Refusal::invalid("dead_letter", "unknown", message))
+        Err(BrokerError::invalid("dead_letter", "unknown", message))
     }
 
     /// The creator may see and delete its own subscriptions, the topic's owner all of them. An API key
     /// needs the scope `subscribe` for the former and `manage` for the latter.
-    fn require_seen(&self, by: &Caller, found: &FoundSubscription) -> BrokerResult<()> {
-        let subscription = found.record.subscription().ok_or(Refusal::SubscriptionNotFound)?;
-        let topic = found.topic.topic().ok_or(Refusal::TopicNotFound)?;
-        if self.access.may_act_for(by, topic.owner) && require_scope(by, Right::Manage).is_ok() {
+    fn require_visible(
+        &self,
+        caller: &Caller,
+        resolved: &ResolvedSubscription,
+    ) -> BrokerResult<()> {
+        let subscription =
+            resolved.record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
+        let topic = resolved.topic.topic().ok_or(BrokerError::TopicNotFound)?;
+        if self.access.may_act_for(caller, topic.owner)
+            && require_scope(caller, Permission::Manage).is_ok()
+        {
             return Ok(());
         }
-        self.require_creator_of(by, subscription)
+        self.require_creator_of(caller, subscription)
     }
 
-    fn require_creator(&self, by: &Caller, record: &Record) -> BrokerResult<()> {
-        let subscription = record.subscription().ok_or(Refusal::SubscriptionNotFound)?;
-        self.require_creator_of(by, subscription)
+    fn require_creator(&self, caller: &Caller, record: &Record) -> BrokerResult<()> {
+        let subscription = record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
+        self.require_creator_of(caller, subscription)
     }
 
     pub(crate) fn require_creator_of(
         &self,
-        by: &Caller,
+        caller: &Caller,
         subscription: &Subscription,
     ) -> BrokerResult<()> {
-        require_scope(by, Right::Subscribe)?;
-        if self.access.may_act_for(by, subscription.owner) {
+        require_scope(caller, Permission::Subscribe)?;
+        if self.access.may_act_for(caller, subscription.owner) {
             return Ok(());
         }
-        Err(Refusal::NotOwner { what: "subscription" })
+        Err(BrokerError::NotOwner { kind: "subscription" })
     }
 }
 
-fn owned((topic, name): (&str, &str)) -> (String, String) {
+fn to_owned_pair((topic, name): (&str, &str)) -> (String, String) {
     (topic.to_owned(), name.to_owned())
 }
 
 /// Whether a record, live or sealed, is a subscription of this generation of the topic.
-fn reads(record: &Record, topic: &Record) -> bool {
+fn belongs_to_topic(record: &Record, topic: &Record) -> bool {
     matches!(&record.value, Value::Subscription(it) if it.topic == topic.generation)
 }
 
-fn draft(generation: Generation, state: RecordState, subscription: Subscription) -> Draft {
+fn subscription_draft(
+    generation: Generation,
+    state: RecordState,
+    subscription: Subscription,
+) -> Draft {
     Draft { generation, state, value: Value::Subscription(subscription) }
 }
 
@@ -438,20 +479,20 @@ fn live_subscription(
     generation: Generation,
 ) -> BrokerResult<(&Arc<Record>, &Subscription)> {
     let latest = latest.filter(|it| it.generation == generation);
-    let latest = latest.ok_or(Refusal::SubscriptionNotFound)?;
-    Ok((latest, latest.subscription().ok_or(Refusal::SubscriptionNotFound)?))
+    let latest = latest.ok_or(BrokerError::SubscriptionNotFound)?;
+    Ok((latest, latest.subscription().ok_or(BrokerError::SubscriptionNotFound)?))
 }
 
 /// The keys of a topic and of its subscription, from their names in the path.
 pub(crate) fn subscription_keys(topic: &str, name: &str) -> BrokerResult<[RecordKey; 2]> {
     let topic_key = Topic::key(topic)?;
     SubscriptionName::parse(name)
-        .map_err(|e| Refusal::invalid("path.subscription", "name", e.to_string()))?;
+        .map_err(|e| BrokerError::invalid("path.subscription", "name", e.to_string()))?;
     Ok([topic_key, RecordKey::subscription(topic, name)])
 }
 
-fn entry(name: &str, record: Arc<Record>) -> BrokerResult<Entry<Subscription>> {
-    let value = record.subscription().ok_or(Refusal::SubscriptionNotFound)?.clone();
+fn subscription_entry(name: &str, record: Arc<Record>) -> BrokerResult<Entry<Subscription>> {
+    let value = record.subscription().ok_or(BrokerError::SubscriptionNotFound)?.clone();
     Ok(Entry { name: name.to_owned(), record, value })
 }
 

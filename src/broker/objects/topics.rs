@@ -1,15 +1,17 @@
 //! Topics: their names, owners and settings.
 
 use super::Objects;
-use super::{Object, entry, live};
-use crate::access::rights::require_scope;
+use super::{Object, require_live, to_entry};
+use crate::access::permissions::require_scope;
 use crate::records::Step;
-use crate::{BrokerResult, Caller, Entry, Messages, Page, Refusal, check_if_match};
+use crate::{BrokerError, BrokerResult, Caller, Entry, MessagePolicy, Page, check_if_match};
 use std::sync::Arc;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::TOPICS_PER_USER_MAX;
 use tertulia_metadata::Draft;
-use tertulia_protocol::record::{Ending, Grant, Grantee, Record, RecordState, Right, Topic, Value};
+use tertulia_protocol::record::{
+    DeletionState, Grant, Grantee, Permission, Record, RecordState, Topic, Value,
+};
 use tertulia_protocol::settings::{Change as _, TopicChange};
 use tertulia_security::DataKey;
 
@@ -18,42 +20,45 @@ impl Objects {
     /// given settings. Returns whether it was created.
     ///
     /// # Errors
-    /// `Invalid`, `OutOfScope`, `NameTaken`, `ConfigDiffers`, `Quota`, `Overloaded`,
+    /// `Invalid`, `OutOfScope`, `AlreadyExists`, `ConfigConflict`, `Quota`, `Overloaded`,
     /// `NotEnoughReplicas`.
     pub async fn put_topic(
         &self,
-        by: &Caller,
+        caller: &Caller,
         name: &str,
-        given: TopicChange,
+        change: TopicChange,
     ) -> BrokerResult<(bool, Entry<Topic>)> {
-        self.put_open_topic(by, name, given, &[]).await
+        self.put_public_topic(caller, name, change, &[]).await
     }
 
     /// [`Self::put_topic`]; a topic that is created grants these rights to every user from its beginning.
     ///
     /// # Errors
     /// As [`Self::put_topic`]; `OutOfScope` also for a right that the caller's API key lacks.
-    pub async fn put_open_topic(
+    pub async fn put_public_topic(
         &self,
-        by: &Caller,
+        caller: &Caller,
         name: &str,
-        given: TopicChange,
-        open: &[Right],
+        change: TopicChange,
+        public_permissions: &[Permission],
     ) -> BrokerResult<(bool, Entry<Topic>)> {
-        open.iter().try_for_each(|right| require_scope(by, *right))?;
+        public_permissions.iter().try_for_each(|permission| require_scope(caller, *permission))?;
         let key = Topic::key(name)?;
-        require_scope(by, Right::Manage)?;
-        given.validate()?;
-        let compare = |topic: &Topic| Ok(given.differences(&topic.config));
-        self.put_object(by, &key, &[], compare, |_| self.new_topic(by, &given, open)).await
+        require_scope(caller, Permission::Manage)?;
+        change.validate()?;
+        let compare = |topic: &Topic| Ok(change.differences(&topic.config));
+        self.put_object(caller, &key, &[], compare, |_| {
+            self.new_topic(caller, &change, public_permissions)
+        })
+        .await
     }
 
     /// A topic, for callers with any right on it.
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `Forbidden`.
-    pub async fn get_topic(&self, by: &Caller, name: &str) -> BrokerResult<Entry<Topic>> {
-        self.get_object(by, name).await
+    pub async fn get_topic(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<Topic>> {
+        self.get_object(caller, name).await
     }
 
     /// The topics that the caller has a right on, in the order of names; of one owner (a name or `me`) if
@@ -63,13 +68,13 @@ impl Objects {
     /// `Invalid`.
     pub async fn list_topics(
         &self,
-        by: &Caller,
+        caller: &Caller,
         owner: Option<&str>,
         prefix: &str,
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<Entry<Topic>>> {
-        self.list_objects(by, owner, prefix, cursor, limit)
+        self.list_objects(caller, owner, prefix, cursor, limit)
     }
 
     /// Changes settings that can be changed.
@@ -79,75 +84,83 @@ impl Objects {
     /// `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn update_topic(
         &self,
-        by: &Caller,
+        caller: &Caller,
         name: &str,
         change: TopicChange,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Topic>> {
         let key = Topic::key(name)?;
         change.validate()?;
-        let mut changed = false;
+        let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, topic) = live::<Topic>(latest)?;
-            self.access.require(by, topic, Right::Manage)?;
+            let (latest, topic) = require_live::<Topic>(latest)?;
+            self.access.require(caller, topic, Permission::Manage)?;
             check_if_match(if_match, latest)?;
             let config = change.update(&topic.config)?;
-            changed = config != topic.config;
-            if !changed {
+            is_changed = config != topic.config;
+            if !is_changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
-            Ok(Step::Write(self.changed(latest, Topic { config, ..topic.clone() })))
+            Ok(Step::Write(self.update_draft(latest, Topic { config, ..topic.clone() })))
         };
-        let record = self.records.alter(&key, rule).await?;
-        if changed {
-            by.note("update_topic", ("topic", name), "");
+        let record = self.records.update(&key, rule).await?;
+        if is_changed {
+            caller.audit("update_topic", ("topic", name), "");
         }
-        entry(&key, record)
+        to_entry(&key, record)
     }
 
-    /// Deletes a topic with its subscriptions and what they had not settled; if `only_empty`, then
+    /// Deletes a topic with its subscriptions and what they had not settled; if `if_empty`, then
     /// only if no message is left.
     ///
     /// # Errors
-    /// [`Refusal`]; `NotEnoughReplicas` with an unknown outcome: the deletion has begun and will
+    /// [`BrokerError`]; `NotEnoughReplicas` with an unknown outcome: the deletion has begun and will
     /// be completed.
     pub async fn delete_topic(
         &self,
-        by: &Caller,
+        caller: &Caller,
         name: &str,
-        only_empty: bool,
+        if_empty: bool,
         if_match: Option<&str>,
     ) -> BrokerResult<()> {
-        let messages = if only_empty { Messages::Refuse } else { Messages::Discard };
-        self.delete_object::<Topic>(by, name, messages, if_match).await.map(|_| ())
+        let policy = if if_empty { MessagePolicy::IfEmpty } else { MessagePolicy::Discard };
+        self.delete_object::<Topic>(caller, name, policy, if_match).await.map(|_| ())
     }
 
     /// How many subscriptions a topic has.
     #[must_use]
     pub fn count_subscriptions(&self, topic: &Record) -> usize {
-        let all = self.catalog.subscriptions_of(topic.generation);
-        all.iter().filter(|(_, record)| record.state == RecordState::Live).count()
+        let subscriptions = self.catalog.subscriptions_of(topic.generation);
+        subscriptions.iter().filter(|(_, record)| record.state == RecordState::Live).count()
     }
 
-    fn new_topic(&self, by: &Caller, given: &TopicChange, open: &[Right]) -> BrokerResult<Draft> {
-        if self.catalog.count_topics_of(by.user) >= TOPICS_PER_USER_MAX {
-            return Err(Refusal::Quota { what: "topics", limit: TOPICS_PER_USER_MAX });
+    fn new_topic(
+        &self,
+        caller: &Caller,
+        change: &TopicChange,
+        public_permissions: &[Permission],
+    ) -> BrokerResult<Draft> {
+        if self.catalog.count_topics_of(caller.user) >= TOPICS_PER_USER_MAX {
+            return Err(BrokerError::QuotaExceeded {
+                resource: "topics",
+                limit: TOPICS_PER_USER_MAX,
+            });
         }
-        self.access.allow_another_queue(by.user)?;
+        self.access.check_queue_quota(caller.user)?;
         let rng = &*self.rng;
         let (generation, now_ms) = (Generation::random(rng), self.clock.wall_ms());
-        let everyone = (!open.is_empty()).then(|| Grant {
-            rights: open.iter().copied().collect(),
-            granted_by: by.name.to_string(),
+        let public_grant = (!public_permissions.is_empty()).then(|| Grant {
+            permissions: public_permissions.iter().copied().collect(),
+            granted_by: caller.name.to_string(),
             granted_ms: now_ms,
             grantee_name: "*".to_owned(),
         });
         let topic = Topic {
-            owner: by.user,
-            config: given.create()?,
-            ending: Ending::No,
+            owner: caller.user,
+            config: change.create()?,
+            deletion: DeletionState::NotRequested,
             data_key: self.keys.wrap(generation, &DataKey::generate(rng), rng),
-            grants: everyone.into_iter().map(|grant| (Grantee::Everyone, grant)).collect(),
+            grants: public_grant.into_iter().map(|grant| (Grantee::Everyone, grant)).collect(),
             created_ms: now_ms,
             updated_ms: now_ms,
         };

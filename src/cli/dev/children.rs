@@ -1,6 +1,6 @@
 //! The processes of a local cluster.
 
-use super::folders::NodeFolder;
+use super::dirs::NodeDir;
 use crate::cli::serve;
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
@@ -10,21 +10,21 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use tertulia_base::seams::{Spawn as _, SystemSpawn};
+use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tokio::sync::mpsc;
 
-/// Something happened to a node; `at` is its place in the list.
+/// Something happened to a node; `index` is its place in the list.
 pub(super) enum ChildEvent {
     /// It serves clients there.
-    Serves { at: usize, url: String },
+    Serving { index: usize, url: String },
     /// It has ended.
-    Ended { at: usize, how: String },
+    Exited { index: usize, exit_status: String },
 }
 
 /// The nodes that run.
 pub(super) struct Children {
     running: BTreeMap<usize, ChildNode>,
-    news: mpsc::Receiver<ChildEvent>,
+    events: mpsc::Receiver<ChildEvent>,
 }
 
 struct ChildNode {
@@ -34,58 +34,58 @@ struct ChildNode {
 }
 
 /// A node tells twice in its life.
-const NEWS_MAX: usize = 16;
+const EVENTS_MAX: usize = 16;
 
 impl Children {
     /// Starts them all.
-    pub(super) fn start(binary: &Path, nodes: &[NodeFolder]) -> anyhow::Result<Self> {
-        let (tell, news) = mpsc::channel(NEWS_MAX);
+    pub(super) fn start(binary: &Path, nodes: &[NodeDir]) -> anyhow::Result<Self> {
+        let (event_tx, events) = mpsc::channel(EVENTS_MAX);
         let mut running = BTreeMap::new();
-        for (at, node) in nodes.iter().enumerate() {
-            let mut child = start(binary, node).with_context(|| node.name.clone())?;
+        for (index, node) in nodes.iter().enumerate() {
+            let mut child = spawn_node(binary, node).with_context(|| node.name.clone())?;
             let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
             let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
-            running.insert(at, ChildNode { pid, stdin });
-            watch(at, child, stdout, &tell);
+            running.insert(index, ChildNode { pid, stdin });
+            watch(index, child, stdout, &event_tx);
         }
-        Ok(Self { running, news })
+        Ok(Self { running, events })
     }
 
     /// How many have not ended.
-    pub(super) fn running(&self) -> usize {
+    pub(super) fn running_count(&self) -> usize {
         self.running.len()
     }
 
     /// What happens next. Waits for ever when nothing does.
     pub(super) async fn next(&mut self) -> ChildEvent {
-        match self.news.recv().await {
-            Some(news) => {
-                if let ChildEvent::Ended { at, .. } = &news {
-                    self.running.remove(at);
+        match self.events.recv().await {
+            Some(event) => {
+                if let ChildEvent::Exited { index, .. } = &event {
+                    self.running.remove(index);
                 }
-                news
+                event
             }
             None => std::future::pending().await,
         }
     }
 
     /// Tells them all to drain and end.
-    pub(super) fn end(&mut self) {
-        for running in self.running.values_mut() {
-            running.stdin = None;
+    pub(super) fn stop(&mut self) {
+        for child in self.running.values_mut() {
+            child.stdin = None;
         }
     }
 
     /// Tells them a second time: they end at once.
-    pub(super) fn end_at_once(&self) {
-        for pid in self.running.values().filter_map(|running| running.pid) {
+    pub(super) fn force_stop(&self) {
+        for pid in self.running.values().filter_map(|child| child.pid) {
             let _ = kill_process(pid, Signal::INT);
         }
     }
 }
 
-fn start(binary: &Path, node: &NodeFolder) -> anyhow::Result<Child> {
-    let log = File::options().create(true).append(true).open(node.log())?;
+fn spawn_node(binary: &Path, node: &NodeDir) -> anyhow::Result<Child> {
+    let log = File::options().create(true).append(true).open(node.log_path())?;
     let mut command = Command::new(binary);
     command.arg("serve").arg(serve::UNTIL_STDIN_CLOSES);
     // What is said to one node would be said to all, and to no node started again by hand.
@@ -96,7 +96,7 @@ fn start(binary: &Path, node: &NodeFolder) -> anyhow::Result<Child> {
         }
     }
     let child = command
-        .env("TERTULIA_DATA_DIR", &node.folder)
+        .env("TERTULIA_DATA_DIR", &node.path)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(log)
@@ -108,24 +108,25 @@ fn start(binary: &Path, node: &NodeFolder) -> anyhow::Result<Child> {
 
 /// Reads what a node says, and waits for its end.
 fn watch(
-    at: usize,
+    index: usize,
     mut child: Child,
     stdout: Option<ChildStdout>,
-    tell: &mpsc::Sender<ChildEvent>,
+    event_tx: &mpsc::Sender<ChildEvent>,
 ) {
-    let tells = tell.clone();
+    let sender = event_tx.clone();
     SystemSpawn.blocking(Box::new(move || {
         let Some(stdout) = stdout else { return };
         let mut lines = BufReader::new(stdout).lines().map_while(Result::ok);
-        if let Some(url) = lines.find_map(|line| serve::url_in(&line)) {
-            let _ = tells.blocking_send(ChildEvent::Serves { at, url });
+        if let Some(url) = lines.find_map(|line| serve::parse_api_url(&line)) {
+            let _ = sender.blocking_send(ChildEvent::Serving { index, url });
         }
         // To the end, so that the node never writes into a closed pipe.
         lines.for_each(drop);
     }));
-    let tells = tell.clone();
+    let sender = event_tx.clone();
     SystemSpawn.blocking(Box::new(move || {
-        let how = child.wait().map_or_else(|error| error.to_string(), |status| status.to_string());
-        let _ = tells.blocking_send(ChildEvent::Ended { at, how });
+        let exit_status =
+            child.wait().map_or_else(|error| error.to_string(), |status| status.to_string());
+        let _ = sender.blocking_send(ChildEvent::Exited { index, exit_status });
     }));
 }

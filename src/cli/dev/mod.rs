@@ -3,22 +3,22 @@
 //! restarts none, since that is the experiment.
 
 mod children;
-mod folders;
+mod dirs;
 
-use super::exit::{Ends, FAILURE};
+use super::exit::{CliError, FAILURE};
 use super::process::{print, shutdown_signal};
 use anyhow::{Context as _, anyhow};
 use children::{ChildEvent, Children};
 use clap::Args;
-use folders::NodeFolder;
+use dirs::NodeDir;
 use std::path::{Path, PathBuf};
-use tertulia_node::folder;
+use tertulia_node::data_dir;
 use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct DevFlags {
     /// How many nodes: 3, 5 or 7
-    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = count)]
+    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = parse_node_count)]
     nodes: u16,
     /// The folder that holds theirs
     #[arg(long, value_name = "DIR", default_value = "./tertulia-dev")]
@@ -31,7 +31,7 @@ pub(super) struct DevFlags {
     port: u16,
 }
 
-fn count(text: &str) -> Result<u16, String> {
+fn parse_node_count(text: &str) -> Result<u16, String> {
     match text {
         "3" | "5" | "7" => Ok(text.parse().unwrap_or(3)),
         _ => Err("give 3, 5 or 7: a majority of an even number needs no fewer nodes".to_owned()),
@@ -39,85 +39,88 @@ fn count(text: &str) -> Result<u16, String> {
 }
 
 /// `tertulia dev`.
-pub(super) fn dev(flags: &DevFlags) -> Result<(), Ends> {
-    let fails = |error: anyhow::Error| Ends::with(FAILURE, error);
-    let dir = std::path::absolute(&flags.dir).context("--dir").map_err(fails)?;
-    let nodes = folders::make(&dir, flags.nodes, flags.port, flags.reset).map_err(fails)?;
+pub(super) fn dev(flags: &DevFlags) -> Result<(), CliError> {
+    let fail = |error: anyhow::Error| CliError::new(FAILURE, error);
+    let dir = std::path::absolute(&flags.dir).context("--dir").map_err(fail)?;
+    let nodes = dirs::prepare(&dir, flags.nodes, flags.port, flags.reset).map_err(fail)?;
     // Signals are taken and processes watched on one thread: they are few.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Ends::with(FAILURE, error))?;
-    let ended = runtime.block_on(run(&dir, &nodes));
+        .map_err(|error| CliError::new(FAILURE, error))?;
+    let result = runtime.block_on(run(&dir, &nodes));
     runtime.shutdown_background();
-    ended
+    result
 }
 
-async fn run(dir: &Path, nodes: &[NodeFolder]) -> Result<(), Ends> {
-    let fails = |error: anyhow::Error| Ends::with(FAILURE, error);
-    let io = |error: std::io::Error| Ends::with(FAILURE, error);
-    let mut terminate = signal(SignalKind::terminate()).map_err(io)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(io)?;
-    let binary = std::env::current_exe().map_err(io)?;
-    let mut children = Children::start(&binary, nodes).map_err(fails)?;
-    say(&format!("Starting {} nodes in {} ...\n", nodes.len(), dir.display()))?;
-    let mut waiting = nodes.len();
-    let failed = loop {
-        let news = tokio::select! {
-            news = children.next() => news,
+async fn run(dir: &Path, nodes: &[NodeDir]) -> Result<(), CliError> {
+    let fail = |error: anyhow::Error| CliError::new(FAILURE, error);
+    let io_error = |error: std::io::Error| CliError::new(FAILURE, error);
+    let mut terminate = signal(SignalKind::terminate()).map_err(io_error)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(io_error)?;
+    let binary = std::env::current_exe().map_err(io_error)?;
+    let mut children = Children::start(&binary, nodes).map_err(fail)?;
+    print_best_effort(&format!("Starting {} nodes in {} ...\n", nodes.len(), dir.display()))?;
+    let mut starting = nodes.len();
+    let failure = loop {
+        let event = tokio::select! {
+            event = children.next() => event,
             () = shutdown_signal(&mut terminate, &mut interrupt) => break None,
         };
-        match news {
-            ChildEvent::Serves { at, url } => {
-                nodes[at].url.set(url).unwrap_or_default();
-                waiting -= 1;
-                if waiting == 0 {
-                    say(&welcome(dir, nodes))?;
+        match event {
+            ChildEvent::Serving { index, url } => {
+                nodes[index].url.set(url).unwrap_or_default();
+                starting -= 1;
+                if starting == 0 {
+                    print_best_effort(&banner(dir, nodes))?;
                 }
             }
-            ChildEvent::Ended { at, how } if waiting > 0 => {
-                let (name, log) = (&nodes[at].name, nodes[at].log().display().to_string());
-                break Some(anyhow!("{name} ended before all were ready ({how}); see {log}"));
+            ChildEvent::Exited { index, exit_status } if starting > 0 => {
+                let (name, log) =
+                    (&nodes[index].name, nodes[index].log_path().display().to_string());
+                break Some(anyhow!(
+                    "{name} ended before all were ready ({exit_status}); see {log}"
+                ));
             }
-            ChildEvent::Ended { at, how } => {
-                say(&died(&binary, &nodes[at], &how))?;
-                if children.running() == 0 {
+            ChildEvent::Exited { index, exit_status } => {
+                print_best_effort(&exit_notice(&binary, &nodes[index], &exit_status))?;
+                if children.running_count() == 0 {
                     break Some(anyhow!("no node that was started here runs any more"));
                 }
             }
         }
     };
-    children.end();
-    while children.running() > 0 {
+    children.stop();
+    while children.running_count() > 0 {
         tokio::select! {
             _ = children.next() => {}
-            () = shutdown_signal(&mut terminate, &mut interrupt) => children.end_at_once(),
+            () = shutdown_signal(&mut terminate, &mut interrupt) => children.force_stop(),
         }
     }
-    failed.map_or(Ok(()), |error| Err(fails(error)))
+    failure.map_or(Ok(()), |error| Err(fail(error)))
 }
 
 /// Nobody may be reading: that is no reason to end the nodes.
-fn say(text: &str) -> Result<(), Ends> {
+fn print_best_effort(text: &str) -> Result<(), CliError> {
     let _ = print(text);
     Ok(())
 }
 
-fn died(binary: &Path, node: &NodeFolder, how: &str) -> String {
-    let (name, folder) = (&node.name, node.folder.display());
+fn exit_notice(binary: &Path, node: &NodeDir, exit_status: &str) -> String {
+    let (name, data_dir) = (&node.name, node.path.display());
     format!(
-        "\n{name} has ended ({how}). Start it again with\n\n  TERTULIA_DATA_DIR={folder} {} serve\n\n",
+        "\n{name} has ended ({exit_status}). Start it again with\n\n  TERTULIA_DATA_DIR={data_dir} {} serve\n\n",
         binary.display()
     )
 }
 
-fn welcome(dir: &Path, nodes: &[NodeFolder]) -> String {
+fn banner(dir: &Path, nodes: &[NodeDir]) -> String {
     let mut text = format!("\nThe cluster of {} nodes is ready.\n\n", nodes.len());
     for node in nodes {
         let url = node.url.get().map_or("", String::as_str);
-        text += &format!("  {}  {url}  log {}\n", node.name, node.log().display());
+        text += &format!("  {}  {url}  log {}\n", node.name, node.log_path().display());
     }
-    let ca = dir.join(folder::CA);
+    let ca = dir.join(data_dir::CA);
     text += &format!("\n  CA file {}  (what clients trust)\n", ca.display());
     let url = nodes.first().and_then(|node| node.url.get()).map_or("", String::as_str);
     text += &format!(

@@ -3,7 +3,7 @@
 
 use super::profile::{self, Profile};
 use crate::cli::env::{CA_VARIABLE, ENDPOINT_VARIABLE, TOKEN_VARIABLE};
-use crate::cli::secrets::{secret_in, variable};
+use crate::cli::secrets::{env_var, secret_from_file_or_env};
 use anyhow::{Context as _, anyhow};
 use clap::{Args, ValueEnum};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use tertulia_client::Endpoint;
 use zeroize::Zeroizing;
 
 /// Where a broker started in this folder is, if nobody said otherwise.
-const LOCAL: &str = "https://localhost:7420";
+const DEFAULT_ENDPOINT: &str = "https://localhost:7420";
 /// What `serve` and `dev` leave in this folder for its clients.
 const LOCAL_CAS: [&str; 2] = ["tertulia-data/ca.pem", "tertulia-dev/ca.pem"];
 /// Where systems keep the certificates that they trust: Debian, Fedora, SUSE, Alpine.
@@ -72,89 +72,96 @@ struct AccessOptions {
 
 impl AccessFlags {
     /// Where the profile is.
-    pub(super) fn profile(&self) -> anyhow::Result<PathBuf> {
-        profile::place(self.profile.as_deref())
+    pub(super) fn profile_path(&self) -> anyhow::Result<PathBuf> {
+        profile::resolve_path(self.profile.as_deref())
     }
 
-    fn said(&self) -> anyhow::Result<AccessOptions> {
+    fn explicit_options(&self) -> anyhow::Result<AccessOptions> {
         let mut endpoints = self.endpoints.clone();
-        if let (true, Some(text)) = (endpoints.is_empty(), variable(ENDPOINT_VARIABLE)) {
-            let each = text.split(',').map(|one| Endpoint::parse(one.trim()));
-            endpoints = each.collect::<Result<_, _>>().context(ENDPOINT_VARIABLE)?;
+        if let (true, Some(text)) = (endpoints.is_empty(), env_var(ENDPOINT_VARIABLE)) {
+            let parsed = text.split(',').map(|url| Endpoint::parse(url.trim()));
+            endpoints = parsed.collect::<Result<_, _>>().context(ENDPOINT_VARIABLE)?;
         }
-        let ca = self.ca.clone().or_else(|| variable(CA_VARIABLE).map(PathBuf::from));
-        let ca = ca.map(|path| pem(&path)).transpose()?;
+        let ca = self.ca.clone().or_else(|| env_var(CA_VARIABLE).map(PathBuf::from));
+        let ca = ca.map(|path| read_pem(&path)).transpose()?;
         Ok(AccessOptions {
             endpoints,
             ca,
-            token: secret_in(self.token_file.as_deref(), TOKEN_VARIABLE)?,
+            token: secret_from_file_or_env(self.token_file.as_deref(), TOKEN_VARIABLE)?,
         })
     }
 
     /// What it takes to ask as who is logged in, or by the token given.
-    pub(super) fn access(&self) -> anyhow::Result<RemoteAccess> {
-        let said = self.said()?;
+    pub(super) fn resolve(&self) -> anyhow::Result<RemoteAccess> {
+        let explicit = self.explicit_options()?;
         // A script that says all has no use for a profile, nor for what is wrong with it.
-        let whole = !said.endpoints.is_empty() && said.ca.is_some() && said.token.is_some();
-        let profile = if whole { None } else { Profile::read(&self.profile()?)? };
-        choose(said, profile)
+        let is_complete =
+            !explicit.endpoints.is_empty() && explicit.ca.is_some() && explicit.token.is_some();
+        let profile = if is_complete { None } else { Profile::read(&self.profile_path()?)? };
+        merge(explicit, profile)
     }
 
     /// What it takes to log in. Whoever names a node begins anew; else the last login's are asked.
-    pub(super) fn access_for_login(&self) -> anyhow::Result<RemoteAccess> {
-        let said = self.said()?;
-        let profile =
-            if said.endpoints.is_empty() { Profile::read(&self.profile()?)? } else { None };
+    pub(super) fn resolve_for_login(&self) -> anyhow::Result<RemoteAccess> {
+        let explicit = self.explicit_options()?;
+        let profile = if explicit.endpoints.is_empty() {
+            Profile::read(&self.profile_path()?)?
+        } else {
+            None
+        };
         // A broker that was started anew in this folder has a new certificate. A folder never vouches for
         // another machine.
-        let is_on_this_machine = |it: &Profile| it.endpoints.iter().all(Endpoint::is_loopback);
+        let is_local = |it: &Profile| it.endpoints.iter().all(Endpoint::is_loopback);
         let local = local_ca()?;
-        let is_outdated =
-            |it: &&Profile| is_on_this_machine(it) && local.is_some() && local != it.ca;
-        if let (Some(old), None) = (profile.as_ref().filter(is_outdated), &said.ca) {
+        let is_outdated = |it: &&Profile| is_local(it) && local.is_some() && local != it.ca;
+        if let (Some(old), None) = (profile.as_ref().filter(is_outdated), &explicit.ca) {
             let (endpoints, username) = (old.endpoints.clone(), Some(old.username.clone()));
             return Ok(RemoteAccess { endpoints, ca: local, username, token: None });
         }
-        Ok(RemoteAccess { token: None, ..choose(said, profile)? })
+        Ok(RemoteAccess { token: None, ..merge(explicit, profile)? })
     }
 }
 
-fn choose(said: AccessOptions, profile: Option<Profile>) -> anyhow::Result<RemoteAccess> {
-    let is_chosen = !said.endpoints.is_empty();
+fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<RemoteAccess> {
+    let has_endpoints = !explicit.endpoints.is_empty();
     let Some(profile) = profile else {
-        let endpoints = if is_chosen { said.endpoints } else { vec![Endpoint::parse(LOCAL)?] };
-        let ca = said.ca.map_or_else(local_ca, |ca| Ok(Some(ca)))?;
-        return Ok(RemoteAccess { endpoints, ca, username: None, token: said.token });
+        let endpoints = if has_endpoints {
+            explicit.endpoints
+        } else {
+            vec![Endpoint::parse(DEFAULT_ENDPOINT)?]
+        };
+        let ca = explicit.ca.map_or_else(local_ca, |ca| Ok(Some(ca)))?;
+        return Ok(RemoteAccess { endpoints, ca, username: None, token: explicit.token });
     };
-    let endpoints = if is_chosen { said.endpoints } else { profile.endpoints.clone() };
-    let ca = said.ca.or_else(|| profile.ca.clone());
+    let endpoints = if has_endpoints { explicit.endpoints } else { profile.endpoints.clone() };
+    let ca = explicit.ca.or_else(|| profile.ca.clone());
     // A session is shown to the nodes it was opened at, and to whoever the same cluster's own
     // certificate vouches for; to nobody else, whatever endpoint is asked.
-    let known = endpoints.iter().all(|endpoint| profile.endpoints.contains(endpoint));
-    let is_vouched = ca.is_some() && !endpoints.iter().any(Endpoint::is_plain);
-    let is_theirs = ca == profile.ca && (known || is_vouched);
-    let (username, token) = match said.token {
+    let is_known = endpoints.iter().all(|endpoint| profile.endpoints.contains(endpoint));
+    let is_verified = ca.is_some() && !endpoints.iter().any(Endpoint::is_plain);
+    let is_same_cluster = ca == profile.ca && (is_known || is_verified);
+    let (username, token) = match explicit.token {
         Some(token) => (None, Some(token)),
-        None => (Some(profile.username), is_theirs.then_some(profile.token)),
+        None => (Some(profile.username), is_same_cluster.then_some(profile.token)),
     };
     Ok(RemoteAccess { endpoints, ca, username, token })
 }
 
 /// The certificates of the brokers that were started in this folder.
 fn local_ca() -> anyhow::Result<Option<String>> {
-    let there = LOCAL_CAS.iter().map(Path::new).filter(|path| path.exists());
-    let all = there.map(pem).collect::<anyhow::Result<Vec<_>>>()?;
-    Ok((!all.is_empty()).then(|| all.concat()))
+    let paths = LOCAL_CAS.iter().map(Path::new).filter(|path| path.exists());
+    let certificates = paths.map(read_pem).collect::<anyhow::Result<Vec<_>>>()?;
+    Ok((!certificates.is_empty()).then(|| certificates.concat()))
 }
 
 /// The certificates that the system trusts.
 pub(super) fn system_ca() -> anyhow::Result<String> {
     let path = SYSTEM_CAS.iter().map(Path::new).find(|path| path.exists());
     let path = path.ok_or_else(|| anyhow!("which certificate is to be trusted? See --ca"))?;
-    pem(path)
+    read_pem(path)
 }
 
-fn pem(path: &Path) -> anyhow::Result<String> {
+fn read_pem(path: &Path) -> anyhow::Result<String> {
     let text = std::fs::read_to_string(path);
     text.with_context(|| format!("{}: the certificate to trust", path.display()))
 }
@@ -170,38 +177,38 @@ mod tests {
     }
 
     /// Whether the profile's token is shown to `host`.
-    fn is_shown(host: &str, said_ca: Option<&str>, profile_ca: Option<&str>) -> bool {
+    fn is_token_sent(host: &str, explicit_ca: Option<&str>, profile_ca: Option<&str>) -> bool {
         let profile = Profile {
             endpoints: vec![endpoint("one"), endpoint("two")],
             ca: profile_ca.map(str::to_owned),
             username: "alice".to_owned(),
             token: Zeroizing::new("tts_x".to_owned()),
         };
-        let ca = said_ca.map(str::to_owned);
-        let said = AccessOptions { endpoints: vec![endpoint(host)], ca, token: None };
-        choose(said, Some(profile)).unwrap().token.is_some()
+        let ca = explicit_ca.map(str::to_owned);
+        let explicit = AccessOptions { endpoints: vec![endpoint(host)], ca, token: None };
+        merge(explicit, Some(profile)).unwrap().token.is_some()
     }
 
     #[test]
-    fn a_session_is_shown_to_its_own_cluster_alone() {
-        assert!(is_shown("two", None, None));
-        assert!(is_shown("two", None, Some("own")));
-        assert!(is_shown("three", None, Some("own")), "a node of the same cluster");
-        assert!(is_shown("three", Some("own"), Some("own")));
-        assert!(!is_shown("three", None, None), "anybody has a certificate of the system's");
-        assert!(!is_shown("three", Some("other"), Some("own")));
-        assert!(!is_shown("two", Some("other"), None));
-        assert!(!is_shown("http://localhost:1", None, Some("own")), "it shows no certificate");
+    fn session_token_is_sent_only_to_its_cluster() {
+        assert!(is_token_sent("two", None, None));
+        assert!(is_token_sent("two", None, Some("own")));
+        assert!(is_token_sent("three", None, Some("own")), "a node of the same cluster");
+        assert!(is_token_sent("three", Some("own"), Some("own")));
+        assert!(!is_token_sent("three", None, None), "anybody has a certificate of the system's");
+        assert!(!is_token_sent("three", Some("other"), Some("own")));
+        assert!(!is_token_sent("two", Some("other"), None));
+        assert!(!is_token_sent("http://localhost:1", None, Some("own")), "it shows no certificate");
     }
 
     #[test]
-    fn a_token_that_was_given_wins() {
-        let said = AccessOptions {
+    fn explicit_token_is_used() {
+        let explicit = AccessOptions {
             endpoints: Vec::new(),
             ca: Some("own".to_owned()),
             token: Some(Zeroizing::new("ttk_x".to_owned())),
         };
-        let access = choose(said, None).unwrap();
+        let access = merge(explicit, None).unwrap();
         assert_eq!(access.endpoints, [endpoint("localhost:7420")]);
         assert_eq!(&**access.token.unwrap(), "ttk_x");
     }

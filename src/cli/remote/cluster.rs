@@ -1,11 +1,11 @@
 //! `tertulia cluster …`: which nodes there are, and which of them are members.
 
-use super::asking::RemoteBroker;
-use super::order::CliRequest;
-use super::table::{Column, plain, table};
-use super::words::id;
-use crate::cli::exit::Ends;
-use crate::cli::recovering::RecoverFlags;
+use super::broker::RemoteBroker;
+use super::parsers::id;
+use super::request::CliRequest;
+use super::table::{Column, format_table, format_value};
+use crate::cli::exit::CliError;
+use crate::cli::recover::RecoverFlags;
 use anyhow::anyhow;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -29,17 +29,17 @@ const MEMBER_COLUMNS: &[Column] = &[
 ];
 
 #[derive(Debug, Subcommand)]
-pub(super) enum ClusterVerb {
+pub(super) enum ClusterCommand {
     /// Show the nodes as the one that answers sees them, and what is wrong; then the exit code is 1
     Status,
     #[command(flatten)]
-    Change(ChangeVerb),
+    Change(ChangeCommand),
     /// Make one member's copy a cluster of its own, when most of the others are lost for good
     Recover(Box<RecoverFlags>),
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum ChangeVerb {
+pub(super) enum ChangeCommand {
     /// Put a new node in the place of a member, as when a disk is lost
     Replace(ReplaceFlags),
     /// Make a new node one more member
@@ -49,14 +49,14 @@ pub(super) enum ChangeVerb {
     /// Give a lost member up; the others copy from each other what it had
     Remove(LeaveFlags),
     /// Have a member keep more or less than the others
-    Weigh(WeighFlags),
+    SetWeight(SetWeightFlags),
     /// Have the others keep all copies while a member is away
-    Rest(RestFlags),
+    Exclude(ExcludeFlags),
 }
 
 /// How a member may leave.
 #[derive(Debug, Args)]
-struct Terms {
+struct LeaveOptions {
     /// Give up messages that only the leaving node had, or it and other lost members that leave
     #[arg(long)]
     accept_loss: bool,
@@ -81,7 +81,7 @@ pub(super) struct ReplaceFlags {
     #[arg(value_parser = id)]
     new_node: String,
     #[command(flatten)]
-    terms: Terms,
+    options: LeaveOptions,
 }
 
 #[derive(Debug, Args)]
@@ -96,7 +96,7 @@ pub(super) struct JoinFlags {
     #[arg(value_parser = id)]
     node: String,
     /// How much it keeps, beside the others
-    #[arg(long, default_value_t = 1, value_parser = weight)]
+    #[arg(long, default_value_t = 1, value_parser = parse_weight)]
     weight: u8,
     /// Only tell what would happen
     #[arg(long)]
@@ -115,19 +115,19 @@ pub(super) struct LeaveFlags {
     #[arg(value_parser = id)]
     node: String,
     #[command(flatten)]
-    terms: Terms,
+    options: LeaveOptions,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
   tertulia cluster weigh 5f0c1d2e3a4b5c6d 2")]
-pub(super) struct WeighFlags {
+pub(super) struct SetWeightFlags {
     /// The id of the member
     #[arg(value_parser = id)]
     node: String,
     /// How much it keeps, beside the others
-    #[arg(value_parser = weight)]
+    #[arg(value_parser = parse_weight)]
     weight: u8,
     /// Only tell what would happen
     #[arg(long)]
@@ -141,7 +141,7 @@ it copies its share anew.
 
 Example:
   tertulia cluster rest 5f0c1d2e3a4b5c6d")]
-pub(super) struct RestFlags {
+pub(super) struct ExcludeFlags {
     /// The id of the member
     #[arg(value_parser = id)]
     node: String,
@@ -150,87 +150,89 @@ pub(super) struct RestFlags {
     dry_run: bool,
 }
 
-fn weight(text: &str) -> Result<u8, String> {
+fn parse_weight(text: &str) -> Result<u8, String> {
     let weight = text.parse().ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));
     weight.ok_or_else(|| format!("a number from 1 to {WEIGHT_MAX}"))
 }
 
-impl ChangeVerb {
+impl ChangeCommand {
     /// The request.
-    pub(super) fn order(self) -> CliRequest {
+    pub(super) fn into_request(self) -> CliRequest {
         let body = match self {
-            Self::Replace(ReplaceFlags { node, new_node, terms }) => json!({
+            Self::Replace(ReplaceFlags { node, new_node, options }) => json!({
                 "kind": "replace", "node": node, "new_node": new_node,
-                "accept_loss": terms.accept_loss, "dry_run": terms.dry_run }),
+                "accept_loss": options.accept_loss, "dry_run": options.dry_run }),
             Self::Join(JoinFlags { node, weight, dry_run }) => {
                 json!({ "kind": "join", "node": node, "weight": weight, "dry_run": dry_run })
             }
             Self::Drain(flags) => flags.body("drain"),
             Self::Remove(flags) => flags.body("remove"),
-            Self::Weigh(WeighFlags { node, weight, dry_run }) => {
+            Self::SetWeight(SetWeightFlags { node, weight, dry_run }) => {
                 json!({ "kind": "weights", "node": node, "weight": weight, "dry_run": dry_run })
             }
-            Self::Rest(RestFlags { node, dry_run }) => {
+            Self::Exclude(ExcludeFlags { node, dry_run }) => {
                 json!({ "kind": "rest", "node": node, "dry_run": dry_run })
             }
         };
         let path = "/v1/cluster/layout/changes".to_owned();
-        CliRequest::new(Method::POST, path, |_, change| told(change)).with(body).repeatable(true)
+        CliRequest::new(Method::POST, path, |_, change| format_change(change))
+            .with_body(body)
+            .retryable(true)
     }
 }
 
 impl LeaveFlags {
     fn body(self, kind: &str) -> Value {
-        let Self { node, terms: Terms { accept_loss, dry_run } } = self;
+        let Self { node, options: LeaveOptions { accept_loss, dry_run } } = self;
         json!({ "kind": kind, "node": node, "accept_loss": accept_loss, "dry_run": dry_run })
     }
 }
 
 /// A change, in words.
-fn told(change: &Value) -> String {
-    let (node, phase) = (plain(&change["node"]), plain(&change["phase"]));
+fn format_change(change: &Value) -> String {
+    let (node, phase) = (format_value(&change["node"]), format_value(&change["phase"]));
     let mut text = match change["kind"].as_str() {
         Some("replace") => {
-            format!("{} takes the place of {node}: {phase}\n", plain(&change["new_node"]))
+            format!("{} takes the place of {node}: {phase}\n", format_value(&change["new_node"]))
         }
         kind => format!("{} {node}: {phase}\n", kind.unwrap_or("change")),
     };
     if let Some(count) = change["at_risk_count"].as_u64().filter(|count| *count > 0) {
         let names = change["at_risk"].as_array().map_or(&[][..], Vec::as_slice);
-        let names: Vec<String> = names.iter().map(plain).collect();
+        let names: Vec<String> = names.iter().map(format_value).collect();
         text +=
             &format!("at risk if the leaving members are lost: {count}: {}\n", names.join(", "));
     }
     let waiting = change["waiting_for"].as_array().map_or(&[][..], Vec::as_slice);
-    waiting.iter().for_each(|why| text += &format!("waiting: {}\n", plain(why)));
+    waiting.iter().for_each(|reason| text += &format!("waiting: {}\n", format_value(reason)));
     text
 }
 
 /// Where nobody can be logged in any more, a node still says why it is not ready.
-async fn who_is_away(broker: &mut RemoteBroker, why: Ends) -> Ends {
+async fn add_readiness_error(broker: &mut RemoteBroker, original: CliError) -> CliError {
     let call = Call::new(Method::GET, "/readyz", Bytes::new());
-    match broker.ask(&call, true, Duration::ZERO).await {
-        Err(failed) if failed.code() == "not-ready" => {
-            Ends { error: anyhow!("{failed}\n{:#}", why.error), ..why }
+    match broker.call(&call, true, Duration::ZERO).await {
+        Err(error) if error.code() == "not-ready" => {
+            CliError { error: anyhow!("{error}\n{:#}", original.error), ..original }
         }
-        _ => why,
+        _ => original,
     }
 }
 
 /// `tertulia cluster status`.
-pub(super) async fn status(broker: &mut RemoteBroker) -> Result<(), Ends> {
-    let order = CliRequest::new(Method::GET, "/v1/cluster".to_owned(), |_, cluster| {
+pub(super) async fn status(broker: &mut RemoteBroker) -> Result<(), CliError> {
+    let request = CliRequest::new(Method::GET, "/v1/cluster".to_owned(), |_, cluster| {
         let members = cluster["members"].as_array().map_or(&[][..], Vec::as_slice);
-        table(MEMBER_COLUMNS, members)
+        format_table(MEMBER_COLUMNS, members)
     });
-    let cluster = match order.carry_out(broker).await {
+    let cluster = match request.execute(broker).await {
         Ok(cluster) => cluster,
-        Err(why) => return Err(who_is_away(broker, why).await),
+        Err(error) => return Err(add_readiness_error(broker, error).await),
     };
     if cluster["healthy"] == true {
         return Ok(());
     }
     let problems = cluster["problems"].as_array().map_or(&[][..], Vec::as_slice);
-    let problems: Vec<String> = problems.iter().map(plain).collect();
+    let problems: Vec<String> = problems.iter().map(format_value).collect();
     Err(anyhow!("the cluster is not healthy: {}", problems.join("; ")).into())
 }

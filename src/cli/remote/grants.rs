@@ -1,8 +1,8 @@
 //! Who may do what with a queue or a topic.
 
-use super::order::CliRequest;
+use super::parsers::{grantee, name};
+use super::request::CliRequest;
 use super::table::Column;
-use super::words::{grantee, name};
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
 use serde::Serialize;
@@ -14,7 +14,7 @@ const COLUMNS: &[Column] =
 /// What one may do.
 #[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Right {
+pub(super) enum Permission {
     /// Send into a queue
     Send,
     /// Receive from a queue, and settle
@@ -30,7 +30,7 @@ pub(super) enum Right {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum GrantVerb {
+pub(super) enum GrantCommand {
     /// Let somebody use it, with these rights and no others
     Grant {
         #[arg(value_parser = name)]
@@ -39,7 +39,7 @@ pub(super) enum GrantVerb {
         #[arg(value_parser = grantee)]
         user: String,
         #[arg(value_name = "RIGHT", required = true, value_delimiter = ',')]
-        rights: Vec<Right>,
+        permissions: Vec<Permission>,
     },
     /// Take somebody's rights away
     Revoke {
@@ -56,18 +56,23 @@ pub(super) enum GrantVerb {
     },
 }
 
-impl GrantVerb {
+impl GrantCommand {
     /// `kind`: `queues` or `topics`.
-    pub(super) fn order(self, kind: &str) -> CliRequest {
+    pub(super) fn into_request(self, kind: &str) -> CliRequest {
         match self {
-            Self::Grant { name, user, rights } => {
-                let words = format!("{user} may use {name}");
+            Self::Grant { name, user, permissions } => {
+                let message = format!("{user} may use {name}");
                 let path = format!("/v1/{kind}/{name}/grants/{user}");
-                CliRequest::done(Method::PUT, path, words).with(json!({ "rights": rights }))
+                CliRequest::with_message(Method::PUT, path, message)
+                    .with_body(json!({ "rights": permissions }))
             }
             Self::Revoke { name, user } => {
-                let words = format!("{user} has no grant on {name} any more");
-                CliRequest::done(Method::DELETE, format!("/v1/{kind}/{name}/grants/{user}"), words)
+                let message = format!("{user} has no grant on {name} any more");
+                CliRequest::with_message(
+                    Method::DELETE,
+                    format!("/v1/{kind}/{name}/grants/{user}"),
+                    message,
+                )
             }
             Self::Grants { name } => {
                 CliRequest::list(&format!("/v1/{kind}/{name}/grants"), COLUMNS)

@@ -1,23 +1,23 @@
 //! `tertulia send --lines` and `--json-lines`: each line is a message, and many go in one request.
 
-use super::asking::RemoteBroker;
+use super::broker::RemoteBroker;
 use super::progress::progress_bar;
-use super::send_request::{body_of, fresh_key, post};
-use crate::cli::exit::Ends;
+use super::send_request::{message_from_bytes, post, random_key};
+use crate::cli::exit::CliError;
 use anyhow::{Context as _, anyhow};
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::Path;
+use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tertulia_base::limits::{BODY_BYTES_MAX, SEND_BATCH_MAX};
-use tertulia_base::seams::{Spawn as _, SystemSpawn};
 use tokio::sync::mpsc;
 
 /// Bytes of lines after which a request takes no further one.
 const BATCH_BYTES: usize = 512 << 10;
 /// Failed lines that are named; the others are only counted.
-const NAMED_MAX: u64 = 20;
+const REPORTED_MAX: u64 = 20;
 
 /// How lines become messages.
 pub(super) struct LineFormat {
@@ -30,7 +30,7 @@ pub(super) struct LineFormat {
 }
 
 /// A message, and the number of its line.
-type Numbered = (u64, Value);
+type NumberedMessage = (u64, Value);
 
 /// The lines that were sent so far.
 struct LineSender<'a> {
@@ -47,16 +47,16 @@ pub(super) async fn send(
     path: &str,
     file: Option<&Path>,
     format: LineFormat,
-) -> Result<(), Ends> {
+) -> Result<(), CliError> {
     let file = file
         .map(|path| File::open(path).with_context(|| path.display().to_string()))
         .transpose()?;
-    let whole = file.as_ref().and_then(|file| file.metadata().ok()).map(|it| it.len());
-    let mut lines = read_aside(file);
+    let total_bytes = file.as_ref().and_then(|file| file.metadata().ok()).map(|it| it.len());
+    let mut lines = spawn_reader(file);
     let mut sender = LineSender {
         broker,
         path,
-        bar: progress_bar(whole.filter(|bytes| *bytes > 0)),
+        bar: progress_bar(total_bytes.filter(|bytes| *bytes > 0)),
         stored: 0,
         failed: 0,
     };
@@ -67,12 +67,12 @@ pub(super) async fn send(
         while let Some(line) = next {
             let line = line.context("the input")?;
             (number, bytes) = (number + 1, bytes + line.len());
-            match format.message(number, line) {
+            match format.to_message(number, line) {
                 Ok(message) => batch.extend(message.map(|message| (number, message))),
-                Err(why) => sender.fail(number, &why),
+                Err(reason) => sender.fail(number, &reason),
             }
-            let has_room = batch.len() < SEND_BATCH_MAX && bytes < BATCH_BYTES;
-            next = has_room.then(|| lines.try_recv().ok()).flatten();
+            let has_capacity = batch.len() < SEND_BATCH_MAX && bytes < BATCH_BYTES;
+            next = has_capacity.then(|| lines.try_recv().ok()).flatten();
         }
         sender.store(&batch).await?;
         read_bytes += bytes as u64;
@@ -82,101 +82,99 @@ pub(super) async fn send(
     let LineSender { broker, bar, stored, failed, .. } = sender;
     drop(bar);
     let counts = json!({ "stored_count": stored, "failed_count": failed });
-    broker.tell(&counts, |_| format!("{stored} messages are stored\n"))?;
+    broker.print(&counts, |_| format!("{stored} messages are stored\n"))?;
     if failed == 0 { Ok(()) } else { Err(anyhow!("{failed} lines were not stored").into()) }
 }
 
 /// Reads lines on a thread of its own, so that a slow writer holds nothing up.
-fn read_aside(file: Option<File>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
-    let (tell, lines) = mpsc::channel(SEND_BATCH_MAX);
-    let reading = async move {
-        let from: Box<dyn Read + Send> = match file {
+fn spawn_reader(file: Option<File>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
+    let (sender, lines) = mpsc::channel(SEND_BATCH_MAX);
+    let read_loop = async move {
+        let input: Box<dyn Read + Send> = match file {
             Some(file) => Box::new(file),
             None => Box::new(io::stdin()),
         };
-        let mut from = BufReader::new(from);
+        let mut input = BufReader::new(input);
         loop {
             let mut line = Vec::new();
-            let read = match from.by_ref().take(BODY_BYTES_MAX as u64).read_until(b'\n', &mut line)
+            let read = match input.by_ref().take(BODY_BYTES_MAX as u64).read_until(b'\n', &mut line)
             {
                 Ok(0) => return,
                 Ok(BODY_BYTES_MAX) => Err(io::Error::other("a line is longer than any message")),
                 read => read.map(|_| line),
             };
-            if tell.send(read).await.is_err() {
+            if sender.send(read).await.is_err() {
                 return;
             }
         }
     };
-    SystemSpawn.dedicated("reader", Box::pin(reading));
+    SystemSpawn.dedicated("reader", Box::pin(read_loop));
     lines
 }
 
 impl LineFormat {
     /// The message of a line; `None`: the line is empty.
-    fn message(&self, number: u64, line: Vec<u8>) -> Result<Option<Value>, String> {
+    fn to_message(&self, number: u64, line: Vec<u8>) -> Result<Option<Value>, String> {
         let line =
             line.strip_suffix(b"\n").map_or(&line[..], |it| it.strip_suffix(b"\r").unwrap_or(it));
         if line.is_empty() {
             return Ok(None);
         }
-        let own = match self.is_json {
+        let line_fields = match self.is_json {
             true => serde_json::from_slice(line)
                 .map_err(|error| format!("no JSON at column {}", error.column()))?,
-            false => body_of(line.to_vec()),
+            false => message_from_bytes(line.to_vec()),
         };
-        let Value::Object(own) = own else {
+        let Value::Object(line_fields) = line_fields else {
             return Err(r#"no object like {"body": "…"}"#.to_owned());
         };
         let mut message = self.fields.clone();
         if let Some(key) = &self.key {
             message["dedup_id"] = json!(format!("{key}/{number}"));
         }
-        own.into_iter().for_each(|(field, value)| message[field] = value);
+        line_fields.into_iter().for_each(|(field, value)| message[field] = value);
         Ok(Some(message))
     }
 }
 
 impl LineSender<'_> {
-    fn fail(&mut self, number: u64, why: &str) {
+    fn fail(&mut self, number: u64, reason: &str) {
         self.failed += 1;
-        if self.failed <= NAMED_MAX {
-            self.bar.suspend(|| eprintln!("line {number}: {why}"));
+        if self.failed <= REPORTED_MAX {
+            self.bar.suspend(|| eprintln!("line {number}: {reason}"));
         }
     }
 
     /// Stores a batch. One that is refused for a mistake in some line is split, until that line is alone.
-    async fn store(&mut self, batch: &[Numbered]) -> Result<(), Ends> {
-        let mut parts = vec![batch];
-        while let Some(part) = parts.pop().filter(|part| !part.is_empty()) {
-            let messages: Vec<&Value> = part.iter().map(|(_, message)| message).collect();
-            match post(self.broker, self.path, &messages, (&fresh_key(), false)).await {
-                Ok(answer) => self.count(part, &answer["results"]),
-                Err(failed) if failed.is_about_a_message() && part.len() > 1 => {
-                    let (first, second) = part.split_at(part.len() / 2);
-                    parts.extend([second, first]);
+    async fn store(&mut self, batch: &[NumberedMessage]) -> Result<(), CliError> {
+        let mut chunks = vec![batch];
+        while let Some(chunk) = chunks.pop().filter(|chunk| !chunk.is_empty()) {
+            let messages: Vec<&Value> = chunk.iter().map(|(_, message)| message).collect();
+            match post(self.broker, self.path, &messages, (&random_key(), false)).await {
+                Ok(response) => self.record_results(chunk, &response["results"]),
+                Err(error) if error.is_invalid_message() && chunk.len() > 1 => {
+                    let (first, second) = chunk.split_at(chunk.len() / 2);
+                    chunks.extend([second, first]);
                 }
-                Err(failed) if failed.is_about_a_message() => {
-                    self.fail(part[0].0, &failed.detail())
-                }
-                Err(failed) => {
-                    let ends = self.broker.explain(failed).await;
-                    let reached = format!(
+                Err(error) if error.is_invalid_message() => self.fail(chunk[0].0, &error.detail()),
+                Err(error) => {
+                    let failure = self.broker.explain(error).await;
+                    let position = format!(
                         "stopped at line {}, after {} stored messages",
-                        part[0].0, self.stored
+                        chunk[0].0, self.stored
                     );
-                    return Err(Ends { error: ends.error.context(reached), ..ends });
+                    return Err(CliError { error: failure.error.context(position), ..failure });
                 }
             }
         }
         Ok(())
     }
 
-    fn count(&mut self, part: &[Numbered], results: &Value) {
-        for (at, (number, _)) in part.iter().enumerate() {
-            match results[at]["status"].as_str() {
+    fn record_results(&mut self, chunk: &[NumberedMessage], results: &Value) {
+        for (index, (number, _)) in chunk.iter().enumerate() {
+            match results[index]["status"].as_str() {
                 Some("stored" | "duplicate") => self.stored += 1,
-                _ => self.fail(*number, results[at]["detail"].as_str().unwrap_or_default()),
+                _ => self.fail(*number, results[index]["detail"].as_str().unwrap_or_default()),
             }
         }
     }

@@ -1,13 +1,13 @@
 //! `tertulia login` and `tertulia logout`: a session, and the profile that remembers it.
 
 use super::access::{AccessFlags, Output, RemoteAccess};
-use super::asking::RemoteBroker;
+use super::broker::RemoteBroker;
+use super::parsers::{name, seconds};
 use super::profile::Profile;
-use super::words::{name, seconds};
 use crate::cli::env::PASSWORD_VARIABLE;
-use crate::cli::exit::{Ends, USAGE};
+use crate::cli::exit::{CliError, USAGE};
 use crate::cli::process::print;
-use crate::cli::secrets::{secret_in, typed};
+use crate::cli::secrets::{prompt_password, secret_from_file_or_env};
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use clap::Args;
@@ -45,48 +45,48 @@ pub(super) struct LoginFlags {
 }
 
 /// `tertulia login`.
-pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(), Ends> {
-    let path = access.profile()?;
-    let found = access.access_for_login()?;
-    let name = flags.name.or_else(|| found.username.clone());
-    let name = name.ok_or_else(|| Ends::with(USAGE, anyhow!("who are you? Give a name")))?;
-    let mut broker = RemoteBroker::new(found.clone(), access.output)?;
+pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(), CliError> {
+    let path = access.profile_path()?;
+    let resolved = access.resolve_for_login()?;
+    let name = flags.name.or_else(|| resolved.username.clone());
+    let name = name.ok_or_else(|| CliError::new(USAGE, anyhow!("who are you? Give a name")))?;
+    let mut broker = RemoteBroker::new(resolved.clone(), access.output)?;
     let file = flags.password_file.as_deref();
-    let password = match secret_in(file, PASSWORD_VARIABLE)? {
+    let password = match secret_from_file_or_env(file, PASSWORD_VARIABLE)? {
         Some(password) => password,
-        None => typed(&format!("Password of {name}: "))?,
+        None => prompt_password(&format!("Password of {name}: "))?,
     };
-    let mut wish = json!({ "username": name, "password": *password });
+    let mut body = json!({ "username": name, "password": *password });
     if let Some(ttl) = flags.ttl {
-        wish["ttl_seconds"] = json!(ttl);
+        body["ttl_seconds"] = json!(ttl);
     }
     // A second session harms nobody and ends by itself.
-    let opened = broker.ask_json(Method::POST, "/v1/sessions", Some(&wish), true).await;
-    let (_, mut session) = opened?;
+    let result = broker.call_json(Method::POST, "/v1/sessions", Some(&body), true).await;
+    let (_, mut session) = result?;
     let Value::String(token) = session["token"].take() else {
         return Err(anyhow!("{} opened no session", broker.endpoint()).into());
     };
     let token = Zeroizing::new(token);
     broker.authorize(&token)?;
     let node = broker.endpoint().clone();
-    let RemoteAccess { mut endpoints, ca, .. } = found;
-    add_others(&mut broker, &mut endpoints).await;
+    let RemoteAccess { mut endpoints, ca, .. } = resolved;
+    discover_endpoints(&mut broker, &mut endpoints).await;
     Profile { endpoints, ca, username: name, token }.write(&path)?;
     if let Some(fields) = session.as_object_mut() {
         // It is in the profile, and nowhere else.
         fields.remove("token");
     }
-    broker.tell(&session, |session| {
+    broker.print(&session, |session| {
         let name = session["username"].as_str().unwrap_or_default();
-        let until = session["expires_at"].as_str().unwrap_or_default();
-        format!("{name} is logged in at {node} until {until}\n  kept in {}\n", path.display())
+        let expires_at = session["expires_at"].as_str().unwrap_or_default();
+        format!("{name} is logged in at {node} until {expires_at}\n  kept in {}\n", path.display())
     })
 }
 
 /// Adds the cluster's other nodes, as the node that answers knows them. Where that fails, all works
 /// as long as one of the known ones does.
-async fn add_others(broker: &mut RemoteBroker, endpoints: &mut Vec<Endpoint>) {
-    let Ok((_, cluster)) = broker.ask_json(Method::GET, "/v1/cluster", None, true).await else {
+async fn discover_endpoints(broker: &mut RemoteBroker, endpoints: &mut Vec<Endpoint>) {
+    let Ok((_, cluster)) = broker.call_json(Method::GET, "/v1/cluster", None, true).await else {
         return;
     };
     let members = cluster["members"].as_array().map_or(&[][..], Vec::as_slice);
@@ -101,45 +101,47 @@ async fn add_others(broker: &mut RemoteBroker, endpoints: &mut Vec<Endpoint>) {
 }
 
 /// `tertulia logout`.
-pub(super) async fn logout(access: &AccessFlags) -> Result<(), Ends> {
-    let path = access.profile()?;
+pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
+    let path = access.profile_path()?;
     let Some(profile) = Profile::read(&path)? else {
-        return say(access.output, "nobody is logged in");
+        return print_status(access.output, "nobody is logged in");
     };
-    let ended = end_session(access, &profile).await;
+    let result = revoke_session(access, &profile).await;
     // Whatever the broker says, the token is not to lie about.
-    forget(&path)?;
-    ended.map_err(|ends| Ends {
-        error: ends.error.context("logged out here, but the session lives until its time is over"),
-        ..ends
+    remove_profile(&path)?;
+    result.map_err(|failure| CliError {
+        error: failure
+            .error
+            .context("logged out here, but the session lives until its time is over"),
+        ..failure
     })?;
-    say(access.output, &format!("{} is logged out", profile.username))
+    print_status(access.output, &format!("{} is logged out", profile.username))
 }
 
-async fn end_session(access: &AccessFlags, profile: &Profile) -> Result<(), Ends> {
-    let own = RemoteAccess {
+async fn revoke_session(access: &AccessFlags, profile: &Profile) -> Result<(), CliError> {
+    let saved = RemoteAccess {
         endpoints: profile.endpoints.clone(),
         ca: profile.ca.clone(),
         username: None,
         token: Some(profile.token.clone()),
     };
-    let mut broker = RemoteBroker::new(own, access.output)?;
+    let mut broker = RemoteBroker::new(saved, access.output)?;
     let call = Call::new(Method::DELETE, "/v1/sessions/current", Bytes::new());
-    match broker.ask(&call, true, Duration::ZERO).await {
+    match broker.call(&call, true, Duration::ZERO).await {
         Ok(_) => Ok(()),
         // It was over before.
-        Err(failed) if failed.code() == "unauthenticated" => Ok(()),
-        Err(failed) => Err(failed.into()),
+        Err(error) if error.code() == "unauthenticated" => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 
-fn forget(path: &Path) -> anyhow::Result<()> {
+fn remove_profile(path: &Path) -> anyhow::Result<()> {
     std::fs::remove_file(path).with_context(|| path.display().to_string())
 }
 
-fn say(output: Output, words: &str) -> Result<(), Ends> {
+fn print_status(output: Output, message: &str) -> Result<(), CliError> {
     match output {
-        Output::Table => print(format!("{words}\n")),
+        Output::Table => print(format!("{message}\n")),
         Output::Json => Ok(()),
     }
 }

@@ -1,183 +1,183 @@
 //! The verbs by which people and scripts use a broker: any node of any cluster, over HTTPS.
 //!
 //! They know the REST API as it is written down, and nothing of the broker's inside. Most are one
-//! request and the way its answer is told ([`order::Order`]); sending, receiving and logging in are
+//! request and the way its answer is told ([`request::TargetFirst`]); sending, receiving and logging in are
 //! more than that. Whatever they ask goes to the next node when one does not answer
-//! ([`asking::Broker`]), and is asked twice only where that is as good as once.
+//! ([`broker::Broker`]), and is asked twice only where that is as good as once.
 
 mod access;
-mod asking;
+mod api_keys;
+mod broker;
+mod browse;
 mod cluster;
 mod grants;
-mod keys;
 mod last_received;
 mod lines;
 mod login;
-mod looking;
 pub(super) mod names;
-mod order;
 mod output;
+mod parsers;
 mod profile;
 mod progress;
 mod queues;
-mod receiving;
-mod redriving;
+mod receive;
+mod redrive;
+mod request;
+mod send;
 mod send_request;
-mod sending;
 mod settings;
-mod settling;
+mod settle;
 mod table;
 mod topics;
 mod users;
-mod words;
 
-use super::exit::{Ends, FAILURE};
-use super::recovering;
+use super::exit::{CliError, FAILURE};
+use super::recover;
 use access::AccessFlags;
-use asking::RemoteBroker;
+use broker::RemoteBroker;
 use clap::{Args, Subcommand};
-use cluster::ClusterVerb;
+use cluster::ClusterCommand;
 
 /// What a verb asks, and whom.
 #[derive(Debug, Args)]
-pub(super) struct Asks<T: Args> {
+pub(super) struct RemoteArgs<T: Args> {
     #[command(flatten)]
-    what: T,
+    flags: T,
     #[command(flatten)]
     access: AccessFlags,
 }
 
 /// The same, where there are verbs below the verb.
 #[derive(Debug, Args)]
-pub(super) struct AsksOneOf<T: Subcommand> {
+pub(super) struct RemoteSubcommand<T: Subcommand> {
     #[command(subcommand)]
-    what: T,
+    command: T,
     #[command(flatten)]
     access: AccessFlags,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Nothing {}
+pub(super) struct NoFlags {}
 
 #[derive(Debug, Subcommand)]
 #[expect(private_interfaces, reason = "what a verb takes is between the verb and `carry_out`")]
-pub(super) enum RemoteVerb {
+pub(super) enum RemoteCommand {
     /// Log in, and remember it
-    Login(Asks<login::LoginFlags>),
+    Login(RemoteArgs<login::LoginFlags>),
     /// Log out, and forget it
-    Logout(Asks<Nothing>),
+    Logout(RemoteArgs<NoFlags>),
     /// Register, show, change and delete users
     #[command(after_help = "Examples:\n  tertulia user create alice\n  \
                             tertulia user delete bob --owned transfer --new-owner alice")]
-    User(AsksOneOf<users::UserVerb>),
+    User(RemoteSubcommand<users::UserCommand>),
     /// Create, show, change, share and delete queues
     #[command(
         after_help = "Examples:\n  tertulia queue create orders --lease 2m --max-failures 5\n  \
                             tertulia queue grant orders bob send,receive\n  \
                             tertulia queue delete orders --messages drain"
     )]
-    Queue(AsksOneOf<queues::QueueVerb>),
+    Queue(RemoteSubcommand<queues::QueueCommand>),
     /// Send a message to a queue
-    Send(Asks<sending::SendFlags>),
+    Send(RemoteArgs<send::SendFlags>),
     /// Receive messages from a queue or a subscription
-    Receive(Asks<receiving::ReceiveFlags>),
+    Receive(RemoteArgs<receive::ReceiveFlags>),
     /// Acknowledge messages: their work is done
-    Ack(Asks<settling::AckFlags>),
+    Ack(RemoteArgs<settle::AckFlags>),
     /// Give messages back
-    Release(Asks<settling::ReleaseFlags>),
+    Release(RemoteArgs<settle::ReleaseFlags>),
     /// Keep messages for longer
-    Extend(Asks<settling::ExtendFlags>),
+    Extend(RemoteArgs<settle::ExtendFlags>),
     /// Look at messages without taking them
-    Browse(Asks<looking::BrowseFlags>),
+    Browse(RemoteArgs<browse::BrowseFlags>),
     /// Bring dead messages back to where they died
-    Redrive(Asks<redriving::RedriveFlags>),
+    Redrive(RemoteArgs<redrive::RedriveFlags>),
     /// Give a delayed message another time
-    Reschedule(Asks<looking::RescheduleFlags>),
+    Reschedule(RemoteArgs<browse::RescheduleFlags>),
     /// Print the names that may come next on a command line, for the completions of shells
     #[command(hide = true)]
-    Names(Asks<names::NamesFlags>),
+    Names(RemoteArgs<names::NamesFlags>),
     /// Delete all messages of a queue or a subscription
-    Purge(Asks<looking::PurgeFlags>),
+    Purge(RemoteArgs<browse::PurgeFlags>),
     /// Create, show, change, share and delete topics
     #[command(after_help = "Examples:\n  tertulia topic create news --retention 7d\n  \
                             tertulia topic grant news '*' subscribe")]
-    Topic(AsksOneOf<topics::TopicVerb>),
+    Topic(RemoteSubcommand<topics::TopicCommand>),
     /// Subscribe to topics
     #[command(
         after_help = "Examples:\n  tertulia subscription create news chess --filter '*.chess'\n  \
                             tertulia receive news/chess --wait 20s\n  \
                             tertulia subscription create news archive --deliver-to news-archive"
     )]
-    Subscription(AsksOneOf<topics::SubscriptionVerb>),
+    Subscription(RemoteSubcommand<topics::SubscriptionCommand>),
     /// Publish a message on a topic
-    Publish(Asks<sending::PublishFlags>),
+    Publish(RemoteArgs<send::PublishFlags>),
     /// Create, list and delete API keys
-    Key(AsksOneOf<keys::KeyVerb>),
+    ApiKey(RemoteSubcommand<api_keys::ApiKeyCommand>),
     /// Look at the cluster, and change which nodes are members
-    Cluster(AsksOneOf<cluster::ClusterVerb>),
+    Cluster(RemoteSubcommand<cluster::ClusterCommand>),
 }
 
 /// Does what the verb says.
-pub(super) fn run(verb: RemoteVerb) -> Result<(), Ends> {
+pub(super) fn run(command: RemoteCommand) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Ends::with(FAILURE, error))?;
-    runtime.block_on(carry_out(verb))
+        .map_err(|error| CliError::new(FAILURE, error))?;
+    runtime.block_on(dispatch(command))
 }
 
-async fn carry_out(verb: RemoteVerb) -> Result<(), Ends> {
-    let broker = |access: &AccessFlags| RemoteBroker::new(access.access()?, access.output);
+async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
+    let broker = |access: &AccessFlags| RemoteBroker::new(access.resolve()?, access.output);
     let last = |access: &AccessFlags| {
-        last_received::LastReceived::beside(access.profile().ok().as_deref())
+        last_received::LastReceived::for_profile(access.profile_path().ok().as_deref())
     };
-    let (order, access) = match verb {
-        RemoteVerb::Login(asks) => return login::login(asks.what, &asks.access).await,
-        RemoteVerb::Logout(asks) => return login::logout(&asks.access).await,
-        RemoteVerb::Send(asks) => {
-            return sending::send(&mut broker(&asks.access)?, asks.what).await;
+    let (request, access) = match command {
+        RemoteCommand::Login(args) => return login::login(args.flags, &args.access).await,
+        RemoteCommand::Logout(args) => return login::logout(&args.access).await,
+        RemoteCommand::Send(args) => {
+            return send::send(&mut broker(&args.access)?, args.flags).await;
         }
-        RemoteVerb::Publish(asks) => {
-            return sending::publish(&mut broker(&asks.access)?, asks.what).await;
+        RemoteCommand::Publish(args) => {
+            return send::publish(&mut broker(&args.access)?, args.flags).await;
         }
-        RemoteVerb::Receive(asks) => {
-            return receiving::receive(&mut broker(&asks.access)?, asks.what, &last(&asks.access))
+        RemoteCommand::Receive(args) => {
+            return receive::receive(&mut broker(&args.access)?, args.flags, &last(&args.access))
                 .await;
         }
-        RemoteVerb::Ack(asks) => {
-            return settling::ack(&mut broker(&asks.access)?, asks.what, &last(&asks.access)).await;
+        RemoteCommand::Ack(args) => {
+            return settle::ack(&mut broker(&args.access)?, args.flags, &last(&args.access)).await;
         }
-        RemoteVerb::Release(asks) => {
-            return settling::release(&mut broker(&asks.access)?, asks.what, &last(&asks.access))
+        RemoteCommand::Release(args) => {
+            return settle::release(&mut broker(&args.access)?, args.flags, &last(&args.access))
                 .await;
         }
-        RemoteVerb::Extend(asks) => {
-            return settling::extend(&mut broker(&asks.access)?, asks.what, &last(&asks.access))
+        RemoteCommand::Extend(args) => {
+            return settle::extend(&mut broker(&args.access)?, args.flags, &last(&args.access))
                 .await;
         }
-        RemoteVerb::Cluster(asks) => match asks.what {
-            ClusterVerb::Change(verb) => (verb.order(), asks.access),
-            ClusterVerb::Status => return cluster::status(&mut broker(&asks.access)?).await,
-            ClusterVerb::Recover(flags) => return recovering::recover(&flags).await,
+        RemoteCommand::Cluster(args) => match args.command {
+            ClusterCommand::Change(command) => (command.into_request(), args.access),
+            ClusterCommand::Status => return cluster::status(&mut broker(&args.access)?).await,
+            ClusterCommand::Recover(flags) => return recover::recover(&flags).await,
         },
-        RemoteVerb::User(asks) => {
-            let mut broker = broker(&asks.access)?;
-            let order = asks.what.order(&mut broker).await?;
-            return order.carry_out(&mut broker).await.map(drop);
+        RemoteCommand::User(args) => {
+            let mut broker = broker(&args.access)?;
+            let request = args.command.into_request(&mut broker).await?;
+            return request.execute(&mut broker).await.map(drop);
         }
-        RemoteVerb::Queue(asks) => (asks.what.order(), asks.access),
-        RemoteVerb::Topic(asks) => (asks.what.order(), asks.access),
-        RemoteVerb::Subscription(asks) => (asks.what.order(), asks.access),
-        RemoteVerb::Key(asks) => (asks.what.order()?, asks.access),
-        RemoteVerb::Browse(asks) => (asks.what.order(), asks.access),
-        RemoteVerb::Redrive(asks) => {
-            return redriving::redrive(&mut broker(&asks.access)?, asks.what).await;
+        RemoteCommand::Queue(args) => (args.command.into_request(), args.access),
+        RemoteCommand::Topic(args) => (args.command.into_request(), args.access),
+        RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
+        RemoteCommand::ApiKey(args) => (args.command.into_request()?, args.access),
+        RemoteCommand::Browse(args) => (args.flags.into_request(), args.access),
+        RemoteCommand::Redrive(args) => {
+            return redrive::redrive(&mut broker(&args.access)?, args.flags).await;
         }
-        RemoteVerb::Names(asks) => {
-            return names::complete(&mut broker(&asks.access)?, asks.what).await;
+        RemoteCommand::Names(args) => {
+            return names::complete(&mut broker(&args.access)?, args.flags).await;
         }
-        RemoteVerb::Reschedule(asks) => (asks.what.order(), asks.access),
-        RemoteVerb::Purge(asks) => (asks.what.order(), asks.access),
+        RemoteCommand::Reschedule(args) => (args.flags.into_request(), args.access),
+        RemoteCommand::Purge(args) => (args.flags.into_request(), args.access),
     };
-    order.carry_out(&mut broker(&access)?).await.map(drop)
+    request.execute(&mut broker(&access)?).await.map(drop)
 }

@@ -1,7 +1,7 @@
 //! Shell completion for the names of queues and topics.
 
-use super::asking::{RemoteBroker, list_names};
-use crate::cli::exit::Ends;
+use super::broker::{RemoteBroker, list_names};
+use crate::cli::exit::CliError;
 use crate::cli::process::print;
 use clap::Args;
 use clap_complete::Shell;
@@ -27,7 +27,7 @@ complete -c tertulia -a '(tertulia names --word=(commandline -ct) -- (commandlin
 "#;
 
 /// What a shell's completions need beside the verbs and flags, to complete names.
-pub(in crate::cli) fn completion(shell: Shell) -> &'static str {
+pub(in crate::cli) fn completion_script(shell: Shell) -> &'static str {
     match shell {
         Shell::Bash => BASH,
         Shell::Zsh => ZSH,
@@ -46,7 +46,7 @@ pub(super) struct NamesFlags {
 }
 
 /// `tertulia names`: prints the names that may come next on a command line.
-pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Result<(), Ends> {
+pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Result<(), CliError> {
     let before: Vec<&str> = flags.before.iter().map(String::as_str).collect();
     let kind = match before[..] {
         ["queue" | "topic", "create" | "list"] => return Ok(()),
@@ -58,7 +58,7 @@ pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Re
         ["publish"] | ["topic" | "subscription", _] => "topics",
         _ => return Ok(()),
     };
-    if !flags.word.is_empty() && super::words::name(&flags.word).is_err() {
+    if !flags.word.is_empty() && super::parsers::name(&flags.word).is_err() {
         return Ok(());
     }
     print(

@@ -4,7 +4,7 @@
 //! somebody else puts in its place later is not trusted.
 
 use crate::cli::env::PROFILE_VARIABLE;
-use crate::cli::secrets::variable;
+use crate::cli::secrets::env_var;
 use anyhow::{Context as _, anyhow, bail};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fs::{DirBuilder, File};
@@ -12,7 +12,7 @@ use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use tertulia_client::Endpoint;
-use tertulia_node::folder;
+use tertulia_node::data_dir;
 use zeroize::Zeroizing;
 
 #[derive(Serialize, Deserialize)]
@@ -23,33 +23,38 @@ pub(super) struct Profile {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
     pub username: String,
-    #[serde(serialize_with = "shown", deserialize_with = "hidden")]
+    #[serde(serialize_with = "serialize_token", deserialize_with = "deserialize_token")]
     pub token: Zeroizing<String>,
 }
 
-fn shown<S: Serializer>(token: &Zeroizing<String>, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(token)
+fn serialize_token<S: Serializer>(
+    token: &Zeroizing<String>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(token)
 }
 
-fn hidden<'de, D: Deserializer<'de>>(from: D) -> Result<Zeroizing<String>, D::Error> {
-    String::deserialize(from).map(Zeroizing::new)
+fn deserialize_token<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Zeroizing<String>, D::Error> {
+    String::deserialize(deserializer).map(Zeroizing::new)
 }
 
 /// Where the profile is: what the flag or the variable says, or the user's folder for settings.
-pub(super) fn place(flag: Option<&Path>) -> anyhow::Result<PathBuf> {
+pub(super) fn resolve_path(flag: Option<&Path>) -> anyhow::Result<PathBuf> {
     if let Some(path) = flag {
         return Ok(path.to_owned());
     }
-    if let Some(path) = variable(PROFILE_VARIABLE) {
+    if let Some(path) = env_var(PROFILE_VARIABLE) {
         return Ok(path.into());
     }
     // A relative folder there is to be ignored, as its specification says.
-    let settings = variable("XDG_CONFIG_HOME").map(PathBuf::from).filter(|p| p.is_absolute());
-    let settings = settings.or_else(|| Some(PathBuf::from(variable("HOME")?).join(".config")));
-    let settings = settings.ok_or_else(|| {
+    let config_dir = env_var("XDG_CONFIG_HOME").map(PathBuf::from).filter(|p| p.is_absolute());
+    let config_dir = config_dir.or_else(|| Some(PathBuf::from(env_var("HOME")?).join(".config")));
+    let config_dir = config_dir.ok_or_else(|| {
         anyhow!("there is no HOME to keep a profile in; name a file with --profile or {PROFILE_VARIABLE}")
     })?;
-    Ok(settings.join("tertulia/profile.json"))
+    Ok(config_dir.join("tertulia/profile.json"))
 }
 
 impl Profile {
@@ -61,18 +66,20 @@ impl Profile {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
         };
-        let shown = path.display();
+        let display_path = path.display();
         if file.metadata()?.permissions().mode() & 0o077 != 0 {
-            bail!("others may open {shown}, which holds your session; `chmod 600 {shown}`");
+            bail!(
+                "others may open {display_path}, which holds your session; `chmod 600 {display_path}`"
+            );
         }
         let mut text = Zeroizing::new(String::new());
-        file.read_to_string(&mut text).with_context(|| shown.to_string())?;
+        file.read_to_string(&mut text).with_context(|| display_path.to_string())?;
         let profile: Self = serde_json::from_str(&text).map_err(|error| {
             // What it says of a value could be the token.
-            anyhow!("line {} of {shown} is damaged; log in again", error.line())
+            anyhow!("line {} of {display_path} is damaged; log in again", error.line())
         })?;
         if profile.endpoints.is_empty() {
-            bail!("{shown} names no endpoint; log in again");
+            bail!("{display_path} names no endpoint; log in again");
         }
         Ok(Some(profile))
     }
@@ -80,12 +87,12 @@ impl Profile {
     /// Writes it, for its owner alone: a reader sees the old one or the whole new one.
     pub(super) fn write(&self, path: &Path) -> anyhow::Result<()> {
         if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
-            made.with_context(|| parent.display().to_string())?;
+            let result = DirBuilder::new().recursive(true).mode(0o700).create(parent);
+            result.with_context(|| parent.display().to_string())?;
         }
         let mut text = Zeroizing::new(serde_json::to_vec_pretty(self)?);
         text.push(b'\n');
-        Ok(folder::replace(path, &text, 0o600)?)
+        Ok(data_dir::replace(path, &text, 0o600)?)
     }
 }
 
@@ -106,23 +113,23 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_is_for_its_owner_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("new/profile.json");
+    fn profile_must_be_private_to_its_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("new/profile.json");
         assert!(Profile::read(&path).unwrap().is_none());
         profile().write(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         let read = Profile::read(&path).unwrap().unwrap();
         assert_eq!((read.endpoints, &**read.token), (profile().endpoints, "tts_secret"));
         fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
-        let refused = Profile::read(&path).err().unwrap().to_string();
-        assert!(refused.contains("chmod 600"), "{refused}");
+        let error = Profile::read(&path).err().unwrap().to_string();
+        assert!(error.contains("chmod 600"), "{error}");
     }
 
     #[test]
-    fn a_damaged_profile_is_refused_and_its_token_not_told() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("profile.json");
+    fn corrupt_profile_is_rejected_without_leaking_the_token() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("profile.json");
         profile().write(&path).unwrap();
         let text = fs::read_to_string(&path).unwrap();
         for broken in [
@@ -132,8 +139,8 @@ mod tests {
             text.replace('}', ""),
         ] {
             fs::write(&path, broken).unwrap();
-            let refused = format!("{:#}", Profile::read(&path).err().unwrap());
-            assert!(refused.contains("log in again") && !refused.contains("tts_"), "{refused}");
+            let error = format!("{:#}", Profile::read(&path).err().unwrap());
+            assert!(error.contains("log in again") && !error.contains("tts_"), "{error}");
         }
     }
 }

@@ -1,10 +1,10 @@
 //! `tertulia queue`.
 
-use super::grants::GrantVerb;
-use super::order::{CliRequest, Sure};
-use super::settings::{Listed, SettingFlags};
+use super::grants::GrantCommand;
+use super::parsers::name;
+use super::request::{CliRequest, ConfirmFlags};
+use super::settings::{ListFlags, SettingFlags};
 use super::table::Column;
-use super::words::name;
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
 use tertulia_protocol::settings::QueueChange;
@@ -36,17 +36,17 @@ const FIELDS: &[&str] = &[
 
 /// What becomes of the messages of a queue that is deleted.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum Messages {
+pub(super) enum DeleteMode {
     /// They are gone at once and for good
     Discard,
     /// The queue takes no more, and is deleted when the last one is settled
     Drain,
     /// The queue is deleted only if it is empty
-    Refuse,
+    IfEmpty,
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum QueueVerb {
+pub(super) enum QueueCommand {
     /// Create a queue, or find that it is there already
     Create {
         #[arg(value_parser = name)]
@@ -55,7 +55,7 @@ pub(super) enum QueueVerb {
         settings: SettingFlags<QueueChange, true>,
     },
     /// List the queues that you may use, and how many messages they have
-    List(Listed),
+    List(ListFlags),
     /// Show a queue: its messages in numbers, its settings
     Show {
         #[arg(value_parser = name)]
@@ -74,44 +74,49 @@ pub(super) enum QueueVerb {
         name: String,
         /// What becomes of its messages
         #[arg(long, value_enum, default_value = "discard")]
-        messages: Messages,
+        messages: DeleteMode,
         #[command(flatten)]
-        sure: Sure,
+        confirm_flags: ConfirmFlags,
     },
     #[command(flatten)]
-    Grants(GrantVerb),
+    Grants(GrantCommand),
 }
 
-impl QueueVerb {
-    pub(super) fn order(self) -> CliRequest {
-        let at = |name: &str| format!("/v1/queues/{name}");
+impl QueueCommand {
+    pub(super) fn into_request(self) -> CliRequest {
+        let queue_path = |name: &str| format!("/v1/queues/{name}");
         match self {
             Self::Create { name, settings } => {
-                CliRequest::create(at(&name), format!("the queue {name}"), settings.body())
+                CliRequest::create(queue_path(&name), format!("the queue {name}"), settings.body())
             }
-            Self::List(listed) => listed.order("queues", COLUMNS),
-            Self::Show { name } => CliRequest::show(at(&name), FIELDS),
+            Self::List(flags) => flags.to_request("queues", COLUMNS),
+            Self::Show { name } => CliRequest::get(queue_path(&name), FIELDS),
             Self::Update { name, settings } => {
-                let words = format!("the queue {name} is changed");
-                CliRequest::done(Method::PATCH, at(&name), words).with(settings.body())
+                let message = format!("the queue {name} is changed");
+                CliRequest::with_message(Method::PATCH, queue_path(&name), message)
+                    .with_body(settings.body())
             }
-            Self::Delete { name, messages, sure } => {
-                let (mode, words) = match messages {
-                    Messages::Discard => ("discard", "is deleted"),
-                    Messages::Drain => ("drain", "is deleted when its last message is settled"),
-                    Messages::Refuse => ("refuse", "was empty and is deleted"),
+            Self::Delete { name, messages, confirm_flags } => {
+                let (mode, message) = match messages {
+                    DeleteMode::Discard => ("discard", "is deleted"),
+                    DeleteMode::Drain => ("drain", "is deleted when its last message is settled"),
+                    DeleteMode::IfEmpty => ("refuse", "was empty and is deleted"),
                 };
-                let path = format!("{}?messages={mode}", at(&name));
-                let order =
-                    CliRequest::done(Method::DELETE, path, format!("the queue {name} {words}"));
+                let path = format!("{}?messages={mode}", queue_path(&name));
+                let request = CliRequest::with_message(
+                    Method::DELETE,
+                    path,
+                    format!("the queue {name} {message}"),
+                );
                 match messages {
-                    Messages::Discard => {
-                        order.asking(sure, format!("Delete the queue {name} with its messages?"))
-                    }
-                    Messages::Drain | Messages::Refuse => order,
+                    DeleteMode::Discard => request.with_confirmation(
+                        confirm_flags,
+                        format!("Delete the queue {name} with its messages?"),
+                    ),
+                    DeleteMode::Drain | DeleteMode::IfEmpty => request,
                 }
             }
-            Self::Grants(verb) => verb.order("queues"),
+            Self::Grants(command) => command.into_request("queues"),
         }
     }
 }

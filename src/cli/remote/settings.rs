@@ -1,8 +1,8 @@
 //! What queues, topics and subscriptions have in common: how they are listed, and their settings.
 
-use super::order::CliRequest;
+use super::parsers::{name, query, seconds};
+use super::request::CliRequest;
 use super::table::Column;
-use super::words::{name, query, seconds};
 use clap::builder::{
     BoolValueParser, PossibleValuesParser, StringValueParser, TypedValueParser as _,
 };
@@ -13,7 +13,7 @@ use tertulia_protocol::settings::{self, Change, Kind, Setting, Unit};
 
 /// Which queues or topics are listed.
 #[derive(Debug, Args)]
-pub(super) struct Listed {
+pub(super) struct ListFlags {
     /// Only this user's; `me`: yours
     #[arg(long, value_name = "USER", value_parser = name)]
     owner: Option<String>,
@@ -22,12 +22,12 @@ pub(super) struct Listed {
     prefix: Option<String>,
 }
 
-impl Listed {
+impl ListFlags {
     /// `kind`: `queues` or `topics`.
-    pub(super) fn order(&self, kind: &str, columns: &'static [Column]) -> CliRequest {
+    pub(super) fn to_request(&self, kind: &str, columns: &'static [Column]) -> CliRequest {
         let (owner, prefix) = (self.owner.as_deref(), self.prefix.as_deref());
-        let said = [("include", Some("stats")), ("owner", owner), ("prefix", prefix)];
-        CliRequest::list(&format!("/v1/{kind}{}", query(&said)), columns)
+        let params = [("include", Some("stats")), ("owner", owner), ("prefix", prefix)];
+        CliRequest::list(&format!("/v1/{kind}{}", query(&params)), columns)
     }
 }
 
@@ -51,7 +51,7 @@ impl<C: Change, const CREATE: bool> SettingFlags<C, CREATE> {
 
 impl<C: Change, const CREATE: bool> Args for SettingFlags<C, CREATE> {
     fn augment_args(command: Command) -> Command {
-        command.args(Self::settings().map(flag))
+        command.args(Self::settings().map(setting_arg))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -61,9 +61,9 @@ impl<C: Change, const CREATE: bool> Args for SettingFlags<C, CREATE> {
 
 impl<C: Change, const CREATE: bool> FromArgMatches for SettingFlags<C, CREATE> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given =
+        let entry =
             |it: &Setting| Some((it.name.to_owned(), matches.get_one::<Value>(it.name)?.clone()));
-        Ok(Self { values: Self::settings().filter_map(given).collect(), object: PhantomData })
+        Ok(Self { values: Self::settings().filter_map(entry).collect(), object: PhantomData })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -74,10 +74,10 @@ impl<C: Change, const CREATE: bool> FromArgMatches for SettingFlags<C, CREATE> {
 
 /// The flag of a setting, such as `--backoff-min TIME` for `backoff_min_seconds`. It parses to the JSON value.
 /// Ranges are left to the broker, which may be a newer version.
-fn flag(setting: &Setting) -> Arg {
+fn setting_arg(setting: &Setting) -> Arg {
     let default = match (setting.kind, setting.default_value()) {
         (Kind::Integer { unit: Unit::Seconds, .. }, Some(settings::Value::Integer(n))) => {
-            duration(n)
+            format_duration(n)
         }
         (_, Some(value)) => value.to_string().replace('_', "-"),
         (_, None) => "none".to_owned(),
@@ -119,7 +119,7 @@ fn flag(setting: &Setting) -> Arg {
 }
 
 /// Seconds in the largest unit that divides them, such as `30m`.
-fn duration(seconds: i64) -> String {
+fn format_duration(seconds: i64) -> String {
     let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
     let unit = units.into_iter().find(|(length, _)| seconds > 0 && seconds % length == 0);
     let (length, suffix) = unit.unwrap_or((1, 's'));
@@ -158,6 +158,9 @@ mod tests {
 
     #[test]
     fn default_durations_use_their_largest_unit() {
-        assert_eq!([0, 30, 90, 1_800, 1_209_600].map(duration), ["0s", "30s", "90s", "30m", "14d"]);
+        assert_eq!(
+            [0, 30, 90, 1_800, 1_209_600].map(format_duration),
+            ["0s", "30s", "90s", "30m", "14d"]
+        );
     }
 }

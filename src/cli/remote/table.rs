@@ -8,34 +8,39 @@ use tabwriter::TabWriter;
 pub(super) type Column = (&'static str, &'static str);
 
 /// The items of a list, a line each.
-pub(super) fn table(columns: &[Column], items: &[Value]) -> String {
-    let head = columns.iter().map(|(head, _)| (*head).to_owned()).collect();
+pub(super) fn format_table(columns: &[Column], items: &[Value]) -> String {
+    let header = columns.iter().map(|(header, _)| (*header).to_owned()).collect();
     let cells = |item: &Value| {
-        let cell = |(_, at): &Column| item.pointer(at).map(plain).unwrap_or_default();
+        let cell =
+            |(_, pointer): &Column| item.pointer(pointer).map(format_value).unwrap_or_default();
         columns.iter().map(cell).collect::<Vec<_>>()
     };
-    aligned(std::iter::once(head).chain(items.iter().map(cells)).collect())
+    align(std::iter::once(header).chain(items.iter().map(cells)).collect())
 }
 
 /// The fields of one thing, a line each, but for empty ones. `stats/ready` is a field within a field,
 /// `config/*` all of them.
-pub(super) fn record(fields: &[&str], of: &Value) -> String {
+pub(super) fn format_record(fields: &[&str], object: &Value) -> String {
     let mut rows = Vec::new();
     for field in fields {
-        let (of, name) = field.rsplit_once('/').map_or((of, *field), |(at, name)| (&of[at], name));
-        match of.as_object() {
-            Some(all) if name == "*" => {
-                rows.extend(all.iter().map(|(name, value)| vec![name.clone(), plain(value)]));
+        let (object, name) = field
+            .rsplit_once('/')
+            .map_or((object, *field), |(parent, name)| (&object[parent], name));
+        match object.as_object() {
+            Some(members) if name == "*" => {
+                rows.extend(
+                    members.iter().map(|(name, value)| vec![name.clone(), format_value(value)]),
+                );
             }
-            _ => rows.push(vec![name.to_owned(), plain(&of[name])]),
+            _ => rows.push(vec![name.to_owned(), format_value(&object[name])]),
         }
     }
     rows.retain(|row| !row[1].is_empty());
-    aligned(rows)
+    align(rows)
 }
 
-/// Cells contain no tabs or newlines, because [`plain`] escapes control characters.
-fn aligned(rows: Vec<Vec<String>>) -> String {
+/// Cells contain no tabs or newlines, because [`format_value`] escapes control characters.
+fn align(rows: Vec<Vec<String>>) -> String {
     let mut writer = TabWriter::new(Vec::new()).minwidth(0).padding(2);
     for row in rows {
         writeln!(writer, "{}", row.join("\t")).expect("writing to a vector succeeds");
@@ -45,32 +50,33 @@ fn aligned(rows: Vec<Vec<String>>) -> String {
 }
 
 /// A value in a cell.
-pub(super) fn plain(value: &Value) -> String {
+pub(super) fn format_value(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
-        Value::Bool(yes) => if *yes { "yes" } else { "no" }.to_owned(),
+        Value::Bool(is_true) => if *is_true { "yes" } else { "no" }.to_owned(),
         Value::Number(number) => number.to_string(),
-        Value::String(text) => harmless(text, &[]),
-        Value::Array(items) => items.iter().map(plain).collect::<Vec<_>>().join(", "),
+        Value::String(text) => escape_controls(text, &[]),
+        Value::Array(items) => items.iter().map(format_value).collect::<Vec<_>>().join(", "),
         Value::Object(fields) => {
-            let field = |(name, value): (&String, &Value)| format!("{name}={}", plain(value));
+            let field =
+                |(name, value): (&String, &Value)| format!("{name}={}", format_value(value));
             fields.iter().map(field).collect::<Vec<_>>().join(" ")
         }
     }
 }
 
-/// The text with control characters written out, but for the `kept` ones: what somebody sent must
+/// The text with control characters written out, but for the `allowed` ones: what somebody sent must
 /// not steer the terminal of who looks at it.
-pub(super) fn harmless(text: &str, kept: &[char]) -> String {
-    let mut shown = String::with_capacity(text.len());
+pub(super) fn escape_controls(text: &str, allowed: &[char]) -> String {
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if c.is_control() && !kept.contains(&c) {
-            shown.extend(c.escape_default());
+        if c.is_control() && !allowed.contains(&c) {
+            escaped.extend(c.escape_default());
         } else {
-            shown.push(c);
+            escaped.push(c);
         }
     }
-    shown
+    escaped
 }
 
 #[cfg(test)]
@@ -79,7 +85,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn columns_are_aligned_and_lines_end_with_their_text() {
+    fn columns_are_aligned_without_trailing_spaces() {
         let items = [
             json!({ "name": "orders", "stats": { "ready": 3 }, "owner": "alice" }),
             json!({ "name": "ñandú-queue", "owner": "bob" }),
@@ -88,12 +94,12 @@ mod tests {
         let expected = "NAME         READY  OWNER\n\
                         orders       3      alice\n\
                         ñandú-queue         bob\n";
-        assert_eq!(table(&columns, &items), expected);
-        assert_eq!(table(&columns, &[]), "NAME  READY  OWNER\n");
+        assert_eq!(format_table(&columns, &items), expected);
+        assert_eq!(format_table(&columns, &[]), "NAME  READY  OWNER\n");
     }
 
     #[test]
-    fn a_record_tells_inner_fields_one_by_one() {
+    fn record_lists_nested_fields_separately() {
         let queue = json!({
             "name": "orders", "my_rights": ["send", "receive"], "paused": false, "stats": { "ready": 2, "dead": 1 },
             "config": { "lease_seconds": 60 }, "linked_from": [{ "topic": "news", "subscription": "all" }],
@@ -106,12 +112,12 @@ mod tests {
                         ready          2\n\
                         lease_seconds  60\n\
                         linked_from    subscription=all topic=news\n";
-        assert_eq!(record(&fields, &queue), expected);
+        assert_eq!(format_record(&fields, &queue), expected);
     }
 
     #[test]
-    fn nothing_that_was_sent_steers_the_terminal() {
-        assert_eq!(plain(&json!("a\u{1b}[2J\nb\u{9b}")), "a\\u{1b}[2J\\nb\\u{9b}");
-        assert_eq!(harmless("a\n\tb\r", &['\n', '\t']), "a\n\tb\\r");
+    fn control_characters_are_escaped() {
+        assert_eq!(format_value(&json!("a\u{1b}[2J\nb\u{9b}")), "a\\u{1b}[2J\\nb\\u{9b}");
+        assert_eq!(escape_controls("a\n\tb\r", &['\n', '\t']), "a\n\tb\\r");
     }
 }

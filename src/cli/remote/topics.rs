@@ -1,10 +1,10 @@
 //! `tertulia topic` and `tertulia subscription`.
 
-use super::grants::GrantVerb;
-use super::order::{CliRequest, Sure};
-use super::settings::{Listed, SettingFlags};
+use super::grants::GrantCommand;
+use super::parsers::{name, pair};
+use super::request::{CliRequest, ConfirmFlags};
+use super::settings::{ListFlags, SettingFlags};
 use super::table::Column;
-use super::words::{name, pair};
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use serde::Serialize;
@@ -52,7 +52,7 @@ const SUBSCRIPTION_FIELDS: &[&str] = &[
 ];
 
 #[derive(Debug, Subcommand)]
-pub(super) enum TopicVerb {
+pub(super) enum TopicCommand {
     /// Create a topic, or find that it is there already
     Create {
         #[arg(value_parser = name)]
@@ -61,7 +61,7 @@ pub(super) enum TopicVerb {
         settings: SettingFlags<TopicChange, true>,
     },
     /// List the topics that you may use
-    List(Listed),
+    List(ListFlags),
     /// Show a topic: what it keeps, its settings
     Show {
         #[arg(value_parser = name)]
@@ -79,30 +79,36 @@ pub(super) enum TopicVerb {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
-        sure: Sure,
+        confirm_flags: ConfirmFlags,
     },
     #[command(flatten)]
-    Grants(GrantVerb),
+    Grants(GrantCommand),
 }
 
-impl TopicVerb {
-    pub(super) fn order(self) -> CliRequest {
-        let at = |name: &str| format!("/v1/topics/{name}");
+impl TopicCommand {
+    pub(super) fn into_request(self) -> CliRequest {
+        let topic_path = |name: &str| format!("/v1/topics/{name}");
         match self {
             Self::Create { name, settings } => {
-                CliRequest::create(at(&name), format!("the topic {name}"), settings.body())
+                CliRequest::create(topic_path(&name), format!("the topic {name}"), settings.body())
             }
-            Self::List(listed) => listed.order("topics", TOPIC_COLUMNS),
-            Self::Show { name } => CliRequest::show(at(&name), TOPIC_FIELDS),
+            Self::List(flags) => flags.to_request("topics", TOPIC_COLUMNS),
+            Self::Show { name } => CliRequest::get(topic_path(&name), TOPIC_FIELDS),
             Self::Update { name, settings } => {
-                let words = format!("the topic {name} is changed");
-                CliRequest::done(Method::PATCH, at(&name), words).with(settings.body())
+                let message = format!("the topic {name} is changed");
+                CliRequest::with_message(Method::PATCH, topic_path(&name), message)
+                    .with_body(settings.body())
             }
-            Self::Delete { name, sure } => {
-                CliRequest::done(Method::DELETE, at(&name), format!("the topic {name} is deleted"))
-                    .asking(sure, format!("Delete the topic {name} with its subscriptions?"))
-            }
-            Self::Grants(verb) => verb.order("topics"),
+            Self::Delete { name, confirm_flags } => CliRequest::with_message(
+                Method::DELETE,
+                topic_path(&name),
+                format!("the topic {name} is deleted"),
+            )
+            .with_confirmation(
+                confirm_flags,
+                format!("Delete the topic {name} with its subscriptions?"),
+            ),
+            Self::Grants(command) => command.into_request("topics"),
         }
     }
 }
@@ -137,7 +143,7 @@ pub(super) struct NewSubscription {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum SubscriptionVerb {
+pub(super) enum SubscriptionCommand {
     /// Subscribe to a topic, or find that you are subscribed already
     Create {
         #[arg(value_parser = name)]
@@ -175,30 +181,34 @@ pub(super) enum SubscriptionVerb {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
-        sure: Sure,
+        confirm_flags: ConfirmFlags,
     },
 }
 
-impl SubscriptionVerb {
-    pub(super) fn order(self) -> CliRequest {
-        let at = |topic: &str, name: &str| format!("/v1/topics/{topic}/subscriptions/{name}");
-        let what = |topic: &str, name: &str| format!("the subscription {topic}/{name}");
+impl SubscriptionCommand {
+    pub(super) fn into_request(self) -> CliRequest {
+        let path = |topic: &str, name: &str| format!("/v1/topics/{topic}/subscriptions/{name}");
+        let label = |topic: &str, name: &str| format!("the subscription {topic}/{name}");
         match self {
             Self::Create { topic, name, new } => {
-                CliRequest::create(at(&topic, &name), what(&topic, &name), new.body())
+                CliRequest::create(path(&topic, &name), label(&topic, &name), new.body())
             }
             Self::List { topic } => {
                 CliRequest::list(&format!("/v1/topics/{topic}/subscriptions"), SUBSCRIPTION_COLUMNS)
             }
-            Self::Show { topic, name } => CliRequest::show(at(&topic, &name), SUBSCRIPTION_FIELDS),
+            Self::Show { topic, name } => CliRequest::get(path(&topic, &name), SUBSCRIPTION_FIELDS),
             Self::Update { topic, name, settings } => {
-                let words = format!("{} is changed", what(&topic, &name));
-                CliRequest::done(Method::PATCH, at(&topic, &name), words).with(settings.body())
+                let message = format!("{} is changed", label(&topic, &name));
+                CliRequest::with_message(Method::PATCH, path(&topic, &name), message)
+                    .with_body(settings.body())
             }
-            Self::Delete { topic, name, sure } => {
-                let words = format!("{} is deleted", what(&topic, &name));
-                CliRequest::done(Method::DELETE, at(&topic, &name), words)
-                    .asking(sure, format!("Delete {} with its messages?", what(&topic, &name)))
+            Self::Delete { topic, name, confirm_flags } => {
+                let message = format!("{} is deleted", label(&topic, &name));
+                CliRequest::with_message(Method::DELETE, path(&topic, &name), message)
+                    .with_confirmation(
+                        confirm_flags,
+                        format!("Delete {} with its messages?", label(&topic, &name)),
+                    )
             }
         }
     }

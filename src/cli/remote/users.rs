@@ -1,12 +1,14 @@
 //! `tertulia user`.
 
-use super::asking::RemoteBroker;
-use super::order::CliRequest;
+use super::broker::RemoteBroker;
+use super::parsers::{name, query};
+use super::request::CliRequest;
 use super::table::Column;
-use super::words::{name, query};
 use crate::cli::env::PASSWORD_VARIABLE;
-use crate::cli::exit::Ends;
-use crate::cli::secrets::{secret_in, secret_of, typed, typed_twice};
+use crate::cli::exit::CliError;
+use crate::cli::secrets::{
+    prompt_new_password, prompt_password, read_secret, secret_from_file_or_env,
+};
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -23,9 +25,9 @@ const FIELDS: &[&str] =
 
 /// What becomes of what a deleted user owns.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum Owned {
+pub(super) enum OwnedResources {
     /// The user stays while there is any
-    Refuse,
+    Fail,
     /// It is deleted with the user
     Delete,
     /// It goes to --new-owner (administrators)
@@ -33,7 +35,7 @@ pub(super) enum Owned {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum UserVerb {
+pub(super) enum UserCommand {
     /// Register a user; the first one on the broker's own machine becomes its administrator
     #[command(
         after_help = "Without --password-file and TERTULIA_PASSWORD the password is asked for."
@@ -81,7 +83,7 @@ pub(super) enum UserVerb {
         name: String,
         /// What becomes of the user's queues and topics
         #[arg(long, value_enum, default_value = "refuse")]
-        owned: Owned,
+        owned: OwnedResources,
         /// Who gets them
         #[arg(long, value_name = "USER", value_parser = name,
               required_if_eq("owned", "transfer"))]
@@ -121,46 +123,52 @@ pub(super) struct Quotas {
 
 impl Quotas {
     /// Those that were given, as the API takes them; `None`: none was.
-    fn given(&self) -> Option<Value> {
-        let Value::Object(mut given) = json!(self) else { return None };
-        given.retain(|_, value| !value.is_null());
-        (!given.is_empty()).then_some(Value::Object(given))
+    fn to_json(&self) -> Option<Value> {
+        let Value::Object(mut fields) = json!(self) else { return None };
+        fields.retain(|_, value| !value.is_null());
+        (!fields.is_empty()).then_some(Value::Object(fields))
     }
 }
 
 impl PasswordFlags {
     /// The request by which this user changes from one to the other.
-    fn order(self, user: &str) -> anyhow::Result<CliRequest> {
-        let current = match secret_in(self.current_file.as_deref(), PASSWORD_VARIABLE)? {
-            Some(current) => current,
-            None => typed("Your password until now: ")?,
-        };
+    fn into_request(self, user: &str) -> anyhow::Result<CliRequest> {
+        let current =
+            match secret_from_file_or_env(self.current_file.as_deref(), PASSWORD_VARIABLE)? {
+                Some(current) => current,
+                None => prompt_password("Your password until now: ")?,
+            };
         let new = match self.new_file {
-            Some(file) => secret_of(&file)?,
-            None => typed_twice("The new one: ")?,
+            Some(file) => read_secret(&file)?,
+            None => prompt_new_password("The new one: ")?,
         };
         let change = json!({ "password": *new, "current_password": *current, "keep_api_keys": self.keep_api_keys });
-        let words = "your password is changed".to_owned();
+        let message = "your password is changed".to_owned();
         // A second time the password until now would be another.
-        let order = CliRequest::done(Method::PATCH, format!("/v1/users/{user}"), words);
-        Ok(order.with(change).repeatable(false))
+        let request = CliRequest::with_message(Method::PATCH, format!("/v1/users/{user}"), message);
+        Ok(request.with_body(change).retryable(false))
     }
 }
 
-impl UserVerb {
-    pub(super) async fn order(self, broker: &mut RemoteBroker) -> Result<CliRequest, Ends> {
-        let at = |name: &str| format!("/v1/users/{name}");
+impl UserCommand {
+    pub(super) async fn into_request(
+        self,
+        broker: &mut RemoteBroker,
+    ) -> Result<CliRequest, CliError> {
+        let user_path = |name: &str| format!("/v1/users/{name}");
         Ok(match self {
-            Self::Password(passwords) => {
-                let (_, me) = broker.ask_json(Method::GET, "/v1/users/me", None, true).await?;
-                passwords.order(me["username"].as_str().unwrap_or_default())?
+            Self::Password(flags) => {
+                let (_, current_user) =
+                    broker.call_json(Method::GET, "/v1/users/me", None, true).await?;
+                flags.into_request(current_user["username"].as_str().unwrap_or_default())?
             }
             Self::Create { name, password_file, setup_token_file } => {
-                let password = match secret_in(password_file.as_deref(), PASSWORD_VARIABLE)? {
-                    Some(password) => password,
-                    None => typed_twice(&format!("Password for {name}: "))?,
-                };
-                let show = |_, user: &Value| {
+                let password =
+                    match secret_from_file_or_env(password_file.as_deref(), PASSWORD_VARIABLE)? {
+                        Some(password) => password,
+                        None => prompt_new_password(&format!("Password for {name}: "))?,
+                    };
+                let format_text = |_, user: &Value| {
                     let name = user["username"].as_str().unwrap_or_default();
                     let admin = user["roles"].as_array().is_some_and(|roles| !roles.is_empty());
                     let role = if admin { ", as administrator" } else { "" };
@@ -168,15 +176,15 @@ impl UserVerb {
                 };
                 let mut user = json!({ "username": name, "password": *password });
                 if let Some(file) = setup_token_file {
-                    user["setup_token"] = json!(*secret_of(&file)?);
+                    user["setup_token"] = json!(*read_secret(&file)?);
                 }
-                CliRequest::new(Method::POST, "/v1/users".to_owned(), show).with(user)
+                CliRequest::new(Method::POST, "/v1/users".to_owned(), format_text).with_body(user)
             }
             Self::List { prefix } => {
                 let path = format!("/v1/users{}", query(&[("prefix", prefix.as_deref())]));
                 CliRequest::list(&path, COLUMNS)
             }
-            Self::Show { name } => CliRequest::show(at(&name), FIELDS),
+            Self::Show { name } => CliRequest::get(user_path(&name), FIELDS),
             Self::Update { name, admin, disabled, quotas } => {
                 let mut change = json!({});
                 if let Some(admin) = admin {
@@ -185,21 +193,25 @@ impl UserVerb {
                 if let Some(disabled) = disabled {
                     change["disabled"] = json!(disabled);
                 }
-                if let Some(quotas) = quotas.given() {
+                if let Some(quotas) = quotas.to_json() {
                     change["quotas"] = quotas;
                 }
-                CliRequest::done(Method::PATCH, at(&name), format!("{name} is changed"))
-                    .with(change)
+                CliRequest::with_message(
+                    Method::PATCH,
+                    user_path(&name),
+                    format!("{name} is changed"),
+                )
+                .with_body(change)
             }
             Self::Delete { name, owned, new_owner } => {
                 let owned = match owned {
-                    Owned::Refuse => "refuse",
-                    Owned::Delete => "delete",
-                    Owned::Transfer => "transfer",
+                    OwnedResources::Fail => "refuse",
+                    OwnedResources::Delete => "delete",
+                    OwnedResources::Transfer => "transfer",
                 };
-                let said = [("owned", Some(owned)), ("new_owner", new_owner.as_deref())];
-                let path = format!("{}{}", at(&name), query(&said));
-                CliRequest::done(Method::DELETE, path, format!("{name} is deleted"))
+                let params = [("owned", Some(owned)), ("new_owner", new_owner.as_deref())];
+                let path = format!("{}{}", user_path(&name), query(&params));
+                CliRequest::with_message(Method::DELETE, path, format!("{name} is deleted"))
             }
         })
     }

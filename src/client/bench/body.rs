@@ -21,7 +21,7 @@ pub const PRODUCERS_MAX: usize = 10_000;
 pub struct BodyTemplate {
     json: Vec<u8>,
     /// Where the text of the first message begins.
-    first: usize,
+    first_offset: usize,
     /// From one text to the next.
     stride: usize,
     batch: usize,
@@ -45,23 +45,23 @@ impl BodyTemplate {
         let item = format!("{{\"body\":\"{text}\"}}");
         let head = "{\"messages\":[";
         let json = format!("{head}{}]}}", vec![item.as_str(); batch].join(","));
-        let first = head.len() + "{\"body\":\"".len();
-        Self { json: json.into_bytes(), first, stride: item.len() + 1, batch }
+        let first_offset = head.len() + "{\"body\":\"".len();
+        Self { json: json.into_bytes(), first_offset, stride: item.len() + 1, batch }
     }
 
     /// The JSON with messages numbered from `first_seq`, all due at `due_ns`.
     pub fn fill(&mut self, first_seq: u64, due_ns: u64) -> &[u8] {
         for (i, seq) in (0..self.batch).zip(first_seq..) {
-            let text = self.first + i * self.stride;
-            put_digits(&mut self.json[text + SEQ.start..text + SEQ.end], seq);
-            put_digits(&mut self.json[text + TIME.start..text + TIME.end], due_ns);
+            let offset = self.first_offset + i * self.stride;
+            write_digits(&mut self.json[offset + SEQ.start..offset + SEQ.end], seq);
+            write_digits(&mut self.json[offset + TIME.start..offset + TIME.end], due_ns);
         }
         &self.json
     }
 }
 
 /// Writes a number with leading zeros.
-fn put_digits(out: &mut [u8], mut number: u64) {
+fn write_digits(out: &mut [u8], mut number: u64) {
     for digit in out.iter_mut().rev() {
         // A remainder of ten is one digit.
         *digit = b'0' + (number % 10) as u8;
@@ -78,14 +78,14 @@ pub fn message_name(run: &str, number: MessageNumber) -> String {
 /// The number and the due time in a body; `None` where it is not of this run.
 #[must_use]
 pub fn parse(run: &str, body: &str) -> Option<(MessageNumber, u64)> {
-    let shape = body.get(..RUN_CHARS) == Some(run)
+    let is_well_formed = body.get(..RUN_CHARS) == Some(run)
         && body.get(RUN_CHARS..PRODUCER.start) == Some(".")
         && body.get(PRODUCER.end..SEQ.start) == Some(".")
         && body.get(SEQ.end..TIME.start) == Some(" ");
     let number = |range| body.get(range).and_then(|digits: &str| digits.parse::<u64>().ok());
     let (producer, seq, due_ns) = (number(PRODUCER)?, number(SEQ)?, number(TIME)?);
     let producer = usize::try_from(producer).ok()?;
-    shape.then_some((MessageNumber { producer, seq }, due_ns))
+    is_well_formed.then_some((MessageNumber { producer, seq }, due_ns))
 }
 
 #[cfg(test)]
@@ -97,7 +97,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_filled_in_is_read_back(
+        fn filled_template_round_trips(
             producer in 0..PRODUCERS_MAX, batch in 1..20usize, size in SIZE_BYTES_MIN..300,
             first_seq in 0..999_999_000_000u64, due_ns in 0..9_999_999_999_999_999u64,
         ) {
@@ -119,7 +119,7 @@ mod tests {
         }
 
         #[test]
-        fn no_foreign_body_is_taken_for_one_of_ours(body in ".{0,80}") {
+        fn foreign_bodies_are_not_parsed(body in ".{0,80}") {
             prop_assert_eq!(parse(&run_name(0xab), &body), None);
         }
     }

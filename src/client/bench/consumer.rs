@@ -1,10 +1,10 @@
 //! A receiver: one connection, receive and acknowledge in turn.
 
 use super::body::{message_name, parse};
-use super::exchange::{PAUSE, RequestKind, Run, ask, kind};
 use super::history::{HistoryOp, Span};
 use super::ledger::{Arrival, MessageNumber};
-use crate::{Authorization, Call, ClientAnswer, Connection, Failure, REQUEST_TIME};
+use super::shared::{ERROR_BACKOFF, RequestKind, Run, call_with_retries, error_label};
+use crate::{Authorization, Call, Connection, REQUEST_TIMEOUT, Response, TransportError};
 use bytes::Bytes;
 use hyper::Method;
 use serde::Deserialize;
@@ -19,7 +19,7 @@ const WAIT_SECONDS: u64 = 5;
 const NAME_CHARS_MAX: usize = 64;
 
 #[derive(Deserialize)]
-struct ReceiveAnswer<'a> {
+struct ReceiveResponse<'a> {
     #[serde(borrow)]
     messages: Vec<BenchMessage<'a>>,
 }
@@ -30,17 +30,17 @@ struct BenchMessage<'a> {
     #[serde(borrow, default)]
     body: Cow<'a, str>,
     receipt: &'a str,
-    fence: i64,
+    fencing_token: i64,
 }
 
 #[derive(Deserialize)]
-struct AckAnswer<'a> {
+struct AckResponse<'a> {
     #[serde(borrow)]
-    results: Vec<SettledItem<'a>>,
+    results: Vec<AckResult<'a>>,
 }
 
 #[derive(Deserialize)]
-struct SettledItem<'a> {
+struct AckResult<'a> {
     status: &'a str,
 }
 
@@ -54,127 +54,132 @@ pub(super) async fn consume(
     let mut connection = run.client.connection(process);
     connection.authorize(&authorization);
     let path = format!("{}/leases", run.queue_path);
-    let wanted =
+    let body =
         format!("{{\"max_messages\":{},\"wait_seconds\":{WAIT_SECONDS}}}", run.plan.receive_batch);
-    let wanted = Bytes::from(wanted);
-    let time = REQUEST_TIME + Duration::from_secs(WAIT_SECONDS);
+    let body = Bytes::from(body);
+    let timeout = REQUEST_TIMEOUT + Duration::from_secs(WAIT_SECONDS);
     loop {
-        let request = Call::new(Method::POST, &path, wanted.clone());
+        let request = Call::new(Method::POST, &path, body.clone());
         let invoked_ns = run.clock.now_ns();
-        let reply = tokio::select! {
+        let result = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            reply = ask(&run, &mut connection, RequestKind::Receive, request, time) => reply,
+            result = call_with_retries(&run, &mut connection, RequestKind::Receive, request, timeout) => result,
         };
         let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
-        let received = match &reply {
-            Ok(answer) if answer.status == 200 => {
-                serde_json::from_slice::<ReceiveAnswer<'_>>(&answer.body).ok()
+        let received = match &result {
+            Ok(response) if response.status == 200 => {
+                serde_json::from_slice::<ReceiveResponse<'_>>(&response.body).ok()
             }
             _ => None,
         };
         let Some(received) = received else {
-            run.tally().error(kind(RequestKind::Receive, &reply), 1);
+            run.stats().record_error(error_label(RequestKind::Receive, &result), 1);
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => return,
-                () = tokio::time::sleep(PAUSE) => continue,
+                () = tokio::time::sleep(ERROR_BACKOFF) => continue,
             }
         };
-        let ours = take(&run, span, &received.messages);
-        if !ours.is_empty() {
-            settle(&run, &mut connection, process, &ours).await;
+        let to_ack = record_deliveries(&run, span, &received.messages);
+        if !to_ack.is_empty() {
+            acknowledge(&run, &mut connection, process, &to_ack).await;
         }
     }
 }
 
 /// Enters what was received; returns what is to be acknowledged: numbers and receipts. What nobody
 /// of this run sent is left alone.
-fn take<'a>(run: &Run, span: Span, messages: &[BenchMessage<'a>]) -> Vec<(MessageNumber, &'a str)> {
-    let mut ours = Vec::with_capacity(messages.len());
-    let mut tally = run.tally();
+fn record_deliveries<'a>(
+    run: &Run,
+    span: Span,
+    messages: &[BenchMessage<'a>],
+) -> Vec<(MessageNumber, &'a str)> {
+    let mut to_ack = Vec::with_capacity(messages.len());
+    let mut stats = run.stats();
     for message in messages {
         let parsed = parse(&run.name, &message.body);
-        let arrival = parsed.map_or(Arrival::Unexpected, |(number, _)| run.ledger.received(number));
+        let arrival =
+            parsed.map_or(Arrival::Unexpected, |(number, _)| run.ledger.record_delivery(number));
         match (arrival, parsed) {
             (Arrival::First, Some((number, due_ns))) => {
-                tally.received += 1;
-                tally.end_to_end.record(span.returned_ns.saturating_sub(due_ns));
-                tally.last_received_ns = tally.last_received_ns.max(span.returned_ns);
-                ours.push((number, message.receipt));
+                stats.received += 1;
+                stats.end_to_end.record(span.returned_ns.saturating_sub(due_ns));
+                stats.last_received_ns = stats.last_received_ns.max(span.returned_ns);
+                to_ack.push((number, message.receipt));
             }
             (Arrival::Duplicate, Some((number, _))) => {
-                tally.duplicates += 1;
-                ours.push((number, message.receipt));
+                stats.duplicates += 1;
+                to_ack.push((number, message.receipt));
             }
-            _ => tally.unexpected += 1,
+            _ => stats.unexpected += 1,
         }
     }
-    drop(tally);
+    drop(stats);
     let ops = messages.iter().map(|message| {
         let name = match parse(&run.name, &message.body) {
             Some((number, _)) => message_name(&run.name, number),
             None => message.body.chars().take(NAME_CHARS_MAX).collect(),
         };
-        (HistoryOp::Receive(message.fence), name)
+        (HistoryOp::Receive(message.fencing_token), name)
     });
-    run.history.note(span, ops);
-    ours
+    run.history.record(span, ops);
+    to_ack
 }
 
-async fn settle(
+async fn acknowledge(
     run: &Run,
     connection: &mut Connection,
     process: usize,
-    ours: &[(MessageNumber, &str)],
+    to_ack: &[(MessageNumber, &str)],
 ) {
     let invoked_ns = run.clock.now_ns();
-    let reply = match ours {
+    let result = match to_ack {
         [(_, receipt)] => {
             let path = format!("{}/leases/{receipt}", run.queue_path);
             let request = Call::new(Method::DELETE, &path, Bytes::new());
-            ask(run, connection, RequestKind::Ack, request, REQUEST_TIME).await
+            call_with_retries(run, connection, RequestKind::Ack, request, REQUEST_TIMEOUT).await
         }
         _ => {
             // Receipts are base64url: they need no escaping.
-            let receipts: Vec<&str> = ours.iter().map(|(_, receipt)| *receipt).collect();
+            let receipts: Vec<&str> = to_ack.iter().map(|(_, receipt)| *receipt).collect();
             let body = Bytes::from(format!("{{\"ack\":[\"{}\"]}}", receipts.join("\",\"")));
             let path = format!("{}/settlements", run.queue_path);
             let request = Call::new(Method::POST, &path, body);
-            ask(run, connection, RequestKind::Ack, request, REQUEST_TIME).await
+            call_with_retries(run, connection, RequestKind::Ack, request, REQUEST_TIMEOUT).await
         }
     };
     let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
-    let words = verdicts(&reply, ours.len());
-    let mut tally = run.tally();
-    for word in &words {
-        match *word {
-            "done" => tally.acked += 1,
-            "lost" => tally.error("ack lease-lost", 1),
-            _ => tally.error(kind(RequestKind::Ack, &reply), 1),
+    let outcomes = ack_outcomes(&result, to_ack.len());
+    let mut stats = run.stats();
+    for outcome in &outcomes {
+        match *outcome {
+            "done" => stats.acked += 1,
+            "lost" => stats.record_error("ack lease-lost", 1),
+            _ => stats.record_error(error_label(RequestKind::Ack, &result), 1),
         }
     }
-    drop(tally);
-    let ops = ours
+    drop(stats);
+    let ops = to_ack
         .iter()
-        .zip(words)
-        .map(|((number, _), word)| (HistoryOp::Ack(word), message_name(&run.name, *number)));
-    run.history.note(span, ops);
+        .zip(outcomes)
+        .map(|((number, _), outcome)| (HistoryOp::Ack(outcome), message_name(&run.name, *number)));
+    run.history.record(span, ops);
 }
 
 /// What became of each acknowledgement: `done`, `lost` or `unknown`.
-fn verdicts(reply: &Result<ClientAnswer, Failure>, count: usize) -> Vec<&'static str> {
-    match reply {
-        Ok(answer) if answer.status == 204 && count == 1 => vec!["done"],
-        Ok(answer) if answer.status == 409 && count == 1 => vec!["lost"],
-        Ok(answer) if answer.status == 200 => {
-            match serde_json::from_slice::<AckAnswer<'_>>(&answer.body) {
-                Ok(settled) if settled.results.len() == count => {
-                    let word = |item: &SettledItem<'_>| match item.status {
+fn ack_outcomes(result: &Result<Response, TransportError>, count: usize) -> Vec<&'static str> {
+    match result {
+        Ok(response) if response.status == 204 && count == 1 => vec!["done"],
+        Ok(response) if response.status == 409 && count == 1 => vec!["lost"],
+        Ok(response) if response.status == 200 => {
+            match serde_json::from_slice::<AckResponse<'_>>(&response.body) {
+                Ok(parsed) if parsed.results.len() == count => {
+                    let to_outcome = |item: &AckResult<'_>| match item.status {
                         "done" => "done",
                         "lost" => "lost",
                         _ => "unknown",
                     };
-                    settled.results.iter().map(word).collect()
+                    parsed.results.iter().map(to_outcome).collect()
                 }
                 _ => vec!["unknown"; count],
             }
@@ -189,30 +194,31 @@ mod tests {
 
     use super::*;
 
-    fn answer(status: u16, body: &'static str) -> Result<ClientAnswer, Failure> {
+    fn response(status: u16, body: &'static str) -> Result<Response, TransportError> {
         let body = Bytes::from_static(body.as_bytes());
-        Ok(ClientAnswer { status, retry_after_seconds: None, body })
+        Ok(Response { status, retry_after_seconds: None, body })
     }
 
     #[test]
-    fn each_acknowledgement_has_its_verdict() {
-        assert_eq!(verdicts(&answer(204, ""), 1), ["done"]);
-        assert_eq!(verdicts(&answer(409, "{}"), 1), ["lost"]);
+    fn each_ack_gets_an_outcome() {
+        assert_eq!(ack_outcomes(&response(204, ""), 1), ["done"]);
+        assert_eq!(ack_outcomes(&response(409, "{}"), 1), ["lost"]);
         let mixed = "{\"results\":[{\"status\":\"done\"},{\"status\":\"lost\"},\
                      {\"status\":\"invalid\"}],\"failed_count\":2}";
-        assert_eq!(verdicts(&answer(200, mixed), 3), ["done", "lost", "unknown"]);
-        for reply in [answer(200, mixed), answer(503, "{}"), Err(Failure::Broken)] {
-            assert_eq!(verdicts(&reply, 2), ["unknown"; 2]);
+        assert_eq!(ack_outcomes(&response(200, mixed), 3), ["done", "lost", "unknown"]);
+        for result in [response(200, mixed), response(503, "{}"), Err(TransportError::Disconnected)]
+        {
+            assert_eq!(ack_outcomes(&result, 2), ["unknown"; 2]);
         }
     }
 
     #[test]
-    fn a_receive_is_read_by_reference() {
+    fn receive_response_is_parsed_without_copying() {
         let text = "{\"messages\":[{\"id\":\"x\",\"receipt\":\"r\",\"body\":\"b\",\"fence\":4,\
                     \"attributes\":{}},{\"receipt\":\"s\",\"body_base64\":\"AA==\",\"fence\":1}]}";
-        let received: ReceiveAnswer<'_> = serde_json::from_str(text).unwrap();
+        let received: ReceiveResponse<'_> = serde_json::from_str(text).unwrap();
         assert!(matches!(received.messages[0].body, Cow::Borrowed("b")));
-        assert_eq!((received.messages[0].receipt, received.messages[0].fence), ("r", 4));
+        assert_eq!((received.messages[0].receipt, received.messages[0].fencing_token), ("r", 4));
         assert_eq!(received.messages[1].body, "");
     }
 }

@@ -9,7 +9,7 @@
 //! | `invoked_ns`, `returned_ns` | when it was begun and ended, on one clock; without `returned_ns` it never ended |
 //! | `message` | the message's name, unique in the history |
 //! | `outcome` | send: `stored`, `not_stored`, `unknown`; receive: `delivered`; ack: `done`, `lost`, `unknown` |
-//! | `fence` | receive: the lease's |
+//! | `fencing_token` | receive: the lease's |
 //!
 //! Lines stand in no order.
 
@@ -42,7 +42,7 @@ pub struct Span {
 struct Sink {
     out: Box<dyn Write + Send>,
     /// The first thing that went wrong; nothing is written after it.
-    failed: Option<io::Error>,
+    error: Option<io::Error>,
     line: String,
 }
 
@@ -53,22 +53,22 @@ impl History {
     /// Writes to `out`, which should be buffered; `None` writes nothing.
     #[must_use]
     pub fn new(out: Option<Box<dyn Write + Send>>) -> Self {
-        Self(out.map(|out| Mutex::new(Sink { out, failed: None, line: String::new() })))
+        Self(out.map(|out| Mutex::new(Sink { out, error: None, line: String::new() })))
     }
 
     /// Writes what was done with each of the messages in one go. The names are made only if they
     /// are written.
-    pub fn note(&self, span: Span, ops: impl Iterator<Item = (HistoryOp, String)>) {
+    pub fn record(&self, span: Span, ops: impl Iterator<Item = (HistoryOp, String)>) {
         let Some(sink) = &self.0 else { return };
         let mut sink = sink.lock().unwrap_or_else(PoisonError::into_inner);
-        let Sink { out, failed, line } = &mut *sink;
+        let Sink { out, error, line } = &mut *sink;
         for (op, message) in ops {
-            if failed.is_some() {
+            if error.is_some() {
                 return;
             }
             line.clear();
-            put(line, span, op, &message);
-            *failed = out.write_all(line.as_bytes()).err();
+            write_line(line, span, op, &message);
+            *error = out.write_all(line.as_bytes()).err();
         }
     }
 
@@ -79,15 +79,15 @@ impl History {
     pub fn finish(&self) -> io::Result<()> {
         let Some(sink) = &self.0 else { return Ok(()) };
         let mut sink = sink.lock().unwrap_or_else(PoisonError::into_inner);
-        match sink.failed.take() {
-            Some(error) => Err(error),
+        match sink.error.take() {
+            Some(first_error) => Err(first_error),
             None => sink.out.flush(),
         }
     }
 }
 
-fn put(line: &mut String, span: Span, op: HistoryOp, message: &str) {
-    let (word, outcome) = match op {
+fn write_line(line: &mut String, span: Span, op: HistoryOp, message: &str) {
+    let (op_name, outcome) = match op {
         HistoryOp::Send(outcome) => ("send", outcome),
         HistoryOp::Receive(_) => ("receive", "delivered"),
         HistoryOp::Ack(outcome) => ("ack", outcome),
@@ -97,11 +97,11 @@ fn put(line: &mut String, span: Span, op: HistoryOp, message: &str) {
     // Writing to a string cannot fail.
     let _ = write!(
         line,
-        "{{\"op\":\"{word}\",\"process\":{process},\"invoked_ns\":{invoked_ns},\
+        "{{\"op\":\"{op_name}\",\"process\":{process},\"invoked_ns\":{invoked_ns},\
          \"returned_ns\":{returned_ns},\"message\":{message},\"outcome\":\"{outcome}\""
     );
-    if let HistoryOp::Receive(fence) = op {
-        let _ = write!(line, ",\"fence\":{fence}");
+    if let HistoryOp::Receive(fencing_token) = op {
+        let _ = write!(line, ",\"fence\":{fencing_token}");
     }
     line.push_str("}\n");
 }
@@ -126,18 +126,18 @@ mod tests {
     }
 
     #[test]
-    fn a_history_line_names_client_operation_and_time() {
-        let kept = HistoryFile::default();
-        let history = History::new(Some(Box::new(kept.clone())));
+    fn line_has_client_operation_and_times() {
+        let file = HistoryFile::default();
+        let history = History::new(Some(Box::new(file.clone())));
         let span = Span { process: 3, invoked_ns: 5, returned_ns: 8 };
         let ops = [
             (HistoryOp::Send("stored"), "a"),
             (HistoryOp::Receive(2), "\"b\n"),
             (HistoryOp::Ack("done"), "c"),
         ];
-        history.note(span, ops.into_iter().map(|(op, name)| (op, name.to_owned())));
+        history.record(span, ops.into_iter().map(|(op, name)| (op, name.to_owned())));
         history.finish().unwrap();
-        let text = String::from_utf8(kept.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(file.0.lock().unwrap().clone()).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines[0],
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_fails_is_told_at_the_end() {
+    fn write_error_is_returned_by_finish() {
         struct Full;
         impl Write for Full {
             fn write(&mut self, _: &[u8]) -> io::Result<usize> {
@@ -163,7 +163,7 @@ mod tests {
         }
         let history = History::new(Some(Box::new(Full)));
         let span = Span { process: 0, invoked_ns: 0, returned_ns: 0 };
-        history.note(span, [(HistoryOp::Ack("done"), String::new())].into_iter());
+        history.record(span, [(HistoryOp::Ack("done"), String::new())].into_iter());
         assert_eq!(history.finish().unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 }

@@ -29,7 +29,7 @@ pub enum SendOutcome {
 impl SendOutcome {
     /// Its word in a history.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Stored => "stored",
             Self::NotStored => "not_stored",
@@ -51,9 +51,9 @@ pub enum Arrival {
 
 /// A set of numbers that are dense from 0.
 #[derive(Debug, Default)]
-struct Bits(Vec<u64>);
+struct BitSet(Vec<u64>);
 
-impl Bits {
+impl BitSet {
     /// Adds a number; tells whether it was new.
     fn insert(&mut self, n: u64) -> bool {
         let word = usize::try_from(n / 64).unwrap_or(usize::MAX);
@@ -61,9 +61,9 @@ impl Bits {
             self.0.resize(word + 1, 0);
         }
         let bit = 1 << (n % 64);
-        let new = self.0[word] & bit == 0;
+        let is_new = self.0[word] & bit == 0;
         self.0[word] |= bit;
-        new
+        is_new
     }
 
     fn contains(&self, n: u64) -> bool {
@@ -75,26 +75,26 @@ impl Bits {
         self.0.iter().map(|bits| u64::from(bits.count_ones())).sum()
     }
 
-    /// How many numbers are in `keep` and, as `wanted` says, in `other` or not.
-    fn count_with(&self, other: &Self, wanted: bool) -> u64 {
+    /// How many numbers are in `keep` and, as `is_in_other` says, in `other` or not.
+    fn count_with(&self, other: &Self, is_in_other: bool) -> u64 {
         let other = other.0.iter().copied().chain(std::iter::repeat(0));
-        let kept = |(own, other): (&u64, u64)| own & if wanted { other } else { !other };
-        self.0.iter().zip(other).map(|pair| u64::from(kept(pair).count_ones())).sum()
+        let select = |(bits, other): (&u64, u64)| bits & if is_in_other { other } else { !other };
+        self.0.iter().zip(other).map(|pair| u64::from(select(pair).count_ones())).sum()
     }
 }
 
 /// The messages of one producer. Invariant: every number in a set is below `attempted`.
 #[derive(Debug, Default)]
-struct MessageHistory {
+struct ProducerState {
     attempted: u64,
-    stored: Bits,
-    refused: Bits,
-    received: Bits,
+    stored: BitSet,
+    rejected: BitSet,
+    received: BitSet,
 }
 
 /// What a whole run comes to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Balance {
+pub struct Totals {
     /// Messages that a send was begun for.
     pub attempted: u64,
     /// Acknowledged to their producers.
@@ -108,13 +108,13 @@ pub struct Balance {
     /// Received without being acknowledged or refused: legal.
     pub recovered: u64,
     /// Received although refused for certain.
-    pub refused_but_came: u64,
+    pub rejected_but_received: u64,
 }
 
 /// The accounts of all producers: three bits a message.
 #[derive(Debug)]
 pub struct MessageLedger {
-    accounts: Vec<Mutex<MessageHistory>>,
+    producers: Vec<Mutex<ProducerState>>,
     /// Stored and not received yet.
     missing: AtomicI64,
     /// Rung when nothing is missing any more.
@@ -124,53 +124,53 @@ pub struct MessageLedger {
 impl MessageLedger {
     /// Empty accounts.
     #[must_use]
-    pub fn new(producers: usize) -> Self {
-        let accounts = (0..producers).map(|_| Mutex::default()).collect();
-        Self { accounts, missing: AtomicI64::new(0), complete: Notify::new() }
+    pub fn new(producer_count: usize) -> Self {
+        let producers = (0..producer_count).map(|_| Mutex::default()).collect();
+        Self { producers, missing: AtomicI64::new(0), complete: Notify::new() }
     }
 
-    fn account(&self, producer: usize) -> MutexGuard<'_, MessageHistory> {
-        self.accounts[producer].lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self, producer: usize) -> MutexGuard<'_, ProducerState> {
+        self.producers[producer].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the next `count` numbers of a producer; returns the first. To be called before the
     /// send begins.
-    pub fn attempt(&self, producer: usize, count: u64) -> u64 {
-        let mut account = self.account(producer);
-        let first = account.attempted;
-        account.attempted += count;
+    pub fn allocate(&self, producer: usize, count: u64) -> u64 {
+        let mut state = self.state(producer);
+        let first = state.attempted;
+        state.attempted += count;
         first
     }
 
     /// Notes how a send ended.
-    pub fn sent(&self, number: MessageNumber, outcome: SendOutcome) {
-        let mut account = self.account(number.producer);
+    pub fn record_send(&self, number: MessageNumber, outcome: SendOutcome) {
+        let mut state = self.state(number.producer);
         match outcome {
             SendOutcome::Stored => {
-                if account.stored.insert(number.seq) && !account.received.contains(number.seq) {
+                if state.stored.insert(number.seq) && !state.received.contains(number.seq) {
                     self.missing.fetch_add(1, Ordering::AcqRel);
                 }
             }
             SendOutcome::NotStored => {
-                account.refused.insert(number.seq);
+                state.rejected.insert(number.seq);
             }
             SendOutcome::Unknown => {}
         }
     }
 
     /// Notes a delivery.
-    pub fn received(&self, number: MessageNumber) -> Arrival {
-        if number.producer >= self.accounts.len() {
+    pub fn record_delivery(&self, number: MessageNumber) -> Arrival {
+        if number.producer >= self.producers.len() {
             return Arrival::Unexpected;
         }
-        let mut account = self.account(number.producer);
-        if number.seq >= account.attempted {
+        let mut state = self.state(number.producer);
+        if number.seq >= state.attempted {
             return Arrival::Unexpected;
         }
-        if !account.received.insert(number.seq) {
+        if !state.received.insert(number.seq) {
             return Arrival::Duplicate;
         }
-        if account.stored.contains(number.seq) && self.missing.fetch_sub(1, Ordering::AcqRel) == 1 {
+        if state.stored.contains(number.seq) && self.missing.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.complete.notify_waiters();
         }
         Arrival::First
@@ -185,29 +185,29 @@ impl MessageLedger {
     /// Returns when all that was stored has come. To be called when nothing is sent any more.
     pub async fn completed(&self) {
         loop {
-            let rung = self.complete.notified();
+            let notified = self.complete.notified();
             if self.missing() == 0 {
                 return;
             }
-            rung.await;
+            notified.await;
         }
     }
 
     /// The sum of all accounts.
     #[must_use]
-    pub fn balance(&self) -> Balance {
-        let mut sum = Balance::default();
-        for producer in 0..self.accounts.len() {
-            let account = self.account(producer);
-            sum.attempted += account.attempted;
-            sum.stored += account.stored.len();
-            sum.not_stored += account.refused.len();
-            sum.received += account.received.len();
-            sum.lost += account.stored.count_with(&account.received, false);
-            let refused_but_came = account.received.count_with(&account.refused, true);
-            sum.refused_but_came += refused_but_came;
-            let unstored = account.received.count_with(&account.stored, false);
-            sum.recovered += unstored.saturating_sub(refused_but_came);
+    pub fn totals(&self) -> Totals {
+        let mut sum = Totals::default();
+        for producer in 0..self.producers.len() {
+            let state = self.state(producer);
+            sum.attempted += state.attempted;
+            sum.stored += state.stored.len();
+            sum.not_stored += state.rejected.len();
+            sum.received += state.received.len();
+            sum.lost += state.stored.count_with(&state.received, false);
+            let rejected_but_received = state.received.count_with(&state.rejected, true);
+            sum.rejected_but_received += rejected_but_received;
+            let unstored = state.received.count_with(&state.stored, false);
+            sum.recovered += unstored.saturating_sub(rejected_but_received);
         }
         sum
     }
@@ -228,7 +228,7 @@ mod tests {
             count: u64,
         },
         /// Ends the send of an attempted message that has no answer yet, if that is one.
-        Answer {
+        Respond {
             producer: usize,
             seq: u64,
             outcome: SendOutcome,
@@ -249,7 +249,7 @@ mod tests {
             (0..PRODUCERS, 1..40u64)
                 .prop_map(|(producer, count)| MessageEvent::Attempt { producer, count }),
             (0..PRODUCERS, 0..150u64, outcome).prop_map(|(producer, seq, outcome)| {
-                MessageEvent::Answer { producer, seq, outcome }
+                MessageEvent::Respond { producer, seq, outcome }
             }),
             (0..=PRODUCERS, 0..150u64)
                 .prop_map(|(producer, seq)| MessageEvent::Arrive { producer, seq }),
@@ -258,33 +258,33 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_agrees_with_sets_of_names(steps in prop::collection::vec(step(), 0..300)) {
+        fn ledger_matches_a_set_based_model(steps in prop::collection::vec(step(), 0..300)) {
             let ledger = MessageLedger::new(PRODUCERS);
             let mut next = [0; PRODUCERS];
-            let (mut attempted, mut answered) = (BTreeSet::new(), BTreeSet::new());
-            let (mut stored, mut refused, mut received) =
+            let (mut attempted, mut responded) = (BTreeSet::new(), BTreeSet::new());
+            let (mut stored, mut rejected, mut received) =
                 (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
             for step in steps {
                 match step {
                     MessageEvent::Attempt { producer, count } => {
-                        prop_assert_eq!(ledger.attempt(producer, count), next[producer]);
+                        prop_assert_eq!(ledger.allocate(producer, count), next[producer]);
                         attempted.extend((0..count).map(|i| (producer, next[producer] + i)));
                         next[producer] += count;
                     }
-                    MessageEvent::Answer { producer, seq, outcome } => {
+                    MessageEvent::Respond { producer, seq, outcome } => {
                         let name = (producer, seq);
-                        if !attempted.contains(&name) || !answered.insert(name) {
+                        if !attempted.contains(&name) || !responded.insert(name) {
                             continue;
                         }
-                        ledger.sent(MessageNumber { producer, seq }, outcome);
+                        ledger.record_send(MessageNumber { producer, seq }, outcome);
                         match outcome {
                             SendOutcome::Stored => stored.insert(name),
-                            SendOutcome::NotStored => refused.insert(name),
+                            SendOutcome::NotStored => rejected.insert(name),
                             SendOutcome::Unknown => false,
                         };
                     }
                     MessageEvent::Arrive { producer, seq } => {
-                        let arrival = ledger.received(MessageNumber { producer, seq });
+                        let arrival = ledger.record_delivery(MessageNumber { producer, seq });
                         let expected = if !attempted.contains(&(producer, seq)) {
                             Arrival::Unexpected
                         } else if received.insert((producer, seq)) {
@@ -297,30 +297,30 @@ mod tests {
                 }
                 prop_assert_eq!(ledger.missing(), stored.difference(&received).count() as u64);
             }
-            let came = received.intersection(&refused).count() as u64;
-            prop_assert_eq!(ledger.balance(), Balance {
+            let false_rejects = received.intersection(&rejected).count() as u64;
+            prop_assert_eq!(ledger.totals(), Totals {
                 attempted: attempted.len() as u64,
                 stored: stored.len() as u64,
-                not_stored: refused.len() as u64,
+                not_stored: rejected.len() as u64,
                 received: received.len() as u64,
                 lost: stored.difference(&received).count() as u64,
-                recovered: received.difference(&stored).count() as u64 - came,
-                refused_but_came: came,
+                recovered: received.difference(&stored).count() as u64 - false_rejects,
+                rejected_but_received: false_rejects,
             });
         }
     }
 
     #[tokio::test]
-    async fn the_ledger_wakes_its_waiter_when_the_last_message_arrives() {
+    async fn last_delivery_wakes_the_waiter() {
         let ledger = MessageLedger::new(1);
-        ledger.attempt(0, 2);
+        ledger.allocate(0, 2);
         let number = |seq| MessageNumber { producer: 0, seq };
-        ledger.sent(number(0), SendOutcome::Stored);
-        ledger.sent(number(1), SendOutcome::Stored);
-        ledger.received(number(0));
-        let mut waits = Box::pin(ledger.completed());
-        assert!(futures_util::poll!(&mut waits).is_pending());
-        ledger.received(number(1));
-        waits.await;
+        ledger.record_send(number(0), SendOutcome::Stored);
+        ledger.record_send(number(1), SendOutcome::Stored);
+        ledger.record_delivery(number(0));
+        let mut waiter = Box::pin(ledger.completed());
+        assert!(futures_util::poll!(&mut waiter).is_pending());
+        ledger.record_delivery(number(1));
+        waiter.await;
     }
 }

@@ -6,14 +6,14 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// The shortest sleep of the pacer: what falls due meanwhile is released in one go.
-const PAUSE_MIN: Duration = Duration::from_micros(50);
+const SLEEP_MIN: Duration = Duration::from_micros(50);
 /// The longest: so soon it notices that the run was told to end.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const SLEEP_MAX: Duration = Duration::from_millis(50);
 /// On an idle machine threads wake late, and the time it takes would count as the broker's. So a request is
 /// handed out this long before it is due, and its sender stays awake until then.
 const LEAD_NS_MAX: u64 = 400_000;
 /// And at most for this part of the time between two requests: the broker needs the core.
-const LEAD_PART: u64 = 25;
+const LEAD_DIVISOR: u64 = 25;
 
 /// The times at which requests are due, on one clock in nanoseconds since the run began.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +36,7 @@ impl Schedule {
 
     /// How long before it is due a request is handed out, in ns.
     fn lead_ns(&self) -> u64 {
-        LEAD_NS_MAX.min(self.due_ns(1) / LEAD_PART)
+        LEAD_NS_MAX.min(self.due_ns(1) / LEAD_DIVISOR)
     }
 
     /// How many requests are due at `now_ns` or before, within the run.
@@ -49,8 +49,8 @@ impl Schedule {
         // Request n is due at floor(n * batch / rate): the last one due is the last n with
         // n * batch * 1e9 < (now + 1) * rate.
         let last_ns = u128::from(now_ns.min(end_ns - 1));
-        let ahead = (last_ns + 1) * u128::from(self.rate) - 1;
-        let last = ahead / (u128::from(self.batch) * 1_000_000_000);
+        let bound = (last_ns + 1) * u128::from(self.rate) - 1;
+        let last = bound / (u128::from(self.batch) * 1_000_000_000);
         u64::try_from(last + 1).unwrap_or(u64::MAX)
     }
 }
@@ -74,7 +74,7 @@ impl RunClock {
 
     /// The instant of a reading.
     #[must_use]
-    pub fn at(&self, ns: u64) -> Instant {
+    pub fn instant_at(&self, ns: u64) -> Instant {
         self.0 + Duration::from_nanos(ns)
     }
 }
@@ -131,8 +131,8 @@ impl Pacer {
                 return;
             }
             let next_ns = self.schedule.due_ns(due).min(end_ns);
-            let pause = Duration::from_nanos(next_ns.saturating_sub(now_ns));
-            std::thread::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX));
+            let delay = Duration::from_nanos(next_ns.saturating_sub(now_ns));
+            std::thread::sleep(delay.clamp(SLEEP_MIN, SLEEP_MAX));
         }
     }
 }
@@ -144,7 +144,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn due_requests_are_those_whose_time_has_come(
+        fn count_due_matches_due_times(
             rate in 1..2_000_000u64, batch in 1..=100u64, seconds in 1..100u64, now_ns in 0..200_000_000_000u64,
         ) {
             let schedule = Schedule { rate, batch, seconds };
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_taker_is_told_when_its_request_is_due_and_has_it_then() {
+    async fn next_returns_at_the_scheduled_time() {
         let schedule = Schedule { rate: 1_000, batch: 1, seconds: 1 };
         let pacer = Pacer::new(schedule);
         pacer.due.add_permits(3);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_due_in_no_time() {
+    fn empty_run_has_no_requests() {
         assert_eq!(Schedule { rate: 5, batch: 1, seconds: 0 }.count_due(7), 0);
     }
 }

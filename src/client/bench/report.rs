@@ -1,6 +1,6 @@
 //! What a run comes to: as text for people, as one JSON object for programs.
 
-use super::ledger::Balance;
+use super::ledger::Totals;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -34,11 +34,16 @@ impl Latencies {
 impl Quantiles {
     /// The quantiles of a histogram; all are 0 if it is empty.
     #[must_use]
-    pub fn of(Latencies(histogram): &Latencies) -> Self {
+    pub fn from_histogram(Latencies(histogram): &Latencies) -> Self {
         // To the microsecond: more digits would claim too much.
         let ms = |ns: u64| ns.div_ceil(1_000) as f64 / 1_000.0;
-        let at = |quantile| ms(histogram.value_at_quantile(quantile));
-        Self { p50: at(0.5), p99: at(0.99), p999: at(0.999), max: ms(histogram.max()) }
+        let quantile_ms = |quantile| ms(histogram.value_at_quantile(quantile));
+        Self {
+            p50: quantile_ms(0.5),
+            p99: quantile_ms(0.99),
+            p999: quantile_ms(0.999),
+            max: ms(histogram.max()),
+        }
     }
 }
 
@@ -71,7 +76,7 @@ pub struct Report {
     pub send_p999_ms: f64,
     pub send_max_ms: f64,
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    pub received: Option<Received>,
+    pub received: Option<ConsumerReport>,
     pub not_sent: u64,
     /// Sends of a schedule that were never begun because those before took too long.
     pub unsent_requests: u64,
@@ -82,13 +87,13 @@ pub struct Report {
     pub retries: BTreeMap<String, u64>,
     /// For the person who started the run; may hold a password that is shown once.
     #[serde(skip)]
-    pub remarks: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// What consumers saw; absent when there were none.
 #[derive(Clone, Debug, Default, Serialize)]
 #[allow(missing_docs)]
-pub struct Received {
+pub struct ConsumerReport {
     /// Different messages that came.
     pub received: u64,
     /// From the beginning to the last message that came for the first time.
@@ -113,22 +118,22 @@ pub struct Received {
     pub lost: u64,
 }
 
-impl Received {
+impl ConsumerReport {
     /// Enters what the ledger says.
-    pub fn enter(&mut self, balance: &Balance) {
-        self.received = balance.received;
-        self.recovered = balance.recovered;
-        self.refused_but_came = balance.refused_but_came;
-        self.lost = balance.lost;
+    pub fn set_totals(&mut self, totals: &Totals) {
+        self.received = totals.received;
+        self.recovered = totals.recovered;
+        self.refused_but_came = totals.rejected_but_received;
+        self.lost = totals.lost;
     }
 
-    fn times(&self) -> String {
+    fn format_end_to_end(&self) -> String {
         let (p50, p99) = (self.end_to_end_p50_ms, self.end_to_end_p99_ms);
-        times(p50, p99, self.end_to_end_p999_ms, self.end_to_end_max_ms)
+        fmt_latency(p50, p99, self.end_to_end_p999_ms, self.end_to_end_max_ms)
     }
 
     /// Enters the times.
-    pub fn time(&mut self, quantiles: Quantiles) {
+    pub fn set_latencies(&mut self, quantiles: Quantiles) {
         self.end_to_end_p50_ms = quantiles.p50;
         self.end_to_end_p99_ms = quantiles.p99;
         self.end_to_end_p999_ms = quantiles.p999;
@@ -144,7 +149,7 @@ pub fn per_second(count: u64, seconds: f64) -> f64 {
 
 impl Report {
     /// Enters the times of sends.
-    pub fn time(&mut self, quantiles: Quantiles) {
+    pub fn set_latencies(&mut self, quantiles: Quantiles) {
         self.send_p50_ms = quantiles.p50;
         self.send_p99_ms = quantiles.p99;
         self.send_p999_ms = quantiles.p999;
@@ -153,13 +158,13 @@ impl Report {
 
     /// Whether the broker broke no promise.
     #[must_use]
-    pub fn kept_promises(&self) -> bool {
+    pub fn guarantees_held(&self) -> bool {
         self.received.as_ref().is_none_or(|r| r.lost == 0 && r.refused_but_came == 0)
     }
 
     /// As one JSON object on one line.
     #[must_use]
-    pub fn json(&self) -> String {
+    pub fn to_json(&self) -> String {
         let mut text = serde_json::to_string(self).expect("names and numbers are JSON");
         text.push('\n');
         text
@@ -167,7 +172,7 @@ impl Report {
 
     /// As an aligned block.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn to_text(&self) -> String {
         let mut text = String::new();
         let mut row = |label: &str, value: String| {
             // Writing to a string cannot fail.
@@ -202,13 +207,14 @@ impl Report {
                 self.send_requests_per_second
             ),
         );
-        let send = times(self.send_p50_ms, self.send_p99_ms, self.send_p999_ms, self.send_max_ms);
+        let send =
+            fmt_latency(self.send_p50_ms, self.send_p99_ms, self.send_p999_ms, self.send_max_ms);
         row("send", send);
         if let Some(r) = &self.received {
             let rate =
                 format!("{:.2} s: {:.1} messages/s", r.receiving_seconds, r.received_per_second);
             row("received", format!("{} in {rate}", r.received));
-            row("end to end", r.times());
+            row("end to end", r.format_end_to_end());
             row("lost", r.lost.to_string());
             row("duplicates", r.duplicates.to_string());
             for (label, count) in [
@@ -226,21 +232,22 @@ impl Report {
         if self.unsent_requests > 0 {
             row("never begun", format!("{} requests that were due", self.unsent_requests));
         }
-        row("errors", kinds(self.errors_total, &self.errors));
+        row("errors", format_counts(self.errors_total, &self.errors));
         if self.retries_total > 0 {
-            row("retries", kinds(self.retries_total, &self.retries));
+            row("retries", format_counts(self.retries_total, &self.retries));
         }
         text
     }
 }
 
-fn times(p50: f64, p99: f64, p999: f64, max: f64) -> String {
+fn fmt_latency(p50: f64, p99: f64, p999: f64, max: f64) -> String {
     format!("p50 {p50:.3} ms, p99 {p99:.3} ms, p99.9 {p999:.3} ms, max {max:.3} ms")
 }
 
-fn kinds(total: u64, kinds: &BTreeMap<String, u64>) -> String {
-    let each: Vec<String> = kinds.iter().map(|(kind, n)| format!("{n} {}", kind.trim())).collect();
-    if each.is_empty() { total.to_string() } else { format!("{total} ({})", each.join(", ")) }
+fn format_counts(total: u64, counts: &BTreeMap<String, u64>) -> String {
+    let entries: Vec<String> =
+        counts.iter().map(|(kind, n)| format!("{n} {}", kind.trim())).collect();
+    if entries.is_empty() { total.to_string() } else { format!("{total} ({})", entries.join(", ")) }
 }
 
 #[cfg(test)]
@@ -250,34 +257,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_consumers_nothing_is_said_about_loss() {
+    fn loss_is_not_reported_without_consumers() {
         let report = Report { sent: 5, ..Report::default() };
-        let json: serde_json::Value = serde_json::from_str(&report.json()).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&report.to_json()).unwrap();
         assert!(json.get("lost").is_none() && json.get("received").is_none());
         assert_eq!(json["sent"], 5);
-        assert!(report.text().contains("not checked"));
-        assert!(report.kept_promises());
+        assert!(report.to_text().contains("not checked"));
+        assert!(report.guarantees_held());
     }
 
     #[test]
-    fn losses_and_errors_stand_in_both() {
-        let received = Received { lost: 3, ..Received::default() };
+    fn losses_and_errors_appear_in_json_and_text() {
+        let received = ConsumerReport { lost: 3, ..ConsumerReport::default() };
         let errors = BTreeMap::from([("send 503 overloaded".to_owned(), 2)]);
         let report =
             Report { received: Some(received), errors_total: 2, errors, ..Report::default() };
-        let json: serde_json::Value = serde_json::from_str(&report.json()).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&report.to_json()).unwrap();
         assert_eq!((json["lost"].as_u64(), json["received"].as_u64()), (Some(3), Some(0)));
         assert_eq!(json["errors"]["send 503 overloaded"], 2);
-        assert!(report.text().contains("2 (2 send 503 overloaded)"));
-        assert!(!report.kept_promises());
+        assert!(report.to_text().contains("2 (2 send 503 overloaded)"));
+        assert!(!report.guarantees_held());
     }
 
     #[test]
-    fn times_are_milliseconds() {
+    fn quantiles_are_in_milliseconds() {
         let mut histogram = Latencies::default();
-        assert_eq!(Quantiles::of(&histogram).p99, 0.0);
+        assert_eq!(Quantiles::from_histogram(&histogram).p99, 0.0);
         (1..=1000).for_each(|n| histogram.record(n * 1_000_000));
-        let quantiles = Quantiles::of(&histogram);
+        let quantiles = Quantiles::from_histogram(&histogram);
         assert!((500.0..504.0).contains(&quantiles.p50), "{quantiles:?}");
         assert!((999.0..1000.0).contains(&quantiles.p999), "{quantiles:?}");
         assert!((1000.0..1001.0).contains(&quantiles.max), "{quantiles:?}");

@@ -2,7 +2,8 @@
 
 use super::plan::BenchLogin;
 use crate::{
-    Authorization, Call, ClientAnswer, ClientError, Connection, Failure, Problem, REQUEST_TIME,
+    Authorization, Call, ClientError, Connection, Problem, REQUEST_TIMEOUT, Response,
+    TransportError,
 };
 use bytes::Bytes;
 use hyper::Method;
@@ -12,7 +13,7 @@ use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
 /// Pauses between tries when the broker says "later".
-const TRIES_MAX: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 
 /// Why a run could not begin.
 #[derive(Debug, thiserror::Error)]
@@ -24,18 +25,18 @@ pub enum BenchError {
     #[error("the token has characters that no token has")]
     Token,
     /// The broker was not reached.
-    #[error("{what}: {failure}; is the broker up, and does --ca belong to it?")]
+    #[error("{action}: {error}; is the broker up, and does --ca belong to it?")]
     Unreachable {
         /// What was tried.
-        what: &'static str,
+        action: &'static str,
         /// How it ended.
-        failure: Failure,
+        error: TransportError,
     },
     /// The broker said no.
-    #[error("{what}: {status} {code}: {detail}")]
-    Refused {
+    #[error("{action}: {status} {code}: {detail}")]
+    Rejected {
         /// What was tried.
-        what: &'static str,
+        action: &'static str,
         /// The HTTP status.
         status: u16,
         /// The problem's code.
@@ -46,88 +47,92 @@ pub enum BenchError {
 }
 
 /// What was made for the run.
-pub(super) struct Guest {
+pub(super) struct Fixture {
     connection: Connection,
     pub authorization: Authorization,
     pub queue: QueueName,
-    made_queue: bool,
-    made_session: bool,
-    made_user: Option<String>,
+    created_queue: bool,
+    created_session: bool,
+    created_user: Option<String>,
     /// What the person who started the run should know.
-    pub remarks: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// Makes a request, a few times if the broker says "later".
-async fn ask(
+async fn call_with_retries(
     connection: &mut Connection,
-    what: &'static str,
+    action: &'static str,
     method: Method,
     path: &str,
     body: &Value,
-) -> Result<ClientAnswer, BenchError> {
+) -> Result<Response, BenchError> {
     let body = if body.is_null() { Bytes::new() } else { Bytes::from(body.to_string()) };
     let call = Call::new(method, path, body);
-    let mut tries = 0;
+    let mut attempts = 0;
     loop {
-        tries += 1;
-        let reply = connection.call(&call, REQUEST_TIME).await;
-        let answer = reply.map_err(|failure| BenchError::Unreachable { what, failure })?;
-        match answer.later() {
-            Some(pause) if tries < TRIES_MAX => tokio::time::sleep(pause).await,
-            _ => return Ok(answer),
+        attempts += 1;
+        let result = connection.call(&call, REQUEST_TIMEOUT).await;
+        let response = result.map_err(|error| BenchError::Unreachable { action, error })?;
+        match response.retry_after() {
+            Some(delay) if attempts < ATTEMPTS_MAX => tokio::time::sleep(delay).await,
+            _ => return Ok(response),
         }
     }
 }
 
-fn refused(what: &'static str, answer: &ClientAnswer) -> BenchError {
-    let problem = Problem::of(answer);
+fn rejection(action: &'static str, response: &Response) -> BenchError {
+    let problem = Problem::parse(response);
     let (code, detail) = (problem.code.into_owned(), problem.detail.into_owned());
-    BenchError::Refused { what, status: answer.status, code, detail }
+    BenchError::Rejected { action, status: response.status, code, detail }
 }
 
-fn expect(what: &'static str, answer: ClientAnswer, status: u16) -> Result<Value, BenchError> {
-    if answer.status != status {
-        return Err(refused(what, &answer));
+fn expect_status(
+    action: &'static str,
+    response: Response,
+    status: u16,
+) -> Result<Value, BenchError> {
+    if response.status != status {
+        return Err(rejection(action, &response));
     }
-    Ok(serde_json::from_slice(&answer.body).unwrap_or_default())
+    Ok(serde_json::from_slice(&response.body).unwrap_or_default())
 }
 
-impl Guest {
+impl Fixture {
     /// Logs in (registers first, if told to) and sees to the queue. What was made is taken away
     /// again if a later step fails.
     ///
     /// # Errors
     /// [`BenchError`] of the step that failed.
-    pub async fn arrive(
+    pub async fn set_up(
         connection: Connection,
         credentials: &BenchLogin,
         queue: Option<&QueueName>,
         run: &str,
         rng: &dyn Rng,
     ) -> Result<Self, BenchError> {
-        let fresh = format!("bench-{run}");
+        let temp_name = format!("bench-{run}");
         let queue = match queue {
             Some(queue) => queue.clone(),
-            None => QueueName::parse(&fresh).expect("a word and a run's name are a name"),
+            None => QueueName::parse(&temp_name).expect("a word and a run's name are a name"),
         };
-        let nobody = Authorization::bearer("").ok_or(BenchError::Token)?;
-        let mut guest = Self {
+        let anonymous = Authorization::bearer("").ok_or(BenchError::Token)?;
+        let mut fixture = Self {
             connection,
-            authorization: nobody,
+            authorization: anonymous,
             queue,
-            made_queue: false,
-            made_session: false,
-            made_user: None,
-            remarks: Vec::new(),
+            created_queue: false,
+            created_session: false,
+            created_user: None,
+            warnings: Vec::new(),
         };
-        let mut settled = guest.log_in(credentials, &fresh, rng).await;
-        if settled.is_ok() {
-            settled = guest.find_queue().await;
+        let mut result = fixture.log_in(credentials, &temp_name, rng).await;
+        if result.is_ok() {
+            result = fixture.ensure_queue().await;
         }
-        match settled {
-            Ok(()) => Ok(guest),
+        match result {
+            Ok(()) => Ok(fixture),
             Err(error) => {
-                guest.leave().await;
+                fixture.tear_down().await;
                 Err(error)
             }
         }
@@ -136,7 +141,7 @@ impl Guest {
     async fn log_in(
         &mut self,
         credentials: &BenchLogin,
-        fresh: &str,
+        temp_name: &str,
         rng: &dyn Rng,
     ) -> Result<(), BenchError> {
         match credentials {
@@ -151,8 +156,8 @@ impl Guest {
                 let random = rng.bytes::<16>();
                 let password: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
                 let password = Zeroizing::new(password);
-                self.register(fresh, &password).await?;
-                self.open_session(fresh, &password).await
+                self.register(temp_name, &password).await?;
+                self.open_session(temp_name, &password).await
             }
         }
     }
@@ -164,16 +169,18 @@ impl Guest {
     }
 
     async fn register(&mut self, username: &str, password: &str) -> Result<(), BenchError> {
-        let what = "registering a user for the run (or give --username or --token-file)";
+        let action = "registering a user for the run (or give --username or --token-file)";
         let body = json!({ "username": username, "password": password });
-        let answer = ask(&mut self.connection, what, Method::POST, "/v1/users", &body).await?;
-        let user = expect(what, answer, 201)?;
-        self.made_user = Some(username.to_owned());
+        let response =
+            call_with_retries(&mut self.connection, action, Method::POST, "/v1/users", &body)
+                .await?;
+        let user = expect_status(action, response, 201)?;
+        self.created_user = Some(username.to_owned());
         let roles = user["roles"].as_array();
         if roles.is_some_and(|roles| roles.iter().any(|role| role == "admin")) {
             // The last administrator stays: whoever runs the bench must be able to log in as it.
-            self.made_user = None;
-            self.remarks.push(format!(
+            self.created_user = None;
+            self.warnings.push(format!(
                 "this broker had no user, so {username} is its administrator now and stays; \
                  its password is {password}"
             ));
@@ -182,53 +189,64 @@ impl Guest {
     }
 
     async fn open_session(&mut self, username: &str, password: &str) -> Result<(), BenchError> {
-        let what = "logging in";
+        let action = "logging in";
         let body = json!({ "username": username, "password": password });
-        let answer = ask(&mut self.connection, what, Method::POST, "/v1/sessions", &body).await?;
-        let session = expect(what, answer, 201)?;
-        self.made_session = true;
+        let response =
+            call_with_retries(&mut self.connection, action, Method::POST, "/v1/sessions", &body)
+                .await?;
+        let session = expect_status(action, response, 201)?;
+        self.created_session = true;
         self.authorize(session["token"].as_str().unwrap_or_default())
     }
 
-    async fn find_queue(&mut self) -> Result<(), BenchError> {
+    async fn ensure_queue(&mut self) -> Result<(), BenchError> {
         let path = format!("/v1/queues/{}", self.queue.as_str());
-        let what = "making the queue";
-        let answer = ask(&mut self.connection, what, Method::PUT, &path, &json!({})).await?;
-        match answer.status {
-            201 => self.made_queue = true,
+        let action = "making the queue";
+        let response =
+            call_with_retries(&mut self.connection, action, Method::PUT, &path, &json!({})).await?;
+        match response.status {
+            201 => self.created_queue = true,
             200 => {}
             409 => {
                 // Somebody else's: enough if he shared it.
-                let shared =
-                    ask(&mut self.connection, what, Method::GET, &path, &Value::Null).await?;
-                expect(what, shared, 200)?;
+                let shared = call_with_retries(
+                    &mut self.connection,
+                    action,
+                    Method::GET,
+                    &path,
+                    &Value::Null,
+                )
+                .await?;
+                expect_status(action, shared, 200)?;
             }
-            _ => return Err(refused(what, &answer)),
+            _ => return Err(rejection(action, &response)),
         }
         Ok(())
     }
 
     /// Takes away what was made; what stays is a remark.
-    pub async fn leave(&mut self) {
-        if self.made_queue {
+    pub async fn tear_down(&mut self) {
+        if self.created_queue {
             let path = format!("/v1/queues/{}", self.queue.as_str());
             self.delete("deleting the queue", &path).await;
         }
-        if let Some(username) = self.made_user.take() {
+        if let Some(username) = self.created_user.take() {
             // The session goes with it.
             self.delete("deleting the user", &format!("/v1/users/{username}")).await;
-        } else if self.made_session {
+        } else if self.created_session {
             self.delete("ending the session", "/v1/sessions/current").await;
         }
     }
 
-    async fn delete(&mut self, what: &'static str, path: &str) {
-        let reply = ask(&mut self.connection, what, Method::DELETE, path, &Value::Null).await;
-        match reply {
+    async fn delete(&mut self, action: &'static str, path: &str) {
+        let result =
+            call_with_retries(&mut self.connection, action, Method::DELETE, path, &Value::Null)
+                .await;
+        match result {
             // 404: somebody deleted it meanwhile.
-            Ok(answer) if matches!(answer.status, 204 | 404) => {}
-            Ok(answer) => self.remarks.push(refused(what, &answer).to_string()),
-            Err(error) => self.remarks.push(error.to_string()),
+            Ok(response) if matches!(response.status, 204 | 404) => {}
+            Ok(response) => self.warnings.push(rejection(action, &response).to_string()),
+            Err(error) => self.warnings.push(error.to_string()),
         }
     }
 }

@@ -2,14 +2,14 @@
 
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::testing::{MEMBERS, Nodes, queue};
+use crate::testing::{MEMBERS, TestCluster, queue};
 use crate::{Draft, Registers};
 use futures_util::poll;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_protocol::record::{Kind, RecordState, User, Value};
 use tertulia_protocol::register::Floor;
 
-const NEWCOMER: NodeId = NodeId(3);
+const NEW_NODE: NodeId = NodeId(3);
 
 fn alice() -> (RecordKey, Arc<Record>) {
     let user = User {
@@ -21,7 +21,7 @@ fn alice() -> (RecordKey, Arc<Record>) {
         created_ms: 1,
         updated_ms: 1,
         sessions_epoch: 0,
-        spared: None,
+        exempt_session: None,
         keys_epoch: 0,
         is_trusted: true,
         quotas: Default::default(),
@@ -32,7 +32,7 @@ fn alice() -> (RecordKey, Arc<Record>) {
 }
 
 /// Returns once this node has compared its records with those of all others.
-async fn until_fresh(registers: &Registers) {
+async fn wait_until_fresh(registers: &Registers) {
     let fresh = async {
         while !registers.is_fresh() {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -43,88 +43,90 @@ async fn until_fresh(registers: &Registers) {
 
 /// No node sends the record as news. Only a comparison finds it, and the regular one is due in a minute.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_missed_is_found_once_gossip_tells_of_other_records() {
-    let nodes = Nodes::default();
-    let [one, two] = MEMBERS.map(|node| nodes.start(node));
-    until_fresh(&one).await;
-    until_fresh(&two).await;
+async fn gossiped_digest_mismatch_finds_missed_record() {
+    let nodes = TestCluster::default();
+    let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
+    wait_until_fresh(&node1).await;
+    wait_until_fresh(&node2).await;
     let (key, record) = alice();
-    one.catalog().publish(&key, record.clone());
-    nodes.tell(MEMBERS[0], one.catalog().digest());
-    let mut changes = two.catalog().changed();
-    let learnt = changes.wait_for(|_| two.catalog().get(&key).is_some());
-    let time = COMPARE_RECORDS_PERIOD / 2;
-    tokio::time::timeout(time, learnt).await.expect("it is compared before its time").unwrap();
-    assert_eq!(two.catalog().digest(), one.catalog().digest());
+    node1.catalog().publish(&key, record.clone());
+    nodes.gossip_digest(MEMBERS[0], node1.catalog().digest());
+    let mut changes = node2.catalog().watch_changes();
+    let learned = changes.wait_for(|_| node2.catalog().get(&key).is_some());
+    let timeout = COMPARE_RECORDS_INTERVAL / 2;
+    tokio::time::timeout(timeout, learned).await.expect("it is compared before its time").unwrap();
+    assert_eq!(node2.catalog().digest(), node1.catalog().digest());
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_are_compared_once_when_they_stay_apart() {
-    let (mut apart, some) = (Apart::default(), Some((1, 2)));
-    assert!(!apart.is_due(None) && !apart.is_due(some));
-    tokio::time::advance(RECORDS_APART_TIME / 2).await;
-    assert!(!apart.is_due(some) && !apart.is_due(Some((1, 3))), "something changes still");
-    tokio::time::advance(RECORDS_APART_TIME).await;
-    assert!(apart.is_due(Some((1, 3))));
-    tokio::time::advance(RECORDS_APART_TIME).await;
-    assert!(!apart.is_due(Some((1, 3))), "comparing again would find the same");
-    assert!(!apart.is_due(None));
+async fn persistent_mismatch_triggers_one_comparison() {
+    let (mut mismatch, digests) = (DigestMismatch::default(), Some((1, 2)));
+    assert!(!mismatch.is_due(None) && !mismatch.is_due(digests));
+    tokio::time::advance(DIGEST_MISMATCH_GRACE / 2).await;
+    assert!(!mismatch.is_due(digests) && !mismatch.is_due(Some((1, 3))), "something changes still");
+    tokio::time::advance(DIGEST_MISMATCH_GRACE).await;
+    assert!(mismatch.is_due(Some((1, 3))));
+    tokio::time::advance(DIGEST_MISMATCH_GRACE).await;
+    assert!(!mismatch.is_due(Some((1, 3))), "comparing again would find the same");
+    assert!(!mismatch.is_due(None));
 }
 
 /// The new node was no member when alice was deleted, so it was not asked before her name was forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f28_a_new_member_drops_a_user_that_the_others_have_forgotten() {
-    let nodes = Nodes::default();
+async fn f28_new_member_drops_user_collected_by_others() {
+    let nodes = TestCluster::default();
     let members = MEMBERS.map(|node| nodes.start(node));
-    let newcomer = nodes.start(NEWCOMER);
+    let new_node = nodes.start(NEW_NODE);
     let (key, record) = alice();
-    newcomer.catalog().publish(&key, record.clone());
-    until_fresh(&members[0]).await;
-    let view = members[0].homes.parts.layouts.now().votes_in;
-    newcomer.take_over(MEMBERS[0], view).await.unwrap();
-    assert_eq!(newcomer.catalog().live(&key), Some(record), "nobody has forgotten any name");
+    new_node.catalog().publish(&key, record.clone());
+    wait_until_fresh(&members[0]).await;
+    let view = members[0].client.deps.layouts.current().voting_view;
+    new_node.copy_votes_from(MEMBERS[0], view).await.unwrap();
+    assert_eq!(new_node.catalog().live(&key), Some(record), "nobody has forgotten any name");
     for member in &members {
-        let _ = member.homes.floors.raise(Floor { version: 2, ..Floor::default() });
+        let _ = member.client.floor.raise(Floor { version: 2, ..Floor::default() });
     }
-    newcomer.take_over(MEMBERS[0], view).await.unwrap();
-    assert_eq!(newcomer.catalog().live(&key), None);
+    new_node.copy_votes_from(MEMBERS[0], view).await.unwrap();
+    assert_eq!(new_node.catalog().live(&key), None);
 }
 
 /// The homes are asked before the queue is made, and their answers are read after that.
 #[tokio::test]
-async fn r41_what_is_made_while_its_homes_are_asked_is_not_taken_for_forgotten() {
-    let nodes = Nodes::default();
-    let [one, two] = MEMBERS.map(|node| nodes.start(node));
+async fn r41_record_created_during_quorum_read_stays_live() {
+    let nodes = TestCluster::default();
+    let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
     let (key, draft) = queue("q");
-    let mut asking = Box::pin(two.confirm(&key));
-    assert!(poll!(asking.as_mut()).is_pending());
+    let mut read = Box::pin(node2.confirm(&key));
+    assert!(poll!(read.as_mut()).is_pending());
     // Later requests have been answered by now, so the answers to the first one have arrived, too.
     for _ in 0..3 {
-        two.confirm(&key).await.unwrap();
+        node2.confirm(&key).await.unwrap();
     }
-    one.change(key.clone(), 0, draft).await.unwrap();
-    let mut changes = two.catalog().changed();
-    let told = changes.wait_for(|_| two.catalog().live(&key).is_some());
-    tokio::time::timeout(Duration::from_secs(30), told).await.expect("it is told").unwrap();
-    asking.await.unwrap();
-    assert!(two.catalog().live(&key).is_some());
+    node1.change(key.clone(), 0, draft).await.unwrap();
+    let mut changes = node2.catalog().watch_changes();
+    let learned = changes.wait_for(|_| node2.catalog().live(&key).is_some());
+    tokio::time::timeout(Duration::from_secs(30), learned).await.expect("it is told").unwrap();
+    read.await.unwrap();
+    assert!(node2.catalog().live(&key).is_some());
 }
 
 /// The caller decides again by the record in the conflict, and answers "not found" when the queue is gone
 /// [R41]. The node itself knows only that the queue was deleted, and not that it was made again.
 #[tokio::test]
-async fn r41_a_conflict_tells_what_is_decided_now() {
-    let nodes = Nodes::default();
-    let [one, two] = MEMBERS.map(|node| nodes.start(node));
+async fn r41_conflict_returns_latest_decided_record() {
+    let nodes = TestCluster::default();
+    let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
     let (key, draft) = queue("q");
-    let first = two.change(key.clone(), 0, draft.clone()).await.unwrap();
+    let first = node2.change(key.clone(), 0, draft.clone()).await.unwrap();
     let free =
-        Draft { generation: first.generation, state: RecordState::Free, value: Value::Nothing };
-    let free = two.change(key.clone(), first.version, free).await.unwrap();
-    nodes.keep_news_from(MEMBERS[1]);
-    one.confirm(&key).await.unwrap();
-    let again = one.change(key.clone(), free.version, draft.clone()).await.unwrap();
-    assert_eq!(two.catalog().get(&key), Some(free), "it is told no news");
-    let late = two.change(key.clone(), first.version, draft).await;
-    assert!(matches!(late, Err(ChangeError::Conflict(Some(told))) if told == again));
+        Draft { generation: first.generation, state: RecordState::Free, value: Value::Empty };
+    let free = node2.change(key.clone(), first.version, free).await.unwrap();
+    nodes.block_sync(MEMBERS[1]);
+    node1.confirm(&key).await.unwrap();
+    let recreated = node1.change(key.clone(), free.version, draft.clone()).await.unwrap();
+    assert_eq!(node2.catalog().get(&key), Some(free), "it is told no news");
+    let stale_change = node2.change(key.clone(), first.version, draft).await;
+    assert!(
+        matches!(stale_change, Err(ChangeError::Conflict(Some(current))) if current == recreated)
+    );
 }

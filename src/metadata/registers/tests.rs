@@ -1,15 +1,15 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::Forgetting;
+use crate::TombstoneGcCursor;
 use crate::rows;
-use crate::testing::{registers_alone, try_registers_alone};
+use crate::testing::{single_node_registers, try_single_node_registers};
 use futures_util::future::join_all;
 use futures_util::poll;
 use std::collections::BTreeMap;
 use tertulia_base::ids::{ApiKeyId, NodeId, SessionId, UserId};
 use tertulia_base::names::{QueueName, SubscriptionName, TopicName, UserName};
 use tertulia_protocol::record::{
-    ApiKey, Ending, Filter, Phase, Queue, Session, Start, Subscription, Target, Topic, User,
+    ApiKey, DeletionState, Filter, Phase, Queue, Session, Start, Subscription, Target, Topic, User,
 };
 use tertulia_protocol::settings::QueueConfig;
 use tertulia_protocol::settings::{SubscriptionConfig, TopicConfig};
@@ -17,7 +17,7 @@ use tertulia_store::{Row, RowOp, Store, Table};
 
 mod subscriptions;
 
-const ME: NodeId = NodeId(1);
+const NODE: NodeId = NodeId(1);
 
 fn open() -> (Store, Arc<Registers>, Arc<Catalog>) {
     let store = tertulia_store::scratch();
@@ -26,7 +26,7 @@ fn open() -> (Store, Arc<Registers>, Arc<Catalog>) {
 }
 
 fn reopen(store: Store) -> (Arc<Registers>, Arc<Catalog>) {
-    let registers = registers_alone(ME, store);
+    let registers = single_node_registers(NODE, store);
     let catalog = registers.catalog().clone();
     (registers, catalog)
 }
@@ -49,7 +49,7 @@ fn user(id: u8, admin: bool) -> Value {
         created_ms: 1,
         updated_ms: 1,
         sessions_epoch: 4,
-        spared: None,
+        exempt_session: None,
         keys_epoch: 0,
         is_trusted: true,
         quotas: Default::default(),
@@ -60,7 +60,7 @@ fn queue(owner: u8, created_ms: u64) -> Value {
     Value::Queue(Queue {
         owner: UserId([owner; 16]),
         config: QueueConfig { replicas: 1, ..QueueConfig::default() },
-        ending: Ending::No,
+        deletion: DeletionState::NotRequested,
         data_key: vec![],
         grants: BTreeMap::new(),
         created_ms,
@@ -74,7 +74,7 @@ fn topic(owner: u8) -> Value {
     Value::Topic(Topic {
         owner: UserId([owner; 16]),
         config,
-        ending: Ending::No,
+        deletion: DeletionState::NotRequested,
         data_key: vec![],
         grants: BTreeMap::new(),
         created_ms: 1,
@@ -107,7 +107,7 @@ fn session(id: u8, owner: u8, created_ms: u64, expires_ms: u64) -> Value {
         expires_ms,
         address: String::new(),
         epoch: 4,
-        bound: false,
+        is_address_bound: false,
         kernel_boot_id: 0,
         expires_boottime_ms: 0,
     })
@@ -137,42 +137,42 @@ async fn put(registers: &Registers, key: &RecordKey, value: Value) -> Arc<Record
 
 async fn free(registers: &Registers, key: &RecordKey) -> Arc<Record> {
     let record = registers.catalog().get(key).unwrap();
-    let next = draft(RecordState::Free, Value::Nothing);
+    let next = draft(RecordState::Free, Value::Empty);
     registers.change(key.clone(), record.version, next).await.unwrap()
 }
 
 #[tokio::test]
-async fn of_concurrent_changes_of_one_version_one_wins_and_the_others_see_it_durable() {
+async fn one_concurrent_change_wins_and_losers_see_it_durable() {
     let (store, registers, catalog) = open();
     let key = key(Kind::Queue, "orders");
     let change = |n: u64| {
         let (registers, key) = (Arc::clone(&registers), key.clone());
         async move {
-            let answer =
+            let result =
                 registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, n))).await;
             // Both after a success and a conflict, the winner's record is in the catalog by now.
-            (answer, registers.catalog().get(&key).unwrap())
+            (result, registers.catalog().get(&key).unwrap())
         }
     };
-    let answers = join_all((0..8).map(change)).await;
-    let won: Vec<_> = answers.iter().filter_map(|(answer, _)| answer.as_ref().ok()).collect();
-    assert_eq!(won.len(), 1);
-    for (answer, seen) in &answers {
-        assert_eq!(seen, won[0]);
-        if let Err(refused) = answer {
-            assert!(matches!(refused, ChangeError::Conflict(Some(it)) if it == won[0]));
+    let results = join_all((0..8).map(change)).await;
+    let winners: Vec<_> = results.iter().filter_map(|(result, _)| result.as_ref().ok()).collect();
+    assert_eq!(winners.len(), 1);
+    for (result, seen) in &results {
+        assert_eq!(seen, winners[0]);
+        if let Err(error) = result {
+            assert!(matches!(error, ChangeError::Conflict(Some(it)) if it == winners[0]));
         }
     }
     let row = store.get(Table::Records, &rows::row_key(&key)).unwrap().unwrap();
-    assert_eq!(rows::decode(Kind::Queue, &row).unwrap(), **won[0]);
+    assert_eq!(rows::decode(Kind::Queue, &row).unwrap(), **winners[0]);
     assert_eq!(catalog.get(&key).unwrap().version, 1);
 }
 
 #[tokio::test]
-async fn a_change_is_not_seen_before_it_is_durable() {
+async fn change_is_invisible_until_durable() {
     let (_store, registers, catalog) = open();
     let key = key(Kind::Queue, "orders");
-    let mut changed = catalog.changed();
+    let mut changed = catalog.watch_changes();
     changed.mark_unchanged();
     let change = registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, 1)));
     tokio::pin!(change);
@@ -185,7 +185,7 @@ async fn a_change_is_not_seen_before_it_is_durable() {
 }
 
 #[tokio::test]
-async fn a_change_whose_caller_has_gone_is_made() {
+async fn canceled_change_still_completes() {
     let (_store, registers, catalog) = open();
     let key = key(Kind::Queue, "orders");
     {
@@ -193,14 +193,14 @@ async fn a_change_whose_caller_has_gone_is_made() {
         tokio::pin!(change);
         assert!(poll!(&mut change).is_pending());
     }
-    let late = registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, 8))).await;
-    assert!(matches!(late, Err(ChangeError::Conflict(Some(it))) if it.version == 1));
+    let second = registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, 8))).await;
+    assert!(matches!(second, Err(ChangeError::Conflict(Some(it))) if it.version == 1));
     assert_eq!(catalog.get(&key).unwrap().value, queue(1, 7));
 }
 
 /// On a node alone, a new queue costs one fsync for the promise, the acceptance and the record.
 #[tokio::test]
-async fn a_majority_of_one_decides_in_one_commit() {
+async fn single_node_decides_in_one_commit() {
     let (store, registers, _) = open();
     let key = key(Kind::Queue, "orders");
     let before = store.commit_number();
@@ -212,21 +212,21 @@ async fn a_majority_of_one_decides_in_one_commit() {
 }
 
 #[tokio::test]
-async fn a_stale_or_invented_version_is_a_conflict() {
+async fn wrong_expected_version_is_a_conflict() {
     let (_store, registers, _catalog) = open();
     let key = key(Kind::User, "ana");
     let next = || draft(RecordState::Live, user(1, false));
-    let none = registers.change(key.clone(), 1, next()).await;
-    assert!(matches!(none, Err(ChangeError::Conflict(None))));
+    let missing = registers.change(key.clone(), 1, next()).await;
+    assert!(matches!(missing, Err(ChangeError::Conflict(None))));
     registers.change(key.clone(), 0, next()).await.unwrap();
     for stale in [0, 2, 7] {
-        let refused = registers.change(key.clone(), stale, next()).await;
-        assert!(matches!(refused, Err(ChangeError::Conflict(Some(it))) if it.version == 1));
+        let error = registers.change(key.clone(), stale, next()).await;
+        assert!(matches!(error, Err(ChangeError::Conflict(Some(it))) if it.version == 1));
     }
 }
 
 #[tokio::test]
-async fn f8_versions_run_on_through_free_and_over_a_restart() {
+async fn f8_versions_continue_across_deletion_and_restart() {
     let (store, registers, _) = open();
     let key = key(Kind::User, "ana");
     put(&registers, &key, user(1, false)).await;
@@ -238,7 +238,7 @@ async fn f8_versions_run_on_through_free_and_over_a_restart() {
 }
 
 #[tokio::test]
-async fn f28_a_freed_session_leaves_no_row() {
+async fn f28_freed_session_leaves_no_row() {
     let (store, registers, catalog) = open();
     let session_key = key(Kind::Session, "hash");
     put(&registers, &key(Kind::User, "ana"), user(1, false)).await;
@@ -246,19 +246,19 @@ async fn f28_a_freed_session_leaves_no_row() {
     free(&registers, &session_key).await;
     assert!(catalog.live(&session_key).is_none());
     assert!(catalog.sessions_of(UserId([1; 16])).is_empty());
-    assert!(catalog.sweep(u64::MAX).is_empty());
-    assert_eq!(registers.forget_free(&mut Forgetting::default()).await, 1);
+    assert!(catalog.expired_credentials(u64::MAX).is_empty());
+    assert_eq!(registers.collect_tombstones(&mut TombstoneGcCursor::default()).await, 1);
     assert!(catalog.get(&session_key).is_none());
     for table in [Table::Records, Table::Acceptors] {
         assert!(store.get(table, &rows::row_key(&session_key)).unwrap().is_none());
     }
-    let again = draft(RecordState::Free, Value::Nothing);
-    let again = registers.change(session_key, 1, again).await;
-    assert!(matches!(again, Err(ChangeError::Conflict(None))));
+    let retry = draft(RecordState::Free, Value::Empty);
+    let retry = registers.change(session_key, 1, retry).await;
+    assert!(matches!(retry, Err(ChangeError::Conflict(None))));
 }
 
 #[tokio::test]
-async fn the_catalog_is_rebuilt_as_it_was() {
+async fn catalog_is_identical_after_reopen() {
     let (store, registers, before) = open();
     put(&registers, &key(Kind::User, "ana"), user(1, true)).await;
     put(&registers, &key(Kind::User, "eva"), user(2, false)).await;
@@ -288,15 +288,15 @@ async fn the_catalog_is_rebuilt_as_it_was() {
         // The data of a sealed queue belongs to it until its name is free.
         assert_eq!(catalog.stream_by_generation(generation(2)).unwrap().0, sealed);
         assert!(catalog.queue(&QueueName::parse("old").unwrap()).is_none());
-        assert_eq!(catalog.sealed().len(), 1);
-        assert_eq!(catalog.sealed()[0].0, sealed);
-        assert_eq!(catalog.sweep(10), [key(Kind::Session, "s")]);
-        assert!(catalog.sweep(9).is_empty());
+        assert_eq!(catalog.sealed_records().len(), 1);
+        assert_eq!(catalog.sealed_records()[0].0, sealed);
+        assert_eq!(catalog.expired_credentials(10), [key(Kind::Session, "s")]);
+        assert!(catalog.expired_credentials(9).is_empty());
     }
 }
 
 #[tokio::test]
-async fn a_damaged_row_is_an_error_and_not_absent() {
+async fn corrupt_row_is_an_error_not_absent() {
     let (store, registers, _) = open();
     put(&registers, &key(Kind::Queue, "orders"), queue(1, 1)).await;
     let op = RowOp::Put {
@@ -307,13 +307,13 @@ async fn a_damaged_row_is_an_error_and_not_absent() {
     };
     let admission = store.admit(WriteClass::Growth, 10).unwrap();
     store.submit(admission, vec![op]).await.unwrap();
-    let refused = try_registers_alone(ME, store).err().unwrap();
-    assert!(matches!(refused, RegistersOpenError::Corrupt { kind: Kind::User }));
-    assert!(refused.to_string().contains("User"));
+    let error = try_single_node_registers(NODE, store).err().unwrap();
+    assert!(matches!(error, RegistersOpenError::Corrupt { kind: Kind::User }));
+    assert!(error.to_string().contains("User"));
 }
 
 #[tokio::test]
-async fn a_page_takes_live_records_of_its_kind_and_prefix_in_the_order_of_names() {
+async fn page_lists_live_records_by_kind_and_prefix_in_order() {
     let (_store, registers, catalog) = open();
     for n in 0..600u32 {
         put(&registers, &key(Kind::Queue, &format!("a{n:03}")), queue(1, u64::from(n))).await;
@@ -324,93 +324,94 @@ async fn a_page_takes_live_records_of_its_kind_and_prefix_in_the_order_of_names(
     let names = |prefix: &str,
                  after: Option<&str>,
                  limit,
-                 keep: &dyn Fn(&RecordKey, &Record) -> bool| {
+                 filter: &dyn Fn(&RecordKey, &Record) -> bool| {
         let after = after.map(str::as_bytes);
-        let page = catalog.page(Kind::Queue, prefix.as_bytes(), after, limit, keep);
+        let page = catalog.page(Kind::Queue, prefix.as_bytes(), after, limit, filter);
         page.into_iter().map(|(key, _)| String::from_utf8(key.name).unwrap()).collect::<Vec<_>>()
     };
-    let all = |_: &RecordKey, _: &Record| true;
-    assert_eq!(names("a", None, 3, &all), ["a000", "a002", "a003"]);
-    assert_eq!(names("a", Some("a598"), 3, &all), ["a599"]);
-    assert_eq!(names("", Some("a599"), 3, &all), ["b"]);
-    assert_eq!(names("b", Some("a"), 3, &all), ["b"]);
-    assert!(names("a", Some("b"), 3, &all).is_empty());
-    assert!(names("c", None, 3, &all).is_empty());
-    assert_eq!(names("", None, 1_000, &all).len(), 600);
+    let accept_all = |_: &RecordKey, _: &Record| true;
+    assert_eq!(names("a", None, 3, &accept_all), ["a000", "a002", "a003"]);
+    assert_eq!(names("a", Some("a598"), 3, &accept_all), ["a599"]);
+    assert_eq!(names("", Some("a599"), 3, &accept_all), ["b"]);
+    assert_eq!(names("b", Some("a"), 3, &accept_all), ["b"]);
+    assert!(names("a", Some("b"), 3, &accept_all).is_empty());
+    assert!(names("c", None, 3, &accept_all).is_empty());
+    assert_eq!(names("", None, 1_000, &accept_all).len(), 600);
     // The search goes on through more than one stride, and the filter may use the catalog meanwhile.
-    let late =
+    let late_names =
         |key: &RecordKey, _: &Record| catalog.live(key).is_some() && key.name >= b"a550".to_vec();
-    assert_eq!(names("a", None, 2, &late), ["a550", "a551"]);
+    assert_eq!(names("a", None, 2, &late_names), ["a550", "a551"]);
 }
 
 #[tokio::test]
-async fn credentials_of_a_user_that_is_gone_are_swept() {
+async fn credentials_of_deleted_user_are_swept() {
     let (_store, registers, catalog) = open();
-    let (ana, s, k) = (key(Kind::User, "ana"), key(Kind::Session, "s"), key(Kind::ApiKey, "k"));
+    let (ana, session_key, api_key_name) =
+        (key(Kind::User, "ana"), key(Kind::Session, "s"), key(Kind::ApiKey, "k"));
     put(&registers, &ana, user(1, false)).await;
-    put(&registers, &s, session(1, 1, 5, 1_000)).await;
-    put(&registers, &k, api_key(1, None)).await;
+    put(&registers, &session_key, session(1, 1, 5, 1_000)).await;
+    put(&registers, &api_key_name, api_key(1, None)).await;
     put(&registers, &ana, user(1, true)).await;
-    assert!(catalog.sweep(10).is_empty());
+    assert!(catalog.expired_credentials(10).is_empty());
     free(&registers, &ana).await;
-    assert_eq!(catalog.sweep(10), [s.clone(), k]);
+    assert_eq!(catalog.expired_credentials(10), [session_key.clone(), api_key_name]);
     // A session that began after its user was deleted.
     put(&registers, &key(Kind::Session, "t"), session(2, 1, 5, 1_000)).await;
-    assert_eq!(catalog.sweep(10).len(), 3);
-    free(&registers, &s).await;
-    assert_eq!(catalog.sweep(10).len(), 2);
+    assert_eq!(catalog.expired_credentials(10).len(), 3);
+    free(&registers, &session_key).await;
+    assert_eq!(catalog.expired_credentials(10).len(), 2);
     // Records arrive in any order, so the user's may come last: then the session ends at its own time.
     put(&registers, &ana, user(1, false)).await;
-    assert!(catalog.sweep(10).is_empty());
-    assert_eq!(catalog.sweep(1_000), [key(Kind::Session, "t")]);
+    assert!(catalog.expired_credentials(10).is_empty());
+    assert_eq!(catalog.expired_credentials(1_000), [key(Kind::Session, "t")]);
 }
 
 #[tokio::test]
-async fn f8_a_clash_keeps_the_first_and_older_versions_change_nothing() {
+async fn f8_conflicting_and_older_versions_are_ignored() {
     let (_store, registers, catalog) = open();
     let key = key(Kind::User, "ana");
     put(&registers, &key, user(1, false)).await;
-    let held = put(&registers, &key, user(1, true)).await;
+    let latest = put(&registers, &key, user(1, true)).await;
     let record = |version, value| {
         Arc::new(Record { generation: generation(1), version, state: RecordState::Live, value })
     };
     catalog.publish(&key, record(1, user(1, false)));
     catalog.publish(&key, record(2, user(2, false)));
-    assert_eq!(catalog.get(&key), Some(held));
+    assert_eq!(catalog.get(&key), Some(latest));
     catalog.publish(&key, record(9, user(1, false)));
     assert_eq!(catalog.get(&key).unwrap().version, 9);
     assert_eq!(catalog.count_admins(), 0);
 }
 
 #[test]
-fn r9_what_ends_something_may_use_the_reserve() {
+fn r9_deletions_may_use_the_reserve() {
     let record = |state, value| Record { generation: generation(1), version: 1, state, value };
     let live = |value| record(RecordState::Live, value);
-    let class = |next: &Record| class_of(None, next);
+    let class = |next: &Record| write_class(None, next);
     assert_eq!(class(&live(user(1, true))), WriteClass::Growth);
     assert_eq!(class(&live(session(1, 1, 1, 1))), WriteClass::Reserve, "who empties it logs in");
     assert_eq!(class(&live(queue(1, 1))), WriteClass::Growth);
-    assert_eq!(class(&record(RecordState::Free, Value::Nothing)), WriteClass::Reserve);
+    assert_eq!(class(&record(RecordState::Free, Value::Empty)), WriteClass::Reserve);
     assert_eq!(class(&record(RecordState::Sealed, queue(1, 1))), WriteClass::Reserve);
     let Value::User(mut disabled) = user(1, true) else { unreachable!() };
     disabled.disabled = true;
     assert_eq!(class(&live(Value::User(disabled))), WriteClass::Reserve);
     let Value::Queue(mut draining) = queue(1, 1) else { unreachable!() };
-    draining.ending = Ending::Drain;
+    draining.deletion = DeletionState::Drain;
     assert_eq!(class(&live(Value::Queue(draining))), WriteClass::Reserve);
     let Value::Queue(mut granted) = queue(1, 1) else { unreachable!() };
     let grant = tertulia_protocol::record::Grant {
-        rights: Default::default(),
+        permissions: Default::default(),
         granted_by: String::new(),
         granted_ms: 0,
         grantee_name: String::new(),
     };
     granted.grants.insert(tertulia_protocol::record::Grantee::Everyone, grant);
     let granted = live(Value::Queue(granted));
-    assert_eq!(class_of(Some(&granted), &live(queue(1, 1))), WriteClass::Reserve);
-    assert_eq!(class_of(Some(&live(queue(1, 1))), &granted), WriteClass::Growth);
+    assert_eq!(write_class(Some(&granted), &live(queue(1, 1))), WriteClass::Reserve);
+    assert_eq!(write_class(Some(&live(queue(1, 1))), &granted), WriteClass::Growth);
     assert_eq!(
-        class_of(Some(&granted), &granted),
+        write_class(Some(&granted), &granted),
         WriteClass::Reserve,
         "a purge, or other settings"
     );
@@ -419,7 +420,13 @@ fn r9_what_ends_something_may_use_the_reserve() {
 }
 
 /// Writes the next version of a record, under the generation `n`.
-async fn step(registers: &Registers, key: &RecordKey, n: u8, state: RecordState, value: Value) {
+async fn write_version(
+    registers: &Registers,
+    key: &RecordKey,
+    n: u8,
+    state: RecordState,
+    value: Value,
+) {
     let version = registers.catalog().get(key).map_or(0, |record| record.version);
     let next = Draft { generation: generation(n), state, value };
     registers.change(key.clone(), version, next).await.unwrap();
@@ -430,15 +437,15 @@ fn names(records: &[(RecordKey, Arc<Record>)]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn f8_of_what_others_decided_the_greater_version_stays_durably() {
+async fn f8_highest_learned_version_is_persisted() {
     let (store, registers, catalog) = open();
-    let of = |version, admin| {
+    let user_record = |version, admin| {
         let (generation, state, value) = (generation(1), RecordState::Live, user(1, admin));
         Arc::new(Record { generation, version, state, value })
     };
     let ana = key(Kind::User, "ana");
-    registers.homes.learn(vec![(ana.clone(), of(5, true))]).await.unwrap();
-    registers.homes.learn(vec![(ana.clone(), of(4, false))]).await.unwrap();
-    assert_eq!(catalog.get(&ana), Some(of(5, true)));
-    assert_eq!(reopen(store).1.get(&ana), Some(of(5, true)));
+    registers.client.learn(vec![(ana.clone(), user_record(5, true))]).await.unwrap();
+    registers.client.learn(vec![(ana.clone(), user_record(4, false))]).await.unwrap();
+    assert_eq!(catalog.get(&ana), Some(user_record(5, true)));
+    assert_eq!(reopen(store).1.get(&ana), Some(user_record(5, true)));
 }

@@ -3,74 +3,74 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use tertulia_base::limits;
-use tertulia_security::{DATAGRAM_SEAL_BYTES, DatagramSender};
+use tertulia_security::{DATAGRAM_OVERHEAD_BYTES, DatagramSender};
 
 /// Number of the message, number of the piece, how many pieces.
 const HEADER_BYTES: usize = 4 + 1 + 1;
 /// Bytes of a message in one piece.
-const PIECE_BYTES: usize = limits::DATAGRAM_BYTES_MAX - DATAGRAM_SEAL_BYTES - HEADER_BYTES;
+const FRAGMENT_BYTES: usize = limits::DATAGRAM_BYTES_MAX - DATAGRAM_OVERHEAD_BYTES - HEADER_BYTES;
 
 /// Cuts messages of one sender.
 #[derive(Default)]
-pub(super) struct Cutter {
-    next: u32,
+pub(super) struct Fragmenter {
+    next_id: u32,
 }
 
-impl Cutter {
+impl Fragmenter {
     /// The pieces of a message; none when it is too long for 255 of them.
-    pub(super) fn cut(&mut self, message: &[u8]) -> Vec<Vec<u8>> {
-        let pieces = message.len().div_ceil(PIECE_BYTES).max(1);
-        let Ok(count) = u8::try_from(pieces) else { return Vec::new() };
-        let number = self.next;
-        self.next = self.next.wrapping_add(1);
-        let piece = |at: u8| {
-            let from = usize::from(at) * PIECE_BYTES;
-            let part = &message[from..message.len().min(from + PIECE_BYTES)];
-            [&number.to_be_bytes()[..], &[at, count], part].concat()
+    pub(super) fn split(&mut self, message: &[u8]) -> Vec<Vec<u8>> {
+        let count = message.len().div_ceil(FRAGMENT_BYTES).max(1);
+        let Ok(count) = u8::try_from(count) else { return Vec::new() };
+        let message_id = self.next_id;
+        self.next_id = self.next_id.wrapping_add(1);
+        let fragment = |index: u8| {
+            let start = usize::from(index) * FRAGMENT_BYTES;
+            let payload = &message[start..message.len().min(start + FRAGMENT_BYTES)];
+            [&message_id.to_be_bytes()[..], &[index, count], payload].concat()
         };
-        (0..count).map(piece).collect()
+        (0..count).map(fragment).collect()
     }
 }
 
-type Name = (DatagramSender, u32);
+type MessageKey = (DatagramSender, u32);
 
 /// Puts messages of all senders together.
 #[derive(Default)]
-pub(super) struct Joiner {
-    partial: BTreeMap<Name, Vec<Option<Vec<u8>>>>,
+pub(super) struct Reassembler {
+    partial: BTreeMap<MessageKey, Vec<Option<Vec<u8>>>>,
     /// Those in `partial`, the oldest first; at most [`limits::PARTIAL_MESSAGES_MAX`].
-    order: VecDeque<Name>,
+    arrival_order: VecDeque<MessageKey>,
 }
 
-impl Joiner {
+impl Reassembler {
     /// The message that this piece completes.
-    pub(super) fn join(&mut self, sender: DatagramSender, piece: &[u8]) -> Option<Vec<u8>> {
-        let (header, part) = piece.split_first_chunk::<HEADER_BYTES>()?;
-        let [a, b, c, d, at, count] = *header;
-        if at >= count {
+    pub(super) fn push(&mut self, sender: DatagramSender, fragment: &[u8]) -> Option<Vec<u8>> {
+        let (header, payload) = fragment.split_first_chunk::<HEADER_BYTES>()?;
+        let [a, b, c, d, index, count] = *header;
+        if index >= count {
             return None;
         }
         if count == 1 {
-            return Some(part.to_vec());
+            return Some(payload.to_vec());
         }
-        let name = (sender, u32::from_be_bytes([a, b, c, d]));
-        if !self.partial.contains_key(&name) {
-            if self.order.len() >= limits::PARTIAL_MESSAGES_MAX
-                && let Some(oldest) = self.order.pop_front()
+        let key = (sender, u32::from_be_bytes([a, b, c, d]));
+        if !self.partial.contains_key(&key) {
+            if self.arrival_order.len() >= limits::PARTIAL_MESSAGES_MAX
+                && let Some(oldest) = self.arrival_order.pop_front()
             {
                 self.partial.remove(&oldest);
             }
-            self.order.push_back(name);
-            self.partial.insert(name, vec![None; usize::from(count)]);
+            self.arrival_order.push_back(key);
+            self.partial.insert(key, vec![None; usize::from(count)]);
         }
-        let parts = self.partial.get_mut(&name)?;
-        *parts.get_mut(usize::from(at))? = Some(part.to_vec());
-        if parts.len() != usize::from(count) || parts.iter().any(Option::is_none) {
+        let payloads = self.partial.get_mut(&key)?;
+        *payloads.get_mut(usize::from(index))? = Some(payload.to_vec());
+        if payloads.len() != usize::from(count) || payloads.iter().any(Option::is_none) {
             return None;
         }
-        self.order.retain(|other| *other != name);
-        let parts = self.partial.remove(&name)?;
-        Some(parts.into_iter().flatten().flatten().collect())
+        self.arrival_order.retain(|other| *other != key);
+        let payloads = self.partial.remove(&key)?;
+        Some(payloads.into_iter().flatten().flatten().collect())
     }
 }
 
@@ -78,54 +78,58 @@ impl Joiner {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use tertulia_base::ids::{Boot, NodeId};
+    use tertulia_base::ids::{Incarnation, NodeId};
 
-    const ONE: DatagramSender = DatagramSender { node: NodeId(1), boot: Boot(1), start: 1 };
-    const TWO: DatagramSender = DatagramSender { node: NodeId(2), boot: Boot(1), start: 1 };
+    const SENDER_1: DatagramSender =
+        DatagramSender { node: NodeId(1), incarnation: Incarnation(1), salt: 1 };
+    const SENDER_2: DatagramSender =
+        DatagramSender { node: NodeId(2), incarnation: Incarnation(1), salt: 1 };
 
-    fn message(bytes: usize) -> Vec<u8> {
-        (0..bytes).map(|at| u8::try_from(at % 251).unwrap()).collect()
+    fn message(len: usize) -> Vec<u8> {
+        (0..len).map(|i| u8::try_from(i % 251).unwrap()).collect()
     }
 
     #[test]
-    fn a_message_of_any_length_comes_together_in_any_order() {
-        let (mut cutter, mut joiner) = (Cutter::default(), Joiner::default());
-        for bytes in [0, 1, PIECE_BYTES, PIECE_BYTES + 1, 65_507] {
-            let mut pieces = cutter.cut(&message(bytes));
-            let fits = limits::DATAGRAM_BYTES_MAX - DATAGRAM_SEAL_BYTES;
-            assert!(pieces.iter().all(|piece| piece.len() <= fits));
-            pieces.reverse();
-            let last = pieces.pop().unwrap();
-            assert!(pieces.iter().all(|piece| joiner.join(ONE, piece).is_none()));
-            assert_eq!(joiner.join(ONE, &last), Some(message(bytes)));
-            assert!(joiner.partial.is_empty() && joiner.order.is_empty());
+    fn messages_reassemble_in_any_order() {
+        let (mut fragmenter, mut reassembler) = (Fragmenter::default(), Reassembler::default());
+        for len in [0, 1, FRAGMENT_BYTES, FRAGMENT_BYTES + 1, 65_507] {
+            let mut fragments = fragmenter.split(&message(len));
+            let max_bytes = limits::DATAGRAM_BYTES_MAX - DATAGRAM_OVERHEAD_BYTES;
+            assert!(fragments.iter().all(|fragment| fragment.len() <= max_bytes));
+            fragments.reverse();
+            let last = fragments.pop().unwrap();
+            assert!(
+                fragments.iter().all(|fragment| reassembler.push(SENDER_1, fragment).is_none())
+            );
+            assert_eq!(reassembler.push(SENDER_1, &last), Some(message(len)));
+            assert!(reassembler.partial.is_empty() && reassembler.arrival_order.is_empty());
         }
     }
 
     #[test]
-    fn pieces_of_two_senders_never_mix() {
-        let long = message(PIECE_BYTES + 5);
-        let pieces = Cutter::default().cut(&long);
-        let others = Cutter::default().cut(&vec![9; PIECE_BYTES + 5]);
-        let mut joiner = Joiner::default();
-        assert!(joiner.join(ONE, &pieces[0]).is_none());
-        assert!(joiner.join(TWO, &others[1]).is_none());
-        assert_eq!(joiner.join(ONE, &pieces[1]), Some(long));
+    fn fragments_of_different_senders_do_not_mix() {
+        let long_message = message(FRAGMENT_BYTES + 5);
+        let fragments = Fragmenter::default().split(&long_message);
+        let other_fragments = Fragmenter::default().split(&vec![9; FRAGMENT_BYTES + 5]);
+        let mut reassembler = Reassembler::default();
+        assert!(reassembler.push(SENDER_1, &fragments[0]).is_none());
+        assert!(reassembler.push(SENDER_2, &other_fragments[1]).is_none());
+        assert_eq!(reassembler.push(SENDER_1, &fragments[1]), Some(long_message));
     }
 
     #[test]
-    fn what_never_ends_is_given_up_and_nonsense_is_nothing() {
-        let (mut cutter, mut joiner) = (Cutter::default(), Joiner::default());
+    fn incomplete_and_malformed_messages_are_dropped() {
+        let (mut fragmenter, mut reassembler) = (Fragmenter::default(), Reassembler::default());
         for _ in 0..1_000 {
-            let pieces = cutter.cut(&message(PIECE_BYTES * 2));
-            assert!(joiner.join(ONE, &pieces[0]).is_none());
+            let fragments = fragmenter.split(&message(FRAGMENT_BYTES * 2));
+            assert!(reassembler.push(SENDER_1, &fragments[0]).is_none());
         }
-        assert_eq!(joiner.partial.len(), limits::PARTIAL_MESSAGES_MAX);
-        for nonsense in [&b""[..], &[0; 5], &[0, 0, 0, 1, 0, 0], &[0, 0, 0, 1, 2, 2]] {
-            assert!(joiner.join(TWO, nonsense).is_none());
+        assert_eq!(reassembler.partial.len(), limits::PARTIAL_MESSAGES_MAX);
+        for malformed in [&b""[..], &[0; 5], &[0, 0, 0, 1, 0, 0], &[0, 0, 0, 1, 2, 2]] {
+            assert!(reassembler.push(SENDER_2, malformed).is_none());
         }
         // A piece that counts otherwise than the first one did.
-        assert!(joiner.join(TWO, &[0, 0, 0, 1, 0, 3]).is_none());
-        assert!(joiner.join(TWO, &[0, 0, 0, 1, 1, 2]).is_none());
+        assert!(reassembler.push(SENDER_2, &[0, 0, 0, 1, 0, 3]).is_none());
+        assert!(reassembler.push(SENDER_2, &[0, 0, 0, 1, 1, 2]).is_none());
     }
 }

@@ -6,19 +6,19 @@ use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tertulia_base::env::{Net as _, SystemNet, SystemSpawn};
 use tertulia_base::rng::SystemRng;
-use tertulia_base::seams::{Net as _, SystemNet, SystemSpawn};
-use tertulia_base::sizes::pin;
+use tertulia_base::sizes::assert_size;
 use tertulia_security::{ClusterSecret, Keys};
 use tokio::task::AbortHandle;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Spawns tasks that a test can end.
 #[derive(Default)]
-struct Ending(std::sync::Mutex<Vec<AbortHandle>>);
+struct AbortableSpawn(std::sync::Mutex<Vec<AbortHandle>>);
 
-impl Spawn for Ending {
+impl Spawn for AbortableSpawn {
     fn task(&self, task: BoxFuture<'static, ()>) {
         self.0.lock().unwrap().push(tokio::spawn(task).abort_handle());
     }
@@ -30,130 +30,142 @@ impl Spawn for Ending {
     }
 }
 
-struct Started {
+struct TestNode {
     gossip: Membership,
-    tasks: Ending,
-    at: SocketAddr,
+    tasks: AbortableSpawn,
+    addr: SocketAddr,
     records: Arc<AtomicU64>,
 }
 
-impl Started {
-    fn end(&self) {
+impl TestNode {
+    fn stop(&self) {
         self.tasks.0.lock().unwrap().iter().for_each(AbortHandle::abort);
     }
 
-    async fn until(&self, met: impl FnMut(&Members) -> bool) -> Members {
+    async fn wait_for(&self, condition: impl FnMut(&Members) -> bool) -> Members {
         let mut members = self.gossip.members();
-        let found = tokio::time::timeout(PATIENCE, members.wait_for(met)).await;
-        found.expect("gossip gets there").unwrap().clone()
+        let result = tokio::time::timeout(TIMEOUT, members.wait_for(condition)).await;
+        result.expect("gossip gets there").unwrap().clone()
     }
 }
 
-async fn start(secret: &ClusterSecret, node: u64, boot: u64, seeds: &[SocketAddr]) -> Started {
+async fn start(
+    secret: &ClusterSecret,
+    node: u64,
+    incarnation: u64,
+    seeds: &[SocketAddr],
+) -> TestNode {
     let keys = Keys::derive(secret, "prod");
     let socket = SystemNet.bind_datagrams("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    let (at, node, boot) = (socket.local_addr(), NodeId(node), Boot(boot));
-    let me = Member {
-        boot,
-        rpc: Some(at),
+    let (addr, node, incarnation) = (socket.local_addr(), NodeId(node), Incarnation(incarnation));
+    let local = Member {
+        incarnation,
+        rpc: Some(addr),
         http: "localhost:7420".to_owned(),
         zone: Zone::parse("hall-1").ok(),
         version: "1.2.3".to_owned(),
         layout: Some(ViewId { version: 1, hash: 0xfeed }),
         records: None,
         replaces: None,
-        ailments: Ailments::default(),
+        health: Health::default(),
         is_alive: true,
     };
     let records = Arc::new(AtomicU64::new(node.0));
-    let parts = MembershipParts {
+    let deps = MembershipDeps {
         node,
-        me,
+        local,
         cluster_name: "prod".to_owned(),
         seeds: seeds.iter().map(ToString::to_string).collect(),
         socket,
-        sealer: DatagramSealer::new(&keys, node, boot, &SystemRng),
-        condition: Box::new({
+        cipher: DatagramCipher::new(&keys, node, incarnation, &SystemRng),
+        status: Box::new({
             let records = records.clone();
-            let (is_disk_full, damaged_streams) = (node.0 == 2, node.0);
-            let (streams_to_copy, seconds_ahead) = (7, -9);
-            let ailments = Ailments {
+            let (is_disk_full, corrupt_streams) = (node.0 == 2, node.0);
+            let (replicas_pending, clock_offset_seconds) = (7, -9);
+            let health = Health {
                 is_disk_full,
                 is_disk_low: true,
-                damaged_streams,
-                streams_to_copy,
-                seconds_ahead,
-                ..Ailments::default()
+                corrupt_streams,
+                replicas_pending,
+                clock_offset_seconds,
+                ..Health::default()
             };
-            move || (records.load(Ordering::SeqCst), ailments)
+            move || (records.load(Ordering::SeqCst), health)
         }),
     };
-    let tasks = Ending::default();
+    let tasks = AbortableSpawn::default();
     let gossip = Membership::default();
-    gossip.start(parts, &tasks).await.unwrap();
-    Started { gossip, tasks, at, records }
+    gossip.start(deps, &tasks).await.unwrap();
+    TestNode { gossip, tasks, addr, records }
 }
 
-fn alive(members: &Members, node: u64) -> bool {
+fn is_alive(members: &Members, node: u64) -> bool {
     members.get(&NodeId(node)).is_some_and(|member| member.is_alive)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_hear_of_each_other_and_a_node_started_again_is_the_same_one() {
+async fn nodes_discover_each_other_and_recognize_restarts() {
     let secret = ClusterSecret::generate(&SystemRng);
-    let one = start(&secret, 1, 1, &[]).await;
-    let two = start(&secret, 2, 1, &[one.at]).await;
-    let three = start(&secret, 3, 4, &[one.at]).await;
-    let known = two.until(|all| (1..=3).all(|node| alive(all, node))).await;
-    let third = &known[&NodeId(3)];
+    let node1 = start(&secret, 1, 1, &[]).await;
+    let node2 = start(&secret, 2, 1, &[node1.addr]).await;
+    let node3 = start(&secret, 3, 4, &[node1.addr]).await;
+    let members = node2.wait_for(|members| (1..=3).all(|node| is_alive(members, node))).await;
+    let third = &members[&NodeId(3)];
     let layout = Some(ViewId { version: 1, hash: 0xfeed });
-    assert_eq!((third.boot, third.rpc, third.layout), (Boot(4), Some(three.at), layout));
+    assert_eq!(
+        (third.incarnation, third.rpc, third.layout),
+        (Incarnation(4), Some(node3.addr), layout)
+    );
     assert_eq!(
         (third.zone.as_ref().map(Zone::as_str), third.http.as_str()),
         (Some("hall-1"), "localhost:7420")
     );
     assert_eq!(third.records, Some(3));
-    let ailing = Ailments {
+    let expected = Health {
         is_disk_low: true,
-        damaged_streams: 3,
-        streams_to_copy: 7,
-        seconds_ahead: -9,
-        ..Ailments::default()
+        corrupt_streams: 3,
+        replicas_pending: 7,
+        clock_offset_seconds: -9,
+        ..Health::default()
     };
-    assert_eq!(third.ailments, ailing);
-    three.records.store(u64::MAX - 1, Ordering::SeqCst);
-    two.until(|all| all[&NodeId(3)].records == Some(u64::MAX - 1)).await;
-    three.end();
-    let known = two.until(|all| !alive(all, 3)).await;
-    assert_eq!(known[&NodeId(3)].rpc, Some(three.at), "it is remembered");
-    let again = start(&secret, 3, 5, &[one.at]).await;
-    let known = two.until(|all| alive(all, 3)).await;
-    assert_eq!(known.len(), 3, "one node, whatever its starts");
-    assert_eq!((known[&NodeId(3)].boot, known[&NodeId(3)].rpc), (Boot(5), Some(again.at)));
-    assert!(!one.gossip.died().is_cancelled());
+    assert_eq!(third.health, expected);
+    node3.records.store(u64::MAX - 1, Ordering::SeqCst);
+    node2.wait_for(|members| members[&NodeId(3)].records == Some(u64::MAX - 1)).await;
+    node3.stop();
+    let members = node2.wait_for(|members| !is_alive(members, 3)).await;
+    assert_eq!(members[&NodeId(3)].rpc, Some(node3.addr), "it is remembered");
+    let restarted = start(&secret, 3, 5, &[node1.addr]).await;
+    let members = node2.wait_for(|members| is_alive(members, 3)).await;
+    assert_eq!(members.len(), 3, "one node, whatever its starts");
+    assert_eq!(
+        (members[&NodeId(3)].incarnation, members[&NodeId(3)].rpc),
+        (Incarnation(5), Some(restarted.addr))
+    );
+    assert!(!node1.gossip.failed().is_cancelled());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_another_secret_is_never_heard_of() {
-    let (ours, theirs) = (ClusterSecret::generate(&SystemRng), ClusterSecret::generate(&SystemRng));
-    let one = start(&ours, 1, 1, &[]).await;
-    let stranger = start(&theirs, 9, 1, &[one.at]).await;
+async fn node_with_different_secret_is_ignored() {
+    let (secret, other_secret) =
+        (ClusterSecret::generate(&SystemRng), ClusterSecret::generate(&SystemRng));
+    let node1 = start(&secret, 1, 1, &[]).await;
+    let outsider = start(&other_secret, 9, 1, &[node1.addr]).await;
     let noise = SystemNet.bind_datagrams("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    for bytes in [0, 1, 60, 1_200, 9_000] {
-        noise.send(&vec![1; bytes], one.at).await.unwrap();
+    for len in [0, 1, 60, 1_200, 9_000] {
+        noise.send(&vec![1; len], node1.addr).await.unwrap();
     }
-    let two = start(&ours, 2, 1, &[one.at, stranger.at]).await;
-    let known = one.until(|all| alive(all, 2)).await;
-    assert!(!known.contains_key(&NodeId(9)));
-    let known = two.until(|all| alive(all, 1)).await;
-    assert!(!known.contains_key(&NodeId(9)));
+    let node2 = start(&secret, 2, 1, &[node1.addr, outsider.addr]).await;
+    let members = node1.wait_for(|members| is_alive(members, 2)).await;
+    assert!(!members.contains_key(&NodeId(9)));
+    let members = node2.wait_for(|members| is_alive(members, 1)).await;
+    assert!(!members.contains_key(&NodeId(9)));
 }
 
 /// Each node keeps these facts about every other one, and sends changes twice a second.
 #[test]
-fn r38_what_is_told_of_a_node_is_small() {
-    let usual = Member {
-        boot: Boot(12),
+fn r38_gossip_state_is_small() {
+    let typical = Member {
+        incarnation: Incarnation(12),
         rpc: Some("192.168.100.101:7421".parse().unwrap()),
         http: "broker-1.example.com:7420".to_owned(),
         zone: Zone::parse("hall-1").ok(),
@@ -161,15 +173,15 @@ fn r38_what_is_told_of_a_node_is_small() {
         layout: Some(ViewId { version: 12, hash: u64::MAX }),
         records: Some(u64::MAX),
         replaces: None,
-        ailments: Ailments::default(),
+        health: Health::default(),
         is_alive: true,
     };
-    let told = facts(&usual);
-    let keys: Vec<&str> = told.iter().map(|(key, _)| key.as_str()).collect();
+    let entries = gossip_entries(&typical);
+    let keys: Vec<&str> = entries.iter().map(|(key, _)| key.as_str()).collect();
     assert_eq!(keys, ["rpc", "http", "zone", "version", "layout", "records", "ails"], "at most 16");
-    pin(
+    assert_size(
         "what is told of a node",
-        told.iter().map(|(key, value)| key.len() + value.len()).sum(),
+        entries.iter().map(|(key, value)| key.len() + value.len()).sum(),
         137,
     );
 }

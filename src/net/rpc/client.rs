@@ -1,7 +1,7 @@
 //! The calling end.
 
 use super::frame::FrameCodec;
-use super::{CallingNode, Class, Frame, RpcError, write_frames};
+use super::{Class, Frame, RpcClient, RpcError, write_frames};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -10,40 +10,40 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::limits;
-use tertulia_base::seams::{ByteStream, Spawn};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::codec::Framed;
 use tokio_util::sync::CancellationToken;
 
 /// Frames waiting to be written.
-const OUTBOX: usize = 256;
+const OUTBOX_CAPACITY: usize = 256;
 
 type Frames = Framed<Box<dyn ByteStream>, FrameCodec>;
 type ReplySender = oneshot::Sender<Result<Bytes, RpcError>>;
 
 /// What a connection is waiting for.
 #[derive(Default)]
-struct OpenCalls {
+struct InFlightCalls {
     calls: BTreeMap<u64, ReplySender>,
     /// Since when calls wait and nothing at all was read.
     silent_since: Option<Instant>,
 }
 
-impl OpenCalls {
+impl InFlightCalls {
     fn is_silent(&self) -> bool {
-        self.silent_since.is_some_and(|since| since.elapsed() >= limits::PEER_SILENCE_TIME)
+        self.silent_since.is_some_and(|since| since.elapsed() >= limits::PEER_UNRESPONSIVE_AFTER)
     }
 }
 
 /// `None` once the connection is gone: what still waits is lost.
 #[derive(Clone)]
-struct PendingCalls(Arc<Mutex<Option<OpenCalls>>>);
+struct PendingCalls(Arc<Mutex<Option<InFlightCalls>>>);
 
 impl PendingCalls {
-    fn with<T>(&self, look: impl FnOnce(&mut Option<OpenCalls>) -> T) -> T {
-        look(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with<T>(&self, f: impl FnOnce(&mut Option<InFlightCalls>) -> T) -> T {
+        f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -51,14 +51,14 @@ impl PendingCalls {
 pub struct PeerClient {
     class: Class,
     /// Bounds the repair calls under way; further ones wait for their turn.
-    turns: Semaphore,
+    permits: Semaphore,
     outbox: mpsc::Sender<Frame>,
     pending: PendingCalls,
-    next: AtomicU64,
+    next_id: AtomicU64,
     /// The far end's last beat.
-    heard_ms: Arc<AtomicU64>,
+    heartbeat_ms: Arc<AtomicU64>,
     /// Cancelled when the connection is gone; cancelling it ends the connection.
-    gone: CancellationToken,
+    closed: CancellationToken,
 }
 
 /// Takes the call off the list when its caller goes away, and tells the far end.
@@ -69,8 +69,9 @@ struct CallGuard<'a> {
 
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        let waited = |w: &mut Option<OpenCalls>| w.as_mut()?.calls.remove(&self.id);
-        if self.client.pending.with(waited).is_some() {
+        let remove_call =
+            |state: &mut Option<InFlightCalls>| state.as_mut()?.calls.remove(&self.id);
+        if self.client.pending.with(remove_call).is_some() {
             let _ = self.client.outbox.try_send(Frame::Cancel { id: self.id });
         }
     }
@@ -79,13 +80,13 @@ impl Drop for CallGuard<'_> {
 /// Ends the connection with the task that has this, however it ends.
 struct ConnectionGuard {
     pending: PendingCalls,
-    gone: CancellationToken,
+    closed: CancellationToken,
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.pending.with(Option::take);
-        self.gone.cancel();
+        self.closed.cancel();
     }
 }
 
@@ -94,33 +95,34 @@ impl PeerClient {
     #[must_use]
     pub fn new(stream: Box<dyn ByteStream>, class: Class, spawn: &dyn Spawn) -> Self {
         let (sink, frames) = Framed::new(stream, FrameCodec::new()).split();
-        let (outbox, inbox) = mpsc::channel::<Frame>(OUTBOX);
-        let pending = PendingCalls(Arc::new(Mutex::new(Some(OpenCalls::default()))));
-        let gone = CancellationToken::new();
-        let ends = || ConnectionGuard { pending: pending.clone(), gone: gone.clone() };
-        spawn.task(Box::pin(write(sink, inbox, ends())));
-        let heard_ms = Arc::new(AtomicU64::new(0));
-        let beats = Beats { heard_ms: heard_ms.clone(), outbox: outbox.downgrade() };
-        spawn.task(Box::pin(read(frames, beats, ends())));
-        let turns = Semaphore::new(class.calls_max());
-        Self { class, turns, outbox, pending, next: AtomicU64::new(0), heard_ms, gone }
+        let (outbox, outbox_rx) = mpsc::channel::<Frame>(OUTBOX_CAPACITY);
+        let pending = PendingCalls(Arc::new(Mutex::new(Some(InFlightCalls::default()))));
+        let closed = CancellationToken::new();
+        let guard = || ConnectionGuard { pending: pending.clone(), closed: closed.clone() };
+        spawn.task(Box::pin(write_loop(sink, outbox_rx, guard())));
+        let heartbeat_ms = Arc::new(AtomicU64::new(0));
+        let heartbeats =
+            HeartbeatEcho { heartbeat_ms: heartbeat_ms.clone(), outbox: outbox.downgrade() };
+        spawn.task(Box::pin(read_loop(frames, heartbeats, guard())));
+        let permits = Semaphore::new(class.calls_max());
+        Self { class, permits, outbox, pending, next_id: AtomicU64::new(0), heartbeat_ms, closed }
     }
 
     /// Whether calls can still be made.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        !self.gone.is_cancelled()
+        !self.closed.is_cancelled()
     }
 
     /// Returns when the connection is gone.
     pub async fn closed(&self) {
-        self.gone.cancelled().await;
+        self.closed.cancelled().await;
     }
 
-    /// Whether calls wait and nothing at all was read for [`limits::PEER_SILENCE_TIME`].
+    /// Whether calls wait and nothing at all was read for [`limits::PEER_UNRESPONSIVE_AFTER`].
     #[must_use]
     pub fn is_silent(&self) -> bool {
-        self.pending.with(|waiting| waiting.as_ref().is_none_or(OpenCalls::is_silent))
+        self.pending.with(|state| state.as_ref().is_none_or(InFlightCalls::is_silent))
     }
 
     /// Calls the far end.
@@ -133,53 +135,55 @@ impl PeerClient {
         body: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, RpcError> {
-        let ends = Instant::now() + deadline;
+        let expires_at = Instant::now() + deadline;
         // Many receivers may cause comparisons at once: their calls wait here instead of failing.
-        let _turn = match self.class {
-            Class::Repair => match tokio::time::timeout_at(ends, self.turns.acquire()).await {
-                Ok(Ok(turn)) => Some(turn),
-                _ => return Err(RpcError::NotSent),
-            },
+        let _permit = match self.class {
+            Class::Repair => {
+                match tokio::time::timeout_at(expires_at, self.permits.acquire()).await {
+                    Ok(Ok(permit)) => Some(permit),
+                    _ => return Err(RpcError::NotSent),
+                }
+            }
             Class::Control | Class::Data => None,
         };
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let (answer, answered) = oneshot::channel();
-        self.pending.with(|waiting| {
-            let waiting = waiting.as_mut().ok_or(RpcError::NotSent)?;
-            if waiting.calls.len() >= self.class.calls_max() {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (result, reply_rx) = oneshot::channel();
+        self.pending.with(|state| {
+            let state = state.as_mut().ok_or(RpcError::NotSent)?;
+            if state.calls.len() >= self.class.calls_max() {
                 return Err(RpcError::NotSent);
             }
-            waiting.calls.insert(id, answer);
-            waiting.silent_since.get_or_insert_with(Instant::now);
+            state.calls.insert(id, result);
+            state.silent_since.get_or_insert_with(Instant::now);
             Ok(())
         })?;
-        let _waits = CallGuard { id, client: self };
+        let _guard = CallGuard { id, client: self };
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
         // Read before the call waits for the outbox, so that its age is never underrated [R54].
-        let heard_ms = self.heard_ms.load(Ordering::Relaxed);
-        let frame = Frame::Call { id, kind, deadline_ms, heard_ms, body };
+        let heartbeat_ms = self.heartbeat_ms.load(Ordering::Relaxed);
+        let frame = Frame::Call { id, kind, deadline_ms, heartbeat_ms, body };
         // A call that found no place in the outbox has certainly not left.
-        match tokio::time::timeout_at(ends, self.outbox.reserve()).await {
-            Ok(Ok(place)) => place.send(frame),
+        match tokio::time::timeout_at(expires_at, self.outbox.reserve()).await {
+            Ok(Ok(slot)) => slot.send(frame),
             Ok(Err(_)) => return Err(RpcError::NotSent),
             Err(_) => {
-                self.end_if_silent();
+                self.close_if_silent();
                 return Err(RpcError::NotSent);
             }
         }
-        match tokio::time::timeout_at(ends, answered).await {
-            Ok(answer) => answer.unwrap_or(Err(RpcError::Lost)),
+        match tokio::time::timeout_at(expires_at, reply_rx).await {
+            Ok(result) => result.unwrap_or(Err(RpcError::Lost)),
             Err(_) => {
-                self.end_if_silent();
+                self.close_if_silent();
                 Err(RpcError::Lost)
             }
         }
     }
 
     /// Drops the connection to a far end that went silent, by a partition or a power cut.
-    fn end_if_silent(&self) {
+    fn close_if_silent(&self) {
         if self.is_silent() {
-            self.gone.cancel();
+            self.closed.cancel();
             self.pending.with(Option::take);
         }
     }
@@ -187,11 +191,11 @@ impl PeerClient {
 
 impl Drop for PeerClient {
     fn drop(&mut self) {
-        self.gone.cancel();
+        self.closed.cancel();
     }
 }
 
-impl CallingNode for PeerClient {
+impl RpcClient for PeerClient {
     fn call(
         &self,
         _class: Class,
@@ -207,60 +211,64 @@ impl CallingNode for PeerClient {
     }
 }
 
-async fn write(
+async fn write_loop(
     sink: SplitSink<Frames, Frame>,
-    inbox: mpsc::Receiver<Frame>,
-    ends: ConnectionGuard,
+    outbox_rx: mpsc::Receiver<Frame>,
+    guard: ConnectionGuard,
 ) {
     tokio::select! {
-        () = write_frames(sink, inbox) => {}
-        () = ends.gone.cancelled() => {}
+        () = write_frames(sink, outbox_rx) => {}
+        () = guard.closed.cancelled() => {}
     }
 }
 
 /// Receives beats, and sends them back.
-struct Beats {
-    heard_ms: Arc<AtomicU64>,
+struct HeartbeatEcho {
+    heartbeat_ms: Arc<AtomicU64>,
     /// Weak: the reading task alone does not keep the connection.
     outbox: mpsc::WeakSender<Frame>,
 }
 
-impl Beats {
-    fn hear(&self, at_ms: u64) {
-        self.heard_ms.fetch_max(at_ms, Ordering::Relaxed);
+impl HeartbeatEcho {
+    fn receive(&self, at_ms: u64) {
+        self.heartbeat_ms.fetch_max(at_ms, Ordering::Relaxed);
         if let Some(outbox) = self.outbox.upgrade() {
             // With a full outbox other frames show that this end is alive.
-            let _ = outbox.try_send(Frame::Beat { at_ms });
+            let _ = outbox.try_send(Frame::Heartbeat { at_ms });
         }
     }
 }
 
-async fn read(mut frames: SplitStream<Frames>, beats: Beats, ends: ConnectionGuard) {
-    let reading = async {
-        let quiet = limits::PEER_QUIET_TIME;
-        while let Ok(Some(Ok(frame))) = tokio::time::timeout(quiet, frames.next()).await {
-            let answer = match frame {
-                Frame::Answer { id, body } => Some((id, body)),
-                Frame::Beat { at_ms } => {
-                    beats.hear(at_ms);
+async fn read_loop(
+    mut frames: SplitStream<Frames>,
+    heartbeats: HeartbeatEcho,
+    guard: ConnectionGuard,
+) {
+    let receive_frames = async {
+        let idle_timeout = limits::PEER_IDLE_TIMEOUT;
+        while let Ok(Some(Ok(frame))) = tokio::time::timeout(idle_timeout, frames.next()).await {
+            let response = match frame {
+                Frame::Response { id, body } => Some((id, body)),
+                Frame::Heartbeat { at_ms } => {
+                    heartbeats.receive(at_ms);
                     None
                 }
                 _ => return,
             };
-            let waits = ends.pending.with(|waiting| {
-                let waiting = waiting.as_mut()?;
-                let waits = answer.as_ref().and_then(|(id, _)| waiting.calls.remove(id));
-                let asked = !waiting.calls.is_empty();
-                waiting.silent_since = asked.then(Instant::now);
-                waits
+            let reply_tx = guard.pending.with(|state| {
+                let state = state.as_mut()?;
+                let reply_tx = response.as_ref().and_then(|(id, _)| state.calls.remove(id));
+                let has_pending = !state.calls.is_empty();
+                state.silent_since = has_pending.then(Instant::now);
+                reply_tx
             });
-            if let (Some(waits), Some((_, body))) = (waits, answer) {
-                let _ = waits.send(body.map_err(RpcError::from));
+            if let (Some(reply_tx), Some((_, body))) = (reply_tx, response) {
+                let _ = reply_tx.send(body.map_err(RpcError::from));
             }
         }
     };
     tokio::select! {
-        () = reading => {}
-        () = ends.gone.cancelled() => {}
+        () = receive_frames => {}
+        () = guard.closed.cancelled() => {}
     }
 }

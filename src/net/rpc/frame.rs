@@ -7,7 +7,7 @@ use tertulia_base::limits::FRAME_BYTES_MAX;
 use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
 
 /// Bytes of a frame beside its body, at most: its numbers at their longest.
-const HEAD_BYTES: usize = 48;
+const HEADER_BYTES_MAX: usize = 48;
 
 /// One frame. Only appended to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub enum Frame<Body = Bytes> {
         /// How long its caller waits, in ms.
         deadline_ms: u32,
         /// The last beat that was heard before this left; 0: none.
-        heard_ms: u64,
+        heartbeat_ms: u64,
         /// What the handler gets.
         body: Body,
     },
@@ -31,15 +31,15 @@ pub enum Frame<Body = Bytes> {
         id: u64,
     },
     /// The answer.
-    Answer {
+    Response {
         /// The call.
         id: u64,
         /// What the handler answered.
-        body: Result<Body, CallRefusal>,
+        body: Result<Body, CallRejection>,
     },
     /// How long the answering end has served this connection, by its own clock; the caller sends
     /// it back.
-    Beat {
+    Heartbeat {
         /// In ms.
         at_ms: u64,
     },
@@ -48,11 +48,13 @@ pub enum Frame<Body = Bytes> {
 impl Frame {
     /// Appends the frame's bytes, without the length before them.
     pub fn encode(&self, out: &mut BytesMut) {
-        let body = match self {
-            Self::Call { body, .. } | Self::Answer { body: Ok(body), .. } => body.len(),
-            Self::Answer { body: Err(_), .. } | Self::Cancel { .. } | Self::Beat { .. } => 0,
+        let body_len = match self {
+            Self::Call { body: body_len, .. } | Self::Response { body: Ok(body_len), .. } => {
+                body_len.len()
+            }
+            Self::Response { body: Err(_), .. } | Self::Cancel { .. } | Self::Heartbeat { .. } => 0,
         };
-        out.reserve(body + HEAD_BYTES);
+        out.reserve(body_len + HEADER_BYTES_MAX);
         postcard::to_io(self, out.writer())
             .expect("a frame has a known length, and the buffer grows");
     }
@@ -60,14 +62,14 @@ impl Frame {
     /// The frame that these bytes are; `None` when they are none. Its body is a part of them, not a copy.
     #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        let part = |body| bytes.slice_ref(body);
+        let slice = |body| bytes.slice_ref(body);
         Some(match postcard::from_bytes::<Frame<&[u8]>>(bytes).ok()? {
-            Frame::Call { id, kind, deadline_ms, heard_ms, body } => {
-                Self::Call { id, kind, deadline_ms, heard_ms, body: part(body) }
+            Frame::Call { id, kind, deadline_ms, heartbeat_ms, body } => {
+                Self::Call { id, kind, deadline_ms, heartbeat_ms, body: slice(body) }
             }
             Frame::Cancel { id } => Self::Cancel { id },
-            Frame::Answer { id, body } => Self::Answer { id, body: body.map(part) },
-            Frame::Beat { at_ms } => Self::Beat { at_ms },
+            Frame::Response { id, body } => Self::Response { id, body: body.map(slice) },
+            Frame::Heartbeat { at_ms } => Self::Heartbeat { at_ms },
         })
     }
 }
@@ -87,14 +89,14 @@ impl Encoder<Frame> for FrameCodec {
     fn encode(&mut self, frame: Frame, out: &mut BytesMut) -> io::Result<()> {
         let start = out.len();
         out.put_u32(0);
-        let head_end = out.len();
+        let header_end = out.len();
         frame.encode(out);
-        let len = out.len() - head_end;
+        let len = out.len() - header_end;
         if len > FRAME_BYTES_MAX {
             out.truncate(start);
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        out[start..head_end].copy_from_slice(&(len as u32).to_be_bytes());
+        out[start..header_end].copy_from_slice(&(len as u32).to_be_bytes());
         Ok(())
     }
 }
@@ -111,7 +113,7 @@ impl Decoder for FrameCodec {
 
 /// Why the far end did not answer a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum CallRefusal {
+pub enum CallRejection {
     /// It has too many calls under way; nothing was done.
     #[error("the far end is overloaded")]
     Overloaded,
@@ -132,16 +134,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_bytes_of_the_frames() {
+    fn frames_match_golden_bytes() {
         let call = Frame::Call {
             id: 1,
             kind: 2,
             deadline_ms: 3,
-            heard_ms: 4,
+            heartbeat_ms: 4,
             body: Bytes::from_static(b"ab"),
         };
-        let answer = Frame::Answer { id: 1, body: Err(CallRefusal::Failed) };
-        let frames = [call, Frame::Cancel { id: 1 }, answer, Frame::Beat { at_ms: 5 }];
+        let response = Frame::Response { id: 1, body: Err(CallRejection::Failed) };
+        let frames = [call, Frame::Cancel { id: 1 }, response, Frame::Heartbeat { at_ms: 5 }];
         let (mut codec, mut bytes) = (FrameCodec::new(), BytesMut::new());
         for frame in &frames {
             codec.encode(frame.clone(), &mut bytes).unwrap();
@@ -159,8 +161,8 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_the_far_end_would_refuse_is_not_written() {
-        let frame = Frame::Answer { id: 1, body: Ok(vec![0; FRAME_BYTES_MAX].into()) };
+    fn oversized_frame_is_not_written() {
+        let frame = Frame::Response { id: 1, body: Ok(vec![0; FRAME_BYTES_MAX].into()) };
         let mut bytes = BytesMut::from(&b"earlier frames"[..]);
         assert!(FrameCodec::new().encode(frame, &mut bytes).is_err());
         assert_eq!(&bytes[..], b"earlier frames");

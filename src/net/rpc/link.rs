@@ -1,23 +1,23 @@
 //! A link to one other node: a connection per class of calls, made on the first call and made again
 //! whenever it breaks, for as long as the node's address is known.
 
-use super::dialing::{Dial, Whereabouts};
-use super::{CallingNode, Class, PeerClient, RpcError};
+use super::dialer::{Dial, PeerAddress};
+use super::{Class, PeerClient, RpcClient, RpcError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use metrics::Counter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tertulia_base::env::{Rng, Spawn};
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
-use tertulia_base::seams::{Rng, Spawn};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// What a link is made of.
 #[derive(Clone)]
-pub struct LinkParts {
+pub struct LinkDeps {
     /// The far end.
     pub node: NodeId,
     /// Reaches it.
@@ -30,23 +30,25 @@ pub struct LinkParts {
 
 /// A link to one other node.
 pub struct PeerLink {
-    lines: [Arc<ClassConnection>; Class::ALL.len()],
+    connections: [Arc<ClassConnection>; Class::ALL.len()],
 }
 
 impl PeerLink {
     /// A link; it connects when it is called.
     #[must_use]
-    pub fn new(parts: &LinkParts) -> Arc<Self> {
-        Arc::new(Self { lines: Class::ALL.map(|class| ClassConnection::new(parts.clone(), class)) })
+    pub fn new(deps: &LinkDeps) -> Arc<Self> {
+        Arc::new(Self {
+            connections: Class::ALL.map(|class| ClassConnection::new(deps.clone(), class)),
+        })
     }
 
-    fn line(&self, class: Class) -> &Arc<ClassConnection> {
-        let at = Class::ALL.iter().position(|c| *c == class);
-        &self.lines[at.expect("every class is in the list of all")]
+    fn connection(&self, class: Class) -> &Arc<ClassConnection> {
+        let index = Class::ALL.iter().position(|c| *c == class);
+        &self.connections[index.expect("every class is in the list of all")]
     }
 }
 
-impl CallingNode for PeerLink {
+impl RpcClient for PeerLink {
     fn call(
         &self,
         class: Class,
@@ -54,83 +56,83 @@ impl CallingNode for PeerLink {
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Bytes, RpcError>> {
-        Box::pin(self.line(class).call(kind, body, deadline))
+        Box::pin(self.connection(class).call(kind, body, deadline))
     }
 
     /// Also true for a node that was never called.
     fn is_up(&self) -> bool {
-        self.lines.iter().all(|line| line.is_up())
+        self.connections.iter().all(|connection| connection.is_up())
     }
 }
 
 /// The state of a line.
 #[derive(Clone)]
 enum LinkState {
-    /// An attempt is under way. `again`: the last one failed; else nothing bad is known yet.
-    Dialing { again: bool },
+    /// An attempt is under way. `is_retry`: the last one failed; else nothing bad is known yet.
+    Dialing { is_retry: bool },
     /// Calls can be made.
     Up(Arc<PeerClient>),
     /// The last attempt, at this address, failed. The next one is not made before this time, unless the
     /// node moves or is started again.
-    Down(Instant, Option<Whereabouts>),
+    Down(Instant, Option<PeerAddress>),
     /// This node stops.
-    Over,
+    Stopped,
 }
 
 /// The connection of one class.
 struct ClassConnection {
-    parts: LinkParts,
+    deps: LinkDeps,
     class: Class,
-    begun: AtomicBool,
+    is_started: AtomicBool,
     /// Looked up once: finding a metric by name costs as much as a frame.
     calls: Counter,
     bytes: Counter,
-    /// Written by [`ClassConnection::keep`] alone.
+    /// Written by [`ClassConnection::reconnect_loop`] alone.
     state: watch::Sender<LinkState>,
 }
 
 /// Resets the line when the task that keeps it ends.
-struct Keeps {
-    line: Arc<ClassConnection>,
+struct ReconnectTask {
+    connection: Arc<ClassConnection>,
     /// The far node has no address any more; else this node stops.
-    is_gone: bool,
+    is_peer_removed: bool,
 }
 
-impl Keeps {
+impl ReconnectTask {
     async fn run(mut self) {
-        self.line.keep().await;
-        self.is_gone = true;
+        self.connection.reconnect_loop().await;
+        self.is_peer_removed = true;
     }
 }
 
-impl Drop for Keeps {
+impl Drop for ReconnectTask {
     fn drop(&mut self) {
-        if self.is_gone {
+        if self.is_peer_removed {
             // As if the node had never been called. The state goes first, or it would overwrite that of a
             // new task.
-            self.line.state.send_replace(LinkState::Dialing { again: false });
-            self.line.begun.store(false, Ordering::Release);
+            self.connection.state.send_replace(LinkState::Dialing { is_retry: false });
+            self.connection.is_started.store(false, Ordering::Release);
         } else {
             // Calls must not wait for this line any more.
-            self.line.state.send_replace(LinkState::Over);
+            self.connection.state.send_replace(LinkState::Stopped);
         }
     }
 }
 
 impl ClassConnection {
-    fn new(parts: LinkParts, class: Class) -> Arc<Self> {
-        let (state, _) = watch::channel(LinkState::Dialing { again: false });
+    fn new(deps: LinkDeps, class: Class) -> Arc<Self> {
+        let (state, _) = watch::channel(LinkState::Dialing { is_retry: false });
         let name = class.name();
         let calls = metrics::counter!("tertulia_peer_calls_total", "class" => name);
         let bytes = metrics::counter!("tertulia_peer_bytes_total", "class" => name);
-        Arc::new(Self { parts, class, begun: AtomicBool::new(false), calls, bytes, state })
+        Arc::new(Self { deps, class, is_started: AtomicBool::new(false), calls, bytes, state })
     }
 
     fn is_up(&self) -> bool {
         match &*self.state.borrow() {
-            LinkState::Dialing { again } => !again,
-            LinkState::Up(client) => CallingNode::is_up(&**client),
-            LinkState::Down(..) | LinkState::Over => false,
+            LinkState::Dialing { is_retry } => !is_retry,
+            LinkState::Up(client) => RpcClient::is_up(&**client),
+            LinkState::Down(..) | LinkState::Stopped => false,
         }
     }
 
@@ -140,24 +142,24 @@ impl ClassConnection {
         body: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, RpcError> {
-        if !self.begun.swap(true, Ordering::Acquire) {
-            let keeps = Keeps { line: self.clone(), is_gone: false };
-            self.parts.spawn.task(Box::pin(keeps.run()));
+        if !self.is_started.swap(true, Ordering::Acquire) {
+            let task = ReconnectTask { connection: self.clone(), is_peer_removed: false };
+            self.deps.spawn.task(Box::pin(task.run()));
         }
         let now = Instant::now();
-        let ends = now + deadline;
-        let patience = ends.min(now + limits::PEER_WAIT_TIME);
+        let expires_at = now + deadline;
+        let connect_by = expires_at.min(now + limits::PEER_WAIT_TIMEOUT);
         loop {
-            let client = self.client(patience).await.ok_or(RpcError::NotSent)?;
-            let left = ends.saturating_duration_since(Instant::now());
-            match client.call(kind, body.clone(), left).await {
+            let client = self.client(connect_by).await.ok_or(RpcError::NotSent)?;
+            let remaining = expires_at.saturating_duration_since(Instant::now());
+            match client.call(kind, body.clone(), remaining).await {
                 // The connection broke just now: a new one is made soon.
-                Err(RpcError::NotSent) if !client.is_open() && Instant::now() < patience => {}
-                answer => {
-                    let answered = answer.as_ref().map_or(0, Bytes::len);
+                Err(RpcError::NotSent) if !client.is_open() && Instant::now() < connect_by => {}
+                result => {
+                    let response_bytes = result.as_ref().map_or(0, Bytes::len);
                     self.calls.increment(1);
-                    self.bytes.increment((body.len() + answered) as u64);
-                    return answer;
+                    self.bytes.increment((body.len() + response_bytes) as u64);
+                    return result;
                 }
             }
         }
@@ -166,93 +168,95 @@ impl ClassConnection {
     /// The connection, if there is one until then.
     async fn client(&self, until: Instant) -> Option<Arc<PeerClient>> {
         let mut state = self.state.subscribe();
-        let settled = state.wait_for(|state| match state {
+        let ready = state.wait_for(|state| match state {
             LinkState::Dialing { .. } => false,
             LinkState::Up(client) => client.is_open(),
             // Not worth waiting for, unless there is news that the line's keeper has not seen yet.
-            LinkState::Down(next, tried) => *next >= until && self.address() == *tried,
-            LinkState::Over => true,
+            LinkState::Down(retry_at, last_address) => {
+                *retry_at >= until && self.address() == *last_address
+            }
+            LinkState::Stopped => true,
         });
-        match &*tokio::time::timeout_at(until, settled).await.ok()?.ok()? {
+        match &*tokio::time::timeout_at(until, ready).await.ok()?.ok()? {
             LinkState::Up(client) => Some(client.clone()),
-            LinkState::Dialing { .. } | LinkState::Down(..) | LinkState::Over => None,
+            LinkState::Dialing { .. } | LinkState::Down(..) | LinkState::Stopped => None,
         }
     }
 
     /// Keeps the line up: one attempt at a time, with a growing back-off. Returns once the node's address
     /// is withdrawn. If the node comes back, the next call starts this anew.
-    async fn keep(&self) {
-        let node = self.parts.node;
-        let mut pause = limits::PEER_PAUSE_MIN;
+    async fn reconnect_loop(&self) {
+        let node = self.deps.node;
+        let mut back_off = limits::PEER_BACKOFF_MIN;
         // The last error that was logged: each is logged once, not at every attempt.
-        let mut said = None;
-        let mut tried = None;
+        let mut last_error = None;
+        let mut last_address = None;
         loop {
             // Read before the attempt: an address that changes meanwhile is tried at once.
-            let before = std::mem::replace(&mut tried, self.address());
-            if before.is_some() && tried.is_none() {
+            let previous = std::mem::replace(&mut last_address, self.address());
+            if previous.is_some() && last_address.is_none() {
                 return;
             }
-            match self.parts.dial.dial(node, self.class).await {
+            match self.deps.dial.dial(node, self.class).await {
                 Ok(client) => {
-                    said = None;
-                    let began = Instant::now();
+                    last_error = None;
+                    let connected_at = Instant::now();
                     let client = Arc::new(client);
                     self.state.send_replace(LinkState::Up(client.clone()));
                     client.closed().await;
                     metrics::counter!("tertulia_peer_lost_total").increment(1);
                     tracing::info!(%node, class = ?self.class, "the connection is gone");
-                    if began.elapsed() >= limits::PEER_PAUSE_MAX {
-                        pause = limits::PEER_PAUSE_MIN;
-                        self.state.send_replace(LinkState::Dialing { again: false });
+                    if connected_at.elapsed() >= limits::PEER_BACKOFF_MAX {
+                        back_off = limits::PEER_BACKOFF_MIN;
+                        self.state.send_replace(LinkState::Dialing { is_retry: false });
                         continue;
                     }
                 }
                 Err(error) => {
-                    let why = error.to_string();
-                    if said.as_ref() != Some(&why) {
+                    let reason = error.to_string();
+                    if last_error.as_ref() != Some(&reason) {
                         // One warning for a node, and not one for each of its connections.
                         if self.class == Class::Control {
-                            tracing::warn!(%node, error = why, "not connected");
+                            tracing::warn!(%node, error = reason, "not connected");
                         } else {
-                            tracing::debug!(%node, class = ?self.class, error = why, "not connected");
+                            tracing::debug!(%node, class = ?self.class, error = reason, "not connected");
                         }
-                        said = Some(why);
+                        last_error = Some(reason);
                     }
                 }
             }
-            self.pause(pause, tried).await;
+            self.back_off(back_off, last_address).await;
             // A node that was just started may not listen yet, so it is tried again soon.
-            pause = match self.address() == tried {
-                true => (pause * 2).min(limits::PEER_PAUSE_MAX),
-                false => limits::PEER_PAUSE_MIN,
+            back_off = match self.address() == last_address {
+                true => (back_off * 2).min(limits::PEER_BACKOFF_MAX),
+                false => limits::PEER_BACKOFF_MIN,
             };
         }
     }
 
     /// The node's address and last start, if they are known.
-    fn address(&self) -> Option<Whereabouts> {
-        self.parts.dial.addresses().borrow().get(&self.parts.node).copied()
+    fn address(&self) -> Option<PeerAddress> {
+        self.deps.dial.addresses().borrow().get(&self.deps.node).copied()
     }
 
     /// Waits for the back-off, or until the node has another address or is started again.
-    async fn pause(&self, pause: Duration, tried: Option<Whereabouts>) {
-        let half = pause / 2;
-        let by_chance =
-            (*self.parts.rng).u64() % u64::try_from(half.as_millis()).unwrap_or(1).max(1);
-        let next = Instant::now() + half + Duration::from_millis(by_chance);
-        let node = self.parts.node;
-        let mut addresses = self.parts.dial.addresses();
-        self.state.send_replace(LinkState::Down(next, tried));
-        let moved = addresses.wait_for(|all| all.get(&node).copied() != tried);
-        let moved = async {
-            if moved.await.is_err() {
+    async fn back_off(&self, back_off: Duration, last_address: Option<PeerAddress>) {
+        let half = back_off / 2;
+        let jitter_ms =
+            (*self.deps.rng).u64() % u64::try_from(half.as_millis()).unwrap_or(1).max(1);
+        let retry_at = Instant::now() + half + Duration::from_millis(jitter_ms);
+        let node = self.deps.node;
+        let mut addresses = self.deps.dial.addresses();
+        self.state.send_replace(LinkState::Down(retry_at, last_address));
+        let changed = addresses.wait_for(|addresses| addresses.get(&node).copied() != last_address);
+        let changed = async {
+            if changed.await.is_err() {
                 // No addresses are published any more.
                 std::future::pending::<()>().await;
             }
         };
-        let _ = tokio::time::timeout_at(next, moved).await;
-        self.state.send_replace(LinkState::Dialing { again: true });
+        let _ = tokio::time::timeout_at(retry_at, changed).await;
+        self.state.send_replace(LinkState::Dialing { is_retry: true });
     }
 }
 

@@ -7,76 +7,81 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
-use tertulia_base::ids::Boot;
+use tertulia_base::env::SystemSpawn;
+use tertulia_base::ids::Incarnation;
 use tertulia_base::rng::SystemRng;
-use tertulia_base::seams::SystemSpawn;
 use tokio::io::{DuplexStream, duplex};
 
 /// What the far end does with incoming connections.
 #[derive(Clone, Copy, PartialEq)]
-enum Far {
-    Refuses,
-    Answers,
+enum PeerBehavior {
+    Refusing,
+    Responsive,
     /// Accepts connections and calls, and answers nothing.
     Silent,
     /// Does not even complete the handshake, like a stopped process.
-    Hangs,
+    Hanging,
 }
 
-struct Fake {
-    far: Mutex<Far>,
+struct FakeDialer {
+    behavior: Mutex<PeerBehavior>,
     dials: AtomicUsize,
-    at_once: AtomicUsize,
+    concurrent_dials: AtomicUsize,
     /// Silent connections, kept open.
-    kept: Mutex<Vec<DuplexStream>>,
-    addresses: watch::Sender<BTreeMap<NodeId, Whereabouts>>,
+    silent_streams: Mutex<Vec<DuplexStream>>,
+    addresses: watch::Sender<BTreeMap<NodeId, PeerAddress>>,
 }
 
-impl Fake {
-    fn new(far: Far) -> Arc<Self> {
+impl FakeDialer {
+    fn new(behavior: PeerBehavior) -> Arc<Self> {
         Arc::new(Self {
-            far: Mutex::new(far),
+            behavior: Mutex::new(behavior),
             dials: AtomicUsize::new(0),
-            at_once: AtomicUsize::new(0),
-            kept: Mutex::default(),
+            concurrent_dials: AtomicUsize::new(0),
+            silent_streams: Mutex::default(),
             addresses: watch::channel(BTreeMap::new()).0,
         })
     }
 }
 
-impl Dial for Fake {
+impl Dial for FakeDialer {
     fn dial(&self, _node: NodeId, class: Class) -> BoxFuture<'_, Result<PeerClient, DialError>> {
         Box::pin(async move {
             self.dials.fetch_add(1, Ordering::SeqCst);
-            assert_eq!(self.at_once.fetch_add(1, Ordering::SeqCst), 0, "one attempt at a time");
+            assert_eq!(
+                self.concurrent_dials.fetch_add(1, Ordering::SeqCst),
+                0,
+                "one attempt at a time"
+            );
             tokio::task::yield_now().await;
-            self.at_once.fetch_sub(1, Ordering::SeqCst);
-            let far = *self.far.lock().unwrap();
-            let (here, there) = duplex(1 << 16);
-            match far {
-                Far::Refuses => return Err(DialError::NoAddress),
-                Far::Hangs => std::future::pending().await,
-                Far::Silent => self.kept.lock().unwrap().push(there),
-                Far::Answers => {
+            self.concurrent_dials.fetch_sub(1, Ordering::SeqCst);
+            let behavior = *self.behavior.lock().unwrap();
+            let (client_stream, server_stream) = duplex(1 << 16);
+            match behavior {
+                PeerBehavior::Refusing => return Err(DialError::NoAddress),
+                PeerBehavior::Hanging => std::future::pending().await,
+                PeerBehavior::Silent => self.silent_streams.lock().unwrap().push(server_stream),
+                PeerBehavior::Responsive => {
                     let echo: Handler = Arc::new(|body, _| Box::pin(async move { Some(body) }));
                     let handlers = Arc::new(BTreeMap::from([(1, echo)]));
-                    let serving = serve(Box::new(there), class, handlers, Arc::new(SystemSpawn));
-                    SystemSpawn.task(Box::pin(serving));
+                    let server =
+                        serve(Box::new(server_stream), class, handlers, Arc::new(SystemSpawn));
+                    SystemSpawn.task(Box::pin(server));
                 }
             }
-            Ok(PeerClient::new(Box::new(here), class, &SystemSpawn))
+            Ok(PeerClient::new(Box::new(client_stream), class, &SystemSpawn))
         })
     }
 
-    fn addresses(&self) -> watch::Receiver<BTreeMap<NodeId, Whereabouts>> {
+    fn addresses(&self) -> watch::Receiver<BTreeMap<NodeId, PeerAddress>> {
         self.addresses.subscribe()
     }
 }
 
-fn link(fake: &Arc<Fake>) -> Arc<PeerLink> {
-    PeerLink::new(&LinkParts {
+fn link(dialer: &Arc<FakeDialer>) -> Arc<PeerLink> {
+    PeerLink::new(&LinkDeps {
         node: NodeId(2),
-        dial: fake.clone(),
+        dial: dialer.clone(),
         spawn: Arc::new(SystemSpawn),
         rng: Arc::new(SystemRng),
     })
@@ -88,64 +93,67 @@ async fn call(link: &Arc<PeerLink>, deadline_ms: u64) -> Result<Bytes, RpcError>
 }
 
 #[tokio::test]
-async fn it_connects_on_the_first_call_once_for_many() {
-    let fake = Fake::new(Far::Answers);
-    let link = link(&fake);
-    assert_eq!(fake.dials.load(Ordering::SeqCst), 0);
+async fn concurrent_first_calls_share_one_connection() {
+    let dialer = FakeDialer::new(PeerBehavior::Responsive);
+    let link = link(&dialer);
+    assert_eq!(dialer.dials.load(Ordering::SeqCst), 0);
     assert!(link.is_up(), "nothing bad is known");
     let calls = (0..50).map(|_| call(&link, 5_000));
-    for answer in futures_util::future::join_all(calls).await {
-        assert_eq!(answer.unwrap(), Bytes::from_static(b"hi"));
+    for response in futures_util::future::join_all(calls).await {
+        assert_eq!(response.unwrap(), Bytes::from_static(b"hi"));
     }
-    assert_eq!(fake.dials.load(Ordering::SeqCst), 1);
+    assert_eq!(dialer.dials.load(Ordering::SeqCst), 1);
     let other = link.call(Class::Repair, 1, Bytes::new(), Duration::from_secs(5)).await;
     assert!(other.is_ok());
-    assert_eq!(fake.dials.load(Ordering::SeqCst), 2, "a class has a connection of its own");
+    assert_eq!(dialer.dials.load(Ordering::SeqCst), 2, "a class has a connection of its own");
 }
 
 #[tokio::test]
-async fn repair_calls_beyond_the_limit_wait_for_their_turn() {
-    let link = link(&Fake::new(Far::Answers));
-    let compare = || link.call(Class::Repair, 1, Bytes::new(), Duration::from_secs(30));
-    let calls = (0..3 * limits::CALLS_REPAIR_MAX).map(|_| compare());
-    let answers = futures_util::future::join_all(calls).await;
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+async fn repair_calls_over_the_limit_wait() {
+    let link = link(&FakeDialer::new(PeerBehavior::Responsive));
+    let repair_call = || link.call(Class::Repair, 1, Bytes::new(), Duration::from_secs(30));
+    let calls = (0..3 * limits::REPAIR_CALLS_MAX).map(|_| repair_call());
+    let responses = futures_util::future::join_all(calls).await;
+    assert!(responses.iter().all(Result::is_ok), "{responses:?}");
 }
 
-fn at(port: u16, boot: u64) -> Whereabouts {
-    Whereabouts { at: SocketAddr::from(([127, 0, 0, 1], port)), boot: Boot(boot) }
+fn address(port: u16, incarnation: u64) -> PeerAddress {
+    PeerAddress {
+        addr: SocketAddr::from(([127, 0, 0, 1], port)),
+        incarnation: Incarnation(incarnation),
+    }
 }
 
 #[tokio::test]
-async fn nobody_waits_long_for_a_far_end_that_refuses_and_it_is_found_when_it_moves() {
-    found_at_once(at(8, 1)).await;
+async fn calls_fail_fast_until_the_peer_address_changes() {
+    assert_immediate_reconnect(address(8, 1)).await;
 }
 
 #[tokio::test]
-async fn a_restarted_peer_is_found_at_once() {
-    found_at_once(at(7, 2)).await;
+async fn restarted_peer_is_redialed_immediately() {
+    assert_immediate_reconnect(address(7, 2)).await;
 }
 
 /// The far end refuses until calls no longer wait for it. Then it gets another address, or restarts.
-async fn found_at_once(then: Whereabouts) {
-    let fake = Fake::new(Far::Refuses);
-    fake.addresses.send_replace(BTreeMap::from([(NodeId(2), at(7, 1))]));
-    let link = link(&fake);
-    let began = Instant::now();
+async fn assert_immediate_reconnect(new_address: PeerAddress) {
+    let dialer = FakeDialer::new(PeerBehavior::Refusing);
+    dialer.addresses.send_replace(BTreeMap::from([(NodeId(2), address(7, 1))]));
+    let link = link(&dialer);
+    let started = Instant::now();
     assert_eq!(call(&link, 60_000).await, Err(RpcError::NotSent));
-    assert!(began.elapsed() < Duration::from_secs(30), "not for as long as its deadline");
+    assert!(started.elapsed() < Duration::from_secs(30), "not for as long as its deadline");
     // Waits until the pauses between attempts are longer than a call waits: from then on calls end at once.
-    while !matches!(&*link.line(Class::Data).state.borrow(), LinkState::Down(next, _)
-        if *next > Instant::now() + limits::PEER_WAIT_TIME + Duration::from_millis(200))
+    while !matches!(&*link.connection(Class::Data).state.borrow(), LinkState::Down(retry_at, _)
+        if *retry_at > Instant::now() + limits::PEER_WAIT_TIMEOUT + Duration::from_millis(200))
     {
         tokio::task::yield_now().await;
     }
-    let dials = fake.dials.load(Ordering::SeqCst);
+    let dials = dialer.dials.load(Ordering::SeqCst);
     assert_eq!(call(&link, 60_000).await, Err(RpcError::NotSent));
-    assert_eq!(fake.dials.load(Ordering::SeqCst), dials, "nobody was called for it");
+    assert_eq!(dialer.dials.load(Ordering::SeqCst), dials, "nobody was called for it");
     assert!(!link.is_up());
-    *fake.far.lock().unwrap() = Far::Answers;
-    fake.addresses.send_replace(BTreeMap::from([(NodeId(2), then)]));
+    *dialer.behavior.lock().unwrap() = PeerBehavior::Responsive;
+    dialer.addresses.send_replace(BTreeMap::from([(NodeId(2), new_address)]));
     assert!(
         call(&link, 60_000).await.is_ok(),
         "also by whoever calls before the line has heard of it"
@@ -154,51 +162,53 @@ async fn found_at_once(then: Whereabouts) {
 }
 
 #[tokio::test]
-async fn an_unresponsive_peer_stays_down_while_it_is_dialled_again() {
-    let fake = Fake::new(Far::Refuses);
-    let link = link(&fake);
+async fn unresponsive_peer_stays_down_while_redialing() {
+    let dialer = FakeDialer::new(PeerBehavior::Refusing);
+    let link = link(&dialer);
     assert_eq!(call(&link, 60_000).await, Err(RpcError::NotSent));
-    *fake.far.lock().unwrap() = Far::Hangs;
-    let mut state = link.line(Class::Data).state.subscribe();
-    let tried = state.wait_for(|state| matches!(state, LinkState::Dialing { .. }));
-    tokio::time::timeout(Duration::from_secs(30), tried).await.expect("it is tried").unwrap();
+    *dialer.behavior.lock().unwrap() = PeerBehavior::Hanging;
+    let mut state = link.connection(Class::Data).state.subscribe();
+    let dialing = state.wait_for(|state| matches!(state, LinkState::Dialing { .. }));
+    tokio::time::timeout(Duration::from_secs(30), dialing).await.expect("it is tried").unwrap();
     assert!(!link.is_up());
 }
 
 #[tokio::test]
-async fn a_far_end_that_fell_silent_is_dropped_and_calls_on_it_are_lost() {
-    let fake = Fake::new(Far::Silent);
-    let link = link(&fake);
+async fn silent_peer_is_disconnected_and_calls_fail() {
+    let dialer = FakeDialer::new(PeerBehavior::Silent);
+    let link = link(&dialer);
     // A short call proves nothing: the far end has been silent for too short a time.
     assert_eq!(call(&link, 100).await, Err(RpcError::Lost));
     assert!(link.is_up());
-    let began = Instant::now();
+    let started = Instant::now();
     let (long, short) = tokio::join!(call(&link, 60_000), call(&link, 2_100));
     assert_eq!((long, short), (Err(RpcError::Lost), Err(RpcError::Lost)));
-    assert!(began.elapsed() < Duration::from_secs(50), "the long call ends with the connection");
-    *fake.far.lock().unwrap() = Far::Answers;
+    assert!(started.elapsed() < Duration::from_secs(50), "the long call ends with the connection");
+    *dialer.behavior.lock().unwrap() = PeerBehavior::Responsive;
     assert!(call(&link, 5_000).await.is_ok());
 }
 
 #[tokio::test]
-async fn a_node_that_nobody_names_any_more_is_not_dialled_until_it_returns() {
-    let fake = Fake::new(Far::Refuses);
-    let name = |at: Option<Whereabouts>| {
-        fake.addresses.send_replace(at.map(|at| (NodeId(2), at)).into_iter().collect());
+async fn removed_peer_is_not_dialed_until_it_returns() {
+    let dialer = FakeDialer::new(PeerBehavior::Refusing);
+    let set_address = |address: Option<PeerAddress>| {
+        dialer
+            .addresses
+            .send_replace(address.map(|address| (NodeId(2), address)).into_iter().collect());
     };
-    name(Some(at(7, 1)));
-    let link = link(&fake);
+    set_address(Some(address(7, 1)));
+    let link = link(&dialer);
     assert_eq!(call(&link, 60_000).await, Err(RpcError::NotSent));
-    name(None);
-    let line = link.line(Class::Data);
-    let ends = async {
-        while line.begun.load(Ordering::Acquire) {
+    set_address(None);
+    let connection = link.connection(Class::Data);
+    let stopped = async {
+        while connection.is_started.load(Ordering::Acquire) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), ends).await.expect("its line ends");
-    *fake.far.lock().unwrap() = Far::Answers;
-    name(Some(at(8, 1)));
+    tokio::time::timeout(Duration::from_secs(30), stopped).await.expect("its line ends");
+    *dialer.behavior.lock().unwrap() = PeerBehavior::Responsive;
+    set_address(Some(address(8, 1)));
     assert!(link.is_up(), "else nobody would call it");
     assert!(call(&link, 60_000).await.is_ok());
 }

@@ -5,7 +5,7 @@
 //! to connect to it again.
 //! Must not know: what a call means: it carries a kind and bytes; wire types live with their
 //! owner, and `node` fills the table of handlers.
-//! Way in: `replication::peers`. Way out: a byte stream of `base::seams::Net`.
+//! Way in: `replication::peers`. Way out: a byte stream of `base::env::Net`.
 //!
 //! Each [`Class`] of calls has a connection of its own. A repair's 30 MiB in front of a vote would
 //! delay the vote as long as both share one stream of bytes, however they are weighed against each
@@ -14,31 +14,31 @@
 //! # No call is begun late [R54]
 //! A frame may lie in a buffer for an hour: of a frozen process, of a line that stalls. Clocks of
 //! two nodes may be any distance apart, so no stamp of the caller's can tell. The answering end
-//! therefore times calls by *its own* clock: every [`limits::PEER_BEAT_TIME`] it tells its reading
-//! in a `Beat`, and a call carries the last reading that its caller had heard when it left. That
+//! therefore times calls by *its own* clock: every [`limits::PEER_HEARTBEAT_INTERVAL`] it tells its reading
+//! in a `Heartbeat`, and a call carries the last reading that its caller had heard when it left. That
 //! reading was taken before the call left, so `now - heard` is never less than the time that the
 //! call was under way, whatever the clocks. A call that is older than its deadline (the rest of its
-//! operation's life) and [`limits::CALL_SLACK_TIME`] is refused before it is looked at, and one
+//! operation's life) and [`limits::CALL_DEADLINE_SLACK`] is refused before it is looked at, and one
 //! that is begun has only what is left. So nothing is begun later than the life of an operation and
 //! the slack after the operation began: 10.5 s. The caller sends each beat back, and either end
-//! drops a connection on which it reads nothing for [`limits::PEER_QUIET_TIME`].
+//! drops a connection on which it reads nothing for [`limits::PEER_IDLE_TIMEOUT`].
 
-mod callers;
 mod client;
-mod dialing;
-mod doors;
+mod dialer;
 mod frame;
-mod greeting;
+mod handshake;
 mod link;
+mod listener;
+mod pool;
 mod server;
 
-pub use callers::Callers;
 pub use client::PeerClient;
-pub use dialing::{Dial, DialError, Dialer, Whereabouts};
-pub use doors::Doors;
-pub use frame::{CallRefusal, Frame};
-pub use greeting::{Greeting, Myself, NO_CLUSTER, Unwelcome};
-pub use link::{LinkParts, PeerLink};
+pub use dialer::{Dial, DialError, Dialer, PeerAddress};
+pub use frame::{CallRejection, Frame};
+pub use handshake::{Handshake, HandshakeError, LocalIdentity, NO_CLUSTER};
+pub use link::{LinkDeps, PeerLink};
+pub use listener::PeerServer;
+pub use pool::ClientPool;
 pub use server::{Handler, serve};
 
 use bytes::Bytes;
@@ -79,15 +79,15 @@ impl Class {
     #[must_use]
     pub fn calls_max(self) -> usize {
         match self {
-            Self::Control => limits::CALLS_CONTROL_MAX,
-            Self::Data => limits::CALLS_DATA_MAX,
-            Self::Repair => limits::CALLS_REPAIR_MAX,
+            Self::Control => limits::CONTROL_CALLS_MAX,
+            Self::Data => limits::DATA_CALLS_MAX,
+            Self::Repair => limits::REPAIR_CALLS_MAX,
         }
     }
 }
 
 /// Makes calls to another node.
-pub trait CallingNode: Send + Sync {
+pub trait RpcClient: Send + Sync {
     /// Calls it.
     ///
     /// # Errors
@@ -114,29 +114,29 @@ pub enum RpcError {
     Lost,
     /// The far end refused.
     #[error(transparent)]
-    Refused(#[from] CallRefusal),
+    Rejected(#[from] CallRejection),
 }
 
 /// Writes frames until all senders are gone or the connection breaks; one flush for all that is ready.
 async fn write_frames(mut sink: impl Sink<Frame> + Unpin, mut frames: mpsc::Receiver<Frame>) {
-    let mut is_crowded = false;
+    let mut is_batching = false;
     while let Some(frame) = frames.recv().await {
-        if is_crowded {
+        if is_batching {
             // Tasks that can run now go first: what they have to send leaves with it. A frame that
             // comes alone is not to wait for tasks that send nothing.
             tokio::task::yield_now().await;
         }
-        is_crowded = false;
-        let mut sent = sink.feed(frame).await;
-        while let (Ok(()), Ok(frame)) = (&sent, frames.try_recv()) {
-            is_crowded = true;
-            sent = sink.feed(frame).await;
+        is_batching = false;
+        let mut result = sink.feed(frame).await;
+        while let (Ok(()), Ok(frame)) = (&result, frames.try_recv()) {
+            is_batching = true;
+            result = sink.feed(frame).await;
         }
-        if sent.is_err() || sink.flush().await.is_err() {
+        if result.is_err() || sink.flush().await.is_err() {
             return;
         }
     }
 }
 
 #[cfg(test)]
-mod late_tests;
+mod deadline_tests;

@@ -1,6 +1,8 @@
 //! The settings `cluster.…`: with whom a node makes a cluster, and where they find each other.
 
-use super::settings::{Advertise, HttpSettings, SettingFault, Settings, check_advertise, fault};
+use super::settings::{
+    Advertise, HttpSettings, InvalidSetting, Settings, check_advertise, invalid,
+};
 use super::sources::RawCluster;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,12 +16,12 @@ pub struct ClusterSettings {
     pub name: String,
     /// `cluster.listen`: see [`Settings::cluster_listen`].
     pub listen: Option<SocketAddr>,
-    /// `cluster.advertise`: see [`Settings::own_seed`].
+    /// `cluster.advertise`: see [`Settings::advertised_peer_addr`].
     pub advertise: Option<Advertise>,
     /// `cluster.seeds`: the addresses of nodes of the cluster, in lower case. For its birth those of all.
     pub seeds: BTreeSet<String>,
     /// `cluster.bootstrap_expect`: with how many nodes the cluster is born.
-    pub expected: Option<u64>,
+    pub bootstrap_expect: Option<u64>,
     /// `cluster.zone`: where the machine stands.
     pub zone: Option<Zone>,
 }
@@ -31,7 +33,7 @@ impl Default for ClusterSettings {
             listen: None,
             advertise: None,
             seeds: BTreeSet::new(),
-            expected: None,
+            bootstrap_expect: None,
             zone: None,
         }
     }
@@ -43,89 +45,93 @@ impl Settings {
     #[must_use]
     pub fn cluster_listen(&self) -> SocketAddr {
         let http = self.http.listen;
-        let next = SocketAddr::new(
+        let default_addr = SocketAddr::new(
             http.ip(),
             match http.port() {
                 0 => 0,
                 port => port.checked_add(1).unwrap_or(0),
             },
         );
-        self.cluster.listen.unwrap_or(next)
+        self.cluster.listen.unwrap_or(default_addr)
     }
 
     /// The host and port at which other nodes are told to connect, as it stands in `cluster.seeds`.
     #[must_use]
-    pub fn own_seed(&self) -> String {
+    pub fn advertised_peer_addr(&self) -> String {
         let listen = self.cluster_listen();
-        let told = match (&self.cluster.advertise, &self.http.advertise) {
-            (Some(own), _) => own.to_string(),
+        let address = match (&self.cluster.advertise, &self.http.advertise) {
+            (Some(advertise), _) => advertise.to_string(),
             (None, Some(Advertise { host, .. })) if listen.ip().is_unspecified() => {
                 Advertise { host: host.clone(), port: listen.port() }.to_string()
             }
             _ => listen.to_string(),
         };
-        told.to_ascii_lowercase()
+        address.to_ascii_lowercase()
     }
 
     /// The seeds but for this node's own address.
     #[must_use]
     pub fn other_seeds(&self) -> BTreeSet<String> {
         let mut seeds = self.cluster.seeds.clone();
-        seeds.remove(&self.own_seed());
+        seeds.remove(&self.advertised_peer_addr());
         seeds
     }
 
     /// Whether a cluster can be born with these seeds: the node is one of them, and they are as many as are
     /// expected [F13]. A node that has a cluster needs neither.
-    pub(super) fn check_birth(&self) -> Result<(), SettingFault> {
+    pub(super) fn check_bootstrap(&self) -> Result<(), InvalidSetting> {
         let count = self.cluster.seeds.len() as u64;
-        match self.cluster.expected {
+        match self.cluster.bootstrap_expect {
             None | Some(0 | 1) if count == 0 => return Ok(()),
             Some(expected) if count == 0 => {
-                let wrong = format!("{expected} nodes are expected and cluster.seeds names none");
-                return fault("cluster.bootstrap_expect", wrong, "name them in cluster.seeds");
+                let problem = format!("{expected} nodes are expected and cluster.seeds names none");
+                return invalid("cluster.bootstrap_expect", problem, "name them in cluster.seeds");
             }
             None => {
-                let wrong = format!("cluster.seeds names {count} nodes and this does not say so");
-                return fault("cluster.bootstrap_expect", wrong, format!("set it to {count}"));
+                let problem = format!("cluster.seeds names {count} nodes and this does not say so");
+                return invalid("cluster.bootstrap_expect", problem, format!("set it to {count}"));
             }
             Some(expected) if expected != count => {
-                let wrong =
+                let problem =
                     format!("{expected} nodes are expected and cluster.seeds names {count}");
                 let fix = "make the two agree, on every node alike";
-                return fault("cluster.bootstrap_expect", wrong, fix);
+                return invalid("cluster.bootstrap_expect", problem, fix);
             }
             Some(_) => {}
         }
-        let own = self.own_seed();
-        if self.cluster.seeds.contains(&own) {
+        let own_addr = self.advertised_peer_addr();
+        if self.cluster.seeds.contains(&own_addr) {
             return Ok(());
         }
-        let wrong = format!("this node's own address, {own}, is not among them");
+        let problem = format!("this node's own address, {own_addr}, is not among them");
         let fix = "add it, or set cluster.advertise to the one that is this node's";
-        fault("cluster.seeds", wrong, fix)
+        invalid("cluster.seeds", problem, fix)
     }
 }
 
 pub(super) fn check(
     raw: &RawCluster,
     http: &HttpSettings,
-) -> Result<ClusterSettings, SettingFault> {
+) -> Result<ClusterSettings, InvalidSetting> {
     // The rule of names is one for all kinds of them.
     if let Err(e) = QueueName::parse(&raw.name) {
-        return fault("cluster.name", e.to_string(), "choose another name");
+        return invalid("cluster.name", e.to_string(), "choose another name");
     }
     let zone = match raw.zone.as_deref().map(Zone::parse).transpose() {
         Ok(zone) => zone,
-        Err(e) => return fault("cluster.zone", e.to_string(), "choose another name"),
+        Err(e) => return invalid("cluster.zone", e.to_string(), "choose another name"),
     };
     let listen = match raw.listen.as_deref().map(str::parse::<SocketAddr>) {
         None => None,
         Some(Ok(listen)) => Some(listen),
         Some(Err(_)) => {
-            let wrong =
+            let problem =
                 format!("`{}` is no IP address with a port", raw.listen.as_deref().unwrap_or(""));
-            return fault("cluster.listen", wrong, "write it like 127.0.0.1:7421 or [::1]:7421");
+            return invalid(
+                "cluster.listen",
+                problem,
+                "write it like 127.0.0.1:7421 or [::1]:7421",
+            );
         }
     };
     let seeds = check_seeds(raw.seeds.as_deref().unwrap_or_default())?;
@@ -140,24 +146,24 @@ pub(super) fn check(
         }
         (None, _) => None,
     };
-    let (name, expected) = (raw.name.clone(), raw.bootstrap_expect);
-    Ok(ClusterSettings { name, listen, advertise, seeds, expected, zone })
+    let (name, bootstrap_expect) = (raw.name.clone(), raw.bootstrap_expect);
+    Ok(ClusterSettings { name, listen, advertise, seeds, bootstrap_expect, zone })
 }
 
-fn check_seeds(raw: &[String]) -> Result<BTreeSet<String>, SettingFault> {
+fn check_seeds(raw: &[String]) -> Result<BTreeSet<String>, InvalidSetting> {
     if raw.len() > limits::SEEDS_MAX {
         let fix = format!("name at most {}", limits::SEEDS_MAX);
-        return fault("cluster.seeds", format!("{} addresses", raw.len()), fix);
+        return invalid("cluster.seeds", format!("{} addresses", raw.len()), fix);
     }
     let mut seeds = BTreeSet::new();
     for seed in raw {
         let Some(address) = Advertise::parse(seed) else {
-            let wrong = format!("`{seed}` is no host with a port");
-            return fault("cluster.seeds", wrong, "write each like broker1.example.com:7421");
+            let problem = format!("`{seed}` is no host with a port");
+            return invalid("cluster.seeds", problem, "write each like broker1.example.com:7421");
         };
         if !seeds.insert(address.to_string().to_ascii_lowercase()) {
-            let wrong = format!("`{seed}` stands there twice");
-            return fault("cluster.seeds", wrong, "name each node once");
+            let problem = format!("`{seed}` stands there twice");
+            return invalid("cluster.seeds", problem, "name each node once");
         }
     }
     Ok(seeds)

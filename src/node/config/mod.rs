@@ -34,24 +34,24 @@ pub enum SettingsError {
         origin: String,
     },
     /// The value cannot be used.
-    #[error("{key} ({origin}): {wrong}; {fix}")]
-    Nonsense {
+    #[error("{key} ({origin}): {problem}; {fix}")]
+    Invalid {
         /// The setting.
         key: String,
         /// Where its value was given.
         origin: String,
         /// What is wrong with the value.
-        wrong: String,
+        problem: String,
         /// What to do.
         fix: String,
     },
     /// A settings file cannot be read.
-    #[error("the settings file {} cannot be read: {why}", .file.display())]
+    #[error("the settings file {} cannot be read: {reason}", .file.display())]
     Unreadable {
         /// The file.
         file: PathBuf,
         /// What the system or the TOML parser says.
-        why: String,
+        reason: String,
     },
 }
 
@@ -67,18 +67,18 @@ pub fn load(
 ) -> Result<Settings, SettingsError> {
     let figment = sources::layers(config_file, environment, overrides)?;
     let raw = sources::extract(&figment)?;
-    Settings::check(&raw).map_err(|fault| sources::refusal(&figment, fault))
+    Settings::check(&raw).map_err(|error| sources::with_origin(&figment, error))
 }
 
 impl Settings {
     /// Whether a cluster can be born with these settings: only a node that has none yet needs that.
     ///
     /// # Errors
-    /// [`SettingsError::Nonsense`].
-    pub fn fit_for_birth(&self) -> Result<(), SettingsError> {
-        self.check_birth().map_err(|settings::SettingFault { key, wrong, fix }| {
+    /// [`SettingsError::Invalid`].
+    pub fn validate_for_bootstrap(&self) -> Result<(), SettingsError> {
+        self.check_bootstrap().map_err(|settings::InvalidSetting { key, problem, fix }| {
             let (key, origin) = (key.to_owned(), "needed for the birth of the cluster".to_owned());
-            SettingsError::Nonsense { key, origin, wrong, fix }
+            SettingsError::Invalid { key, origin, problem, fix }
         })
     }
 }

@@ -48,7 +48,7 @@ pub struct HttpSettings {
     /// `http.max_body_bytes`: bytes of one request's body, 1 KiB to 28 MiB.
     pub max_body_bytes: usize,
     /// `http.idle_seconds`: how long a connection may stay open between two requests, 1 s to an hour.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// `http.certificate_file` and `http.key_file`: the operator's own certificate.
     pub certificate: Option<CertificateFiles>,
     /// `http.tls`: whether clients speak HTTPS. False only on loopback.
@@ -58,9 +58,9 @@ pub struct HttpSettings {
     /// `http.trusted_proxies`: who is believed about where a request comes from.
     pub trusted_proxies: Vec<IpNet>,
     /// `http.certificate_names`: the hosts for which the cluster's own authority may speak.
-    pub certificate_names: CertificateNames,
+    pub ca_permitted_names: CertificateNames,
     /// `http.metrics`: which clients get the metrics without credentials.
-    pub metrics: MetricsAccess,
+    pub metrics_access: MetricsAccess,
 }
 
 impl HttpSettings {
@@ -85,14 +85,14 @@ impl Advertise {
         let (host, port) = text.rsplit_once(':')?;
         let port = port.parse().ok().filter(|port| *port != 0)?;
         let bracketed = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
-        let reachable = match bracketed {
+        let is_connectable = match bracketed {
             Some(host) => host.parse::<Ipv6Addr>().is_ok_and(|ip| !ip.is_unspecified()),
             None => match host.parse::<Ipv4Addr>() {
                 Ok(ip) => !ip.is_unspecified(),
                 Err(_) => is_host_name(host),
             },
         };
-        reachable.then(|| Self { host: bracketed.unwrap_or(host).to_owned(), port })
+        is_connectable.then(|| Self { host: bracketed.unwrap_or(host).to_owned(), port })
     }
 }
 
@@ -136,8 +136,8 @@ pub struct FirstAdmin {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShutdownSettings {
     /// `shutdown.notice_seconds`: how long the node is not ready and still answers after SIGTERM, at most an hour.
-    /// `None`: `limits::NOTICE_TIME` if there are other members.
-    pub notice: Option<Duration>,
+    /// `None`: `limits::SHUTDOWN_DELAY` if there are other members.
+    pub delay: Option<Duration>,
     /// `shutdown.grace_seconds`: what running requests get at the end, at most an hour.
     pub grace: Duration,
 }
@@ -170,13 +170,13 @@ impl Default for Settings {
                 listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 7420)),
                 advertise: None,
                 max_body_bytes: limits::BODY_BYTES_MAX,
-                idle: limits::IDLE_TIME,
+                idle_timeout: limits::IDLE_TIMEOUT,
                 certificate: None,
                 tls: true,
                 cors_origins: Vec::new(),
                 trusted_proxies: Vec::new(),
-                certificate_names: CertificateNames::default(),
-                metrics: MetricsAccess::Local,
+                ca_permitted_names: CertificateNames::default(),
+                metrics_access: MetricsAccess::Local,
             },
             auth: AuthSettings { registration: RegistrationPolicy::Auto, first_admin: None },
             store: StoreSettings {
@@ -185,45 +185,45 @@ impl Default for Settings {
                 reserve_bytes: limits::DISK_RESERVE_BYTES,
             },
             scrub: ScrubSettings::default(),
-            shutdown: ShutdownSettings { notice: None, grace: Duration::from_secs(10) },
+            shutdown: ShutdownSettings { delay: None, grace: Duration::from_secs(10) },
             log: LogSettings { format: LogFormat::Text, level: "info".to_owned() },
         }
     }
 }
 
 /// A value that makes no sense.
-pub(super) struct SettingFault {
+pub(super) struct InvalidSetting {
     pub(super) key: &'static str,
-    pub(super) wrong: String,
+    pub(super) problem: String,
     pub(super) fix: String,
 }
 
-pub(super) fn fault<T>(
+pub(super) fn invalid<T>(
     key: &'static str,
-    wrong: impl Into<String>,
+    problem: impl Into<String>,
     fix: impl Into<String>,
-) -> Result<T, SettingFault> {
-    Err(SettingFault { key, wrong: wrong.into(), fix: fix.into() })
+) -> Result<T, InvalidSetting> {
+    Err(InvalidSetting { key, problem: problem.into(), fix: fix.into() })
 }
 
 impl Settings {
     /// Whether the first administrator can register on this machine without the setup token.
     #[must_use]
-    pub fn admits_local_admin(&self) -> bool {
+    pub fn allows_local_admin(&self) -> bool {
         self.http.is_loopback() && self.auth.registration != RegistrationPolicy::Closed
     }
 
-    pub(super) fn check(raw: &RawSettings) -> Result<Self, SettingFault> {
+    pub(super) fn check(raw: &RawSettings) -> Result<Self, InvalidSetting> {
         if raw.data_dir.as_os_str().is_empty() {
-            return fault("data_dir", "an empty path", "name a folder");
+            return invalid("data_dir", "an empty path", "name a folder");
         }
-        let time = |key, seconds| within(key, seconds, 0, 3_600).map(Duration::from_secs);
-        let notice = raw
+        let duration = |key, seconds| check_range(key, seconds, 0, 3_600).map(Duration::from_secs);
+        let delay = raw
             .shutdown
-            .notice_seconds
-            .map(|it| time("shutdown.notice_seconds", it))
+            .delay_seconds
+            .map(|it| duration("shutdown.notice_seconds", it))
             .transpose()?;
-        let grace = time("shutdown.grace_seconds", raw.shutdown.grace_seconds)?;
+        let grace = duration("shutdown.grace_seconds", raw.shutdown.grace_seconds)?;
         let http = check_http(&raw.http)?;
         Ok(Self {
             data_dir: raw.data_dir.clone(),
@@ -233,54 +233,54 @@ impl Settings {
             auth: check_auth(&raw.auth)?,
             store: check_store(&raw.store)?,
             scrub: check_scrub(&raw.store)?,
-            shutdown: ShutdownSettings { notice, grace },
+            shutdown: ShutdownSettings { delay, grace },
             log: check_log(&raw.log)?,
         })
     }
 }
 
-fn within(key: &'static str, value: u64, min: u64, max: u64) -> Result<u64, SettingFault> {
+fn check_range(key: &'static str, value: u64, min: u64, max: u64) -> Result<u64, InvalidSetting> {
     if (min..=max).contains(&value) {
         return Ok(value);
     }
-    fault(key, format!("{value} is out of bounds"), format!("give {min} to {max}"))
+    invalid(key, format!("{value} is out of bounds"), format!("give {min} to {max}"))
 }
 
-fn bytes_within(
+fn check_byte_range(
     key: &'static str,
     value: u64,
     min: u64,
     max: usize,
-) -> Result<usize, SettingFault> {
-    let bytes = within(key, value, min, u64::try_from(max).unwrap_or(u64::MAX))?;
+) -> Result<usize, InvalidSetting> {
+    let bytes = check_range(key, value, min, u64::try_from(max).unwrap_or(u64::MAX))?;
     Ok(usize::try_from(bytes).unwrap_or(max))
 }
 
-fn check_http(raw: &RawHttp) -> Result<HttpSettings, SettingFault> {
+fn check_http(raw: &RawHttp) -> Result<HttpSettings, InvalidSetting> {
     let Ok(listen) = raw.listen.parse::<SocketAddr>() else {
-        let wrong = format!("`{}` is no IP address with a port", raw.listen);
-        return fault("http.listen", wrong, "write it like 127.0.0.1:7420 or [::1]:7420");
+        let problem = format!("`{}` is no IP address with a port", raw.listen);
+        return invalid("http.listen", problem, "write it like 127.0.0.1:7420 or [::1]:7420");
     };
     let text = raw.advertise.as_deref();
     let advertise = check_advertise("http.advertise", text, listen.ip(), "clients")?;
     if !raw.tls && !listen.ip().is_loopback() {
-        let wrong = "plain HTTP is spoken on loopback addresses only";
-        return fault("http.tls", wrong, "set it to true, or http.listen to 127.0.0.1:7420");
+        let problem = "plain HTTP is spoken on loopback addresses only";
+        return invalid("http.tls", problem, "set it to true, or http.listen to 127.0.0.1:7420");
     }
     let certificate = match (&raw.certificate_file, &raw.key_file) {
         (None, None) => None,
         (Some(_), _) if !raw.tls => {
-            let wrong = "plain HTTP (http.tls = false) uses no certificate";
-            return fault("http.certificate_file", wrong, "take one of the two settings out");
+            let problem = "plain HTTP (http.tls = false) uses no certificate";
+            return invalid("http.certificate_file", problem, "take one of the two settings out");
         }
         (Some(certificate), Some(key)) => {
             Some(CertificateFiles { certificate_file: certificate.clone(), key_file: key.clone() })
         }
         (Some(_), None) => {
-            return fault("http.key_file", "http.certificate_file is given alone", "give both");
+            return invalid("http.key_file", "http.certificate_file is given alone", "give both");
         }
         (None, Some(_)) => {
-            return fault("http.certificate_file", "http.key_file is given alone", "give both");
+            return invalid("http.certificate_file", "http.key_file is given alone", "give both");
         }
     };
     for origin in &raw.cors_origins {
@@ -288,151 +288,162 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, SettingFault> {
     }
     let trusted_proxies = raw.trusted_proxies.iter().map(|text| check_proxy(text));
     let trusted_proxies = trusted_proxies.collect::<Result<_, _>>()?;
-    let most = limits::BODY_BYTES_TOP;
+    let max = limits::BODY_BYTES_HARD_MAX;
     Ok(HttpSettings {
         listen,
         advertise,
-        max_body_bytes: bytes_within("http.max_body_bytes", raw.max_body_bytes, 1 << 10, most)?,
-        idle: Duration::from_secs(within("http.idle_seconds", raw.idle_seconds, 1, 3_600)?),
+        max_body_bytes: check_byte_range("http.max_body_bytes", raw.max_body_bytes, 1 << 10, max)?,
+        idle_timeout: Duration::from_secs(check_range(
+            "http.idle_seconds",
+            raw.idle_timeout_seconds,
+            1,
+            3_600,
+        )?),
         certificate,
         tls: raw.tls,
         cors_origins: raw.cors_origins.clone(),
         trusted_proxies,
-        certificate_names: check_certificate_names(&raw.certificate_names)?,
-        metrics: check_metrics(&raw.metrics)?,
+        ca_permitted_names: check_permitted_names(&raw.ca_permitted_names)?,
+        metrics_access: check_metrics_access(&raw.metrics_access)?,
     })
 }
 
-fn check_certificate_names(texts: &[String]) -> Result<CertificateNames, SettingFault> {
+fn check_permitted_names(texts: &[String]) -> Result<CertificateNames, InvalidSetting> {
     CertificateNames::parse(texts.iter().map(String::as_str)).or_else(|text| {
-        let wrong = format!("`{text}` is no DNS name, IP address or network");
+        let problem = format!("`{text}` is no DNS name, IP address or network");
         let fix = "write each like example.com (which includes all names below it) or 10.0.0.0/24";
-        fault("http.certificate_names", wrong, fix)
+        invalid("http.certificate_names", problem, fix)
     })
 }
 
-fn check_metrics(text: &str) -> Result<MetricsAccess, SettingFault> {
+fn check_metrics_access(text: &str) -> Result<MetricsAccess, InvalidSetting> {
     match text {
         "all" => Ok(MetricsAccess::All),
         "local" => Ok(MetricsAccess::Local),
-        "login" => Ok(MetricsAccess::Login),
-        other => fault("http.metrics", format!("`{other}` is unknown"), "give all, local or login"),
+        "login" => Ok(MetricsAccess::Authenticated),
+        other => {
+            invalid("http.metrics", format!("`{other}` is unknown"), "give all, local or login")
+        }
     }
 }
 
-/// What `key` (an `advertise`) says of the address at which `whom` connect.
+/// What `key` (an `advertise`) says of the address at which `audience` connect.
 pub(super) fn check_advertise(
     key: &'static str,
     text: Option<&str>,
     listen: IpAddr,
-    whom: &str,
-) -> Result<Option<Advertise>, SettingFault> {
+    audience: &str,
+) -> Result<Option<Advertise>, InvalidSetting> {
     match text {
         None if listen.is_unspecified() => {
-            let listens = key.replace("advertise", "listen");
-            let wrong = format!("{listens} is a wildcard address, to which {whom} cannot connect");
-            fault(
+            let listen_key = key.replace("advertise", "listen");
+            let problem =
+                format!("{listen_key} is a wildcard address, to which {audience} cannot connect");
+            invalid(
                 key,
-                wrong,
-                format!("set it to the host and port that {whom} use, like broker1:7420"),
+                problem,
+                format!("set it to the host and port that {audience} use, like broker1:7420"),
             )
         }
         None => Ok(None),
         Some(text) => match Advertise::parse(text) {
             Some(advertise) => Ok(Some(advertise)),
             None => {
-                let wrong = format!("`{text}` is no host with a port to which {whom} can connect");
-                fault(key, wrong, "write it like broker1.example.com:7420")
+                let problem =
+                    format!("`{text}` is no host with a port to which {audience} can connect");
+                invalid(key, problem, "write it like broker1.example.com:7420")
             }
         },
     }
 }
 
 /// An origin is compared as text with what browsers send: no path, no slash at the end.
-fn check_origin(origin: &str) -> Result<(), SettingFault> {
+fn check_origin(origin: &str) -> Result<(), InvalidSetting> {
     let host = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
-    let plain = |b: u8| b.is_ascii_graphic() && !matches!(b, b'/' | b'?' | b'#' | b'@' | b'*');
-    if host.is_some_and(|host| !host.is_empty() && host.bytes().all(plain)) {
+    let is_host_byte =
+        |b: u8| b.is_ascii_graphic() && !matches!(b, b'/' | b'?' | b'#' | b'@' | b'*');
+    if host.is_some_and(|host| !host.is_empty() && host.bytes().all(is_host_byte)) {
         return Ok(());
     }
-    let wrong = format!("`{origin}` is no web origin");
-    fault("http.cors_origins", wrong, "write each like https://app.example.com, without a path")
+    let problem = format!("`{origin}` is no web origin");
+    invalid("http.cors_origins", problem, "write each like https://app.example.com, without a path")
 }
 
 /// An address, or a network of them.
-fn check_proxy(text: &str) -> Result<IpNet, SettingFault> {
+fn check_proxy(text: &str) -> Result<IpNet, InvalidSetting> {
     let net = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     net.or_else(|_| {
-        let wrong = format!("`{text}` is neither an IP address nor a network");
-        fault("http.trusted_proxies", wrong, "write each like 10.0.0.5 or 10.0.0.0/24")
+        let problem = format!("`{text}` is neither an IP address nor a network");
+        invalid("http.trusted_proxies", problem, "write each like 10.0.0.5 or 10.0.0.0/24")
     })
 }
 
-fn check_auth(raw: &RawAuth) -> Result<AuthSettings, SettingFault> {
+fn check_auth(raw: &RawAuth) -> Result<AuthSettings, InvalidSetting> {
     let registration = match raw.registration.as_str() {
         "auto" => RegistrationPolicy::Auto,
         "open" => RegistrationPolicy::Open,
         "closed" => RegistrationPolicy::Closed,
         other => {
-            let wrong = format!("`{other}` is unknown");
-            return fault("auth.registration", wrong, "give auto, open or closed");
+            let problem = format!("`{other}` is unknown");
+            return invalid("auth.registration", problem, "give auto, open or closed");
         }
     };
     let first_admin = match (&raw.admin_username, &raw.admin_password_file) {
         (None, None) => None,
         (Some(name), Some(file)) => {
-            let username = UserName::parse(name)
-                .or_else(|e| fault("auth.admin_username", e.to_string(), "choose another name"))?;
+            let username = UserName::parse(name).or_else(|e| {
+                invalid("auth.admin_username", e.to_string(), "choose another name")
+            })?;
             Some(FirstAdmin { username, password_file: file.clone() })
         }
         (Some(_), None) => {
-            let wrong = "auth.admin_username is given alone";
-            return fault("auth.admin_password_file", wrong, "give both");
+            let problem = "auth.admin_username is given alone";
+            return invalid("auth.admin_password_file", problem, "give both");
         }
         (None, Some(_)) => {
-            let wrong = "auth.admin_password_file is given alone";
-            return fault("auth.admin_username", wrong, "give both");
+            let problem = "auth.admin_password_file is given alone";
+            return invalid("auth.admin_username", problem, "give both");
         }
     };
     Ok(AuthSettings { registration, first_admin })
 }
 
-fn check_store(raw: &RawStore) -> Result<StoreSettings, SettingFault> {
+fn check_store(raw: &RawStore) -> Result<StoreSettings, InvalidSetting> {
     // Two full commits must fit into the reserve, or settling could not go on when it is all
     // there is [R9].
-    let least = 2 * limits::COMMIT_BYTES_MAX as u64;
-    let most = usize::MAX >> 1;
+    let min = 2 * limits::COMMIT_BYTES_MAX as u64;
+    let max = usize::MAX >> 1;
     Ok(StoreSettings {
-        cache_bytes: bytes_within("store.cache_bytes", raw.cache_bytes, 1 << 20, most)?,
-        segment_bytes: within("store.segment_bytes", raw.segment_bytes, 1 << 20, 64 << 20)?,
-        reserve_bytes: within("store.reserve_bytes", raw.reserve_bytes, least, u64::MAX >> 1)?,
+        cache_bytes: check_byte_range("store.cache_bytes", raw.cache_bytes, 1 << 20, max)?,
+        segment_bytes: check_range("store.segment_bytes", raw.segment_bytes, 1 << 20, 64 << 20)?,
+        reserve_bytes: check_range("store.reserve_bytes", raw.reserve_bytes, min, u64::MAX >> 1)?,
     })
 }
 
-fn check_scrub(raw: &RawStore) -> Result<ScrubSettings, SettingFault> {
+fn check_scrub(raw: &RawStore) -> Result<ScrubSettings, InvalidSetting> {
     let seconds =
-        within("store.scrub_interval_seconds", raw.scrub_interval_seconds, 1, 365 * 86_400)?;
+        check_range("store.scrub_interval_seconds", raw.scrub_interval_seconds, 1, 365 * 86_400)?;
     let rate =
-        within("store.scrub_bytes_per_second", raw.scrub_bytes_per_second, 1 << 16, 1 << 40)?;
+        check_range("store.scrub_bytes_per_second", raw.scrub_bytes_per_second, 1 << 16, 1 << 40)?;
     Ok(ScrubSettings { interval: Duration::from_secs(seconds), bytes_per_second: rate })
 }
 
-fn check_log(raw: &RawLog) -> Result<LogSettings, SettingFault> {
+fn check_log(raw: &RawLog) -> Result<LogSettings, InvalidSetting> {
     let format = match raw.format.as_str() {
         "text" => LogFormat::Text,
         "json" => LogFormat::Json,
         other => {
-            let wrong = format!("`{other}` is unknown");
-            return fault("log.format", wrong, "give text or json");
+            let problem = format!("`{other}` is unknown");
+            return invalid("log.format", problem, "give text or json");
         }
     };
     // A directive without a level would be read as a module's name, and a misspelt level with it.
-    let known = |d: &str| d.contains('=') || d.parse::<tracing::Level>().is_ok() || d == "off";
-    let directives = raw.level.split(',').all(|d| known(d.trim()));
-    if !directives || tracing_subscriber::EnvFilter::try_new(&raw.level).is_err() {
-        let wrong = format!("`{}` is no level", raw.level);
+    let is_valid = |d: &str| d.contains('=') || d.parse::<tracing::Level>().is_ok() || d == "off";
+    let has_valid_directives = raw.level.split(',').all(|d| is_valid(d.trim()));
+    if !has_valid_directives || tracing_subscriber::EnvFilter::try_new(&raw.level).is_err() {
+        let problem = format!("`{}` is no level", raw.level);
         let fix = "give error, warn, info, debug or trace, or like info,tertulia_api=debug";
-        return fault("log.level", wrong, fix);
+        return invalid("log.level", problem, fix);
     }
     Ok(LogSettings { format, level: raw.level.clone() })
 }

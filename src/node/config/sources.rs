@@ -1,7 +1,7 @@
 //! Where settings come from, and their form before anyone asked whether they make sense.
 
 use super::SettingsError;
-use super::settings::SettingFault;
+use super::settings::InvalidSetting;
 use figment::providers::{Format as _, Toml};
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
@@ -19,46 +19,46 @@ const VARIABLE_PREFIX: &str = "TERTULIA_";
 
 /// The form of a value, needed where it comes as text.
 #[derive(Clone, Copy)]
-enum Form {
-    Text,
+enum ValueType {
+    String,
     Number,
-    Switch,
+    Bool,
     List,
 }
 
 /// Every setting.
-const KEYS: &[(&str, Form)] = &[
-    ("data_dir", Form::Text),
-    ("secret_file", Form::Text),
-    ("cluster.name", Form::Text),
-    ("cluster.listen", Form::Text),
-    ("cluster.advertise", Form::Text),
-    ("cluster.seeds", Form::List),
-    ("cluster.bootstrap_expect", Form::Number),
-    ("cluster.zone", Form::Text),
-    ("http.listen", Form::Text),
-    ("http.advertise", Form::Text),
-    ("http.max_body_bytes", Form::Number),
-    ("http.idle_seconds", Form::Number),
-    ("http.certificate_file", Form::Text),
-    ("http.key_file", Form::Text),
-    ("http.tls", Form::Switch),
-    ("http.cors_origins", Form::List),
-    ("http.trusted_proxies", Form::List),
-    ("http.certificate_names", Form::List),
-    ("http.metrics", Form::Text),
-    ("auth.registration", Form::Text),
-    ("auth.admin_username", Form::Text),
-    ("auth.admin_password_file", Form::Text),
-    ("store.cache_bytes", Form::Number),
-    ("store.segment_bytes", Form::Number),
-    ("store.reserve_bytes", Form::Number),
-    ("store.scrub_interval_seconds", Form::Number),
-    ("store.scrub_bytes_per_second", Form::Number),
-    ("shutdown.notice_seconds", Form::Number),
-    ("shutdown.grace_seconds", Form::Number),
-    ("log.format", Form::Text),
-    ("log.level", Form::Text),
+const KEYS: &[(&str, ValueType)] = &[
+    ("data_dir", ValueType::String),
+    ("secret_file", ValueType::String),
+    ("cluster.name", ValueType::String),
+    ("cluster.listen", ValueType::String),
+    ("cluster.advertise", ValueType::String),
+    ("cluster.seeds", ValueType::List),
+    ("cluster.bootstrap_expect", ValueType::Number),
+    ("cluster.zone", ValueType::String),
+    ("http.listen", ValueType::String),
+    ("http.advertise", ValueType::String),
+    ("http.max_body_bytes", ValueType::Number),
+    ("http.idle_seconds", ValueType::Number),
+    ("http.certificate_file", ValueType::String),
+    ("http.key_file", ValueType::String),
+    ("http.tls", ValueType::Bool),
+    ("http.cors_origins", ValueType::List),
+    ("http.trusted_proxies", ValueType::List),
+    ("http.certificate_names", ValueType::List),
+    ("http.metrics", ValueType::String),
+    ("auth.registration", ValueType::String),
+    ("auth.admin_username", ValueType::String),
+    ("auth.admin_password_file", ValueType::String),
+    ("store.cache_bytes", ValueType::Number),
+    ("store.segment_bytes", ValueType::Number),
+    ("store.reserve_bytes", ValueType::Number),
+    ("store.scrub_interval_seconds", ValueType::Number),
+    ("store.scrub_bytes_per_second", ValueType::Number),
+    ("shutdown.notice_seconds", ValueType::Number),
+    ("shutdown.grace_seconds", ValueType::Number),
+    ("log.format", ValueType::String),
+    ("log.level", ValueType::String),
 ];
 
 /// The names of all settings.
@@ -67,8 +67,8 @@ pub fn known_keys() -> Vec<&'static str> {
     KEYS.iter().map(|(key, _)| *key).collect()
 }
 
-fn form_of(key: &str) -> Option<Form> {
-    KEYS.iter().find(|(known, _)| *known == key).map(|(_, form)| *form)
+fn type_of(key: &str) -> Option<ValueType> {
+    KEYS.iter().find(|(known, _)| *known == key).map(|(_, value_type)| *value_type)
 }
 
 macro_rules! raw {
@@ -129,7 +129,7 @@ raw! {
         /// `http.max_body_bytes`
         max_body_bytes: u64,
         /// `http.idle_seconds`
-        idle_seconds: u64,
+        idle_timeout_seconds: u64,
         /// `http.certificate_file`
         certificate_file: Option<PathBuf>,
         /// `http.key_file`
@@ -141,9 +141,9 @@ raw! {
         /// `http.trusted_proxies`
         trusted_proxies: Vec<String>,
         /// `http.certificate_names`
-        certificate_names: Vec<String>,
+        ca_permitted_names: Vec<String>,
         /// `http.metrics`
-        metrics: String,
+        metrics_access: String,
     }
 }
 raw! {
@@ -176,7 +176,7 @@ raw! {
     /// The settings `shutdown.…` as they were given.
     RawShutdown {
         /// `shutdown.notice_seconds`
-        notice_seconds: Option<u64>,
+        delay_seconds: Option<u64>,
         /// `shutdown.grace_seconds`
         grace_seconds: u64,
     }
@@ -222,7 +222,7 @@ impl Overrides {
     fn layers(&self) -> Vec<Layer> {
         let path = |p: &Option<PathBuf>| p.as_ref().map(|p| Value::from(p.display().to_string()));
         let text = |t: &Option<String>| t.clone().map(Value::from);
-        let given = [
+        let flags = [
             ("data_dir", path(&self.data_dir)),
             ("secret_file", path(&self.secret_file)),
             ("cluster.name", text(&self.cluster_name)),
@@ -235,8 +235,8 @@ impl Overrides {
             ("log.format", text(&self.log_format)),
             ("log.level", text(&self.log_level)),
         ];
-        let some = given.into_iter().filter_map(|(key, value)| Some((key, value?)));
-        some.map(|(key, value)| Layer::one("a flag".to_owned(), key, value)).collect()
+        let set_flags = flags.into_iter().filter_map(|(key, value)| Some((key, value?)));
+        set_flags.map(|(key, value)| Layer::single("a flag".to_owned(), key, value)).collect()
     }
 }
 
@@ -248,21 +248,21 @@ struct Layer {
 }
 
 impl Layer {
-    fn one(origin: String, key: &str, value: Value) -> Self {
+    fn single(origin: String, key: &str, value: Value) -> Self {
         let dict = figment::util::nest(key, value).into_dict().unwrap_or_default();
         Self { origin, dict }
     }
 
     /// The error is what the TOML parser says.
-    fn toml(origin: String, text: &str) -> Result<Self, String> {
+    fn from_toml(origin: String, text: &str) -> Result<Self, String> {
         let mut profiles = Toml::string(text).data().map_err(|e| e.kind.to_string())?;
         Ok(Self { origin, dict: profiles.remove(&Profile::Default).unwrap_or_default() })
     }
 
     fn check_keys(&self) -> Result<(), SettingsError> {
-        let mut found = Vec::new();
-        flatten("", &self.dict, &mut found);
-        match found.into_iter().find(|key| form_of(key).is_none()) {
+        let mut keys = Vec::new();
+        flatten("", &self.dict, &mut keys);
+        match keys.into_iter().find(|key| type_of(key).is_none()) {
             Some(key) => Err(SettingsError::UnknownKey { key, origin: self.origin.clone() }),
             None => Ok(()),
         }
@@ -270,19 +270,19 @@ impl Layer {
 }
 
 /// Collects the dotted names of what the dict holds. An empty table is known by its name alone.
-fn flatten(prefix: &str, dict: &Dict, found: &mut Vec<String>) {
+fn flatten(prefix: &str, dict: &Dict, keys: &mut Vec<String>) {
     for (name, value) in dict {
         let key = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
         match value {
-            Value::Dict(_, inner) if KEYS.iter().any(|(k, _)| within(k, &key)) => {
-                flatten(&key, inner, found);
+            Value::Dict(_, inner) if KEYS.iter().any(|(k, _)| is_in_table(k, &key)) => {
+                flatten(&key, inner, keys);
             }
-            _ => found.push(key),
+            _ => keys.push(key),
         }
     }
 }
 
-fn within(key: &str, table: &str) -> bool {
+fn is_in_table(key: &str, table: &str) -> bool {
     key.strip_prefix(table).is_some_and(|rest| rest.starts_with('.'))
 }
 
@@ -302,62 +302,63 @@ pub(super) fn layers(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     overrides: &Overrides,
 ) -> Result<Figment, SettingsError> {
-    let defaults = Layer::toml("default".to_owned(), DEFAULTS).expect("the embedded file is TOML");
-    let mut above = variables(environment)?;
-    above.extend(overrides.layers());
-    let stacked = |file: Option<Layer>| {
-        let low = Figment::from(&defaults);
-        let low = file.into_iter().fold(low, |figment, layer| figment.merge(&layer));
-        above.iter().fold(low, |figment, layer| figment.merge(layer))
+    let defaults =
+        Layer::from_toml("default".to_owned(), DEFAULTS).expect("the embedded file is TOML");
+    let mut upper_layers = read_env(environment)?;
+    upper_layers.extend(overrides.layers());
+    let merge_with = |file: Option<Layer>| {
+        let base = Figment::from(&defaults);
+        let base = file.into_iter().fold(base, |figment, layer| figment.merge(&layer));
+        upper_layers.iter().fold(base, |figment, layer| figment.merge(layer))
     };
     // The data folder's own file is found by what all other sources say of the folder.
-    let data_dir = stacked(None).extract_inner::<PathBuf>("data_dir");
+    let data_dir = merge_with(None).extract_inner::<PathBuf>("data_dir");
     let file = match (config_file, data_dir) {
         (Some(path), _) => file_layer(path, true)?,
-        (None, Ok(folder)) => {
-            let file = file_layer(&folder.join("tertulia.toml"), false)?;
+        (None, Ok(dir)) => {
+            let file = file_layer(&dir.join("tertulia.toml"), false)?;
             if let Some(file) = &file {
-                refuse_other_folder(file, &folder)?;
+                check_data_dir(file, &dir)?;
             }
             file
         }
         (None, Err(_)) => None,
     };
-    Ok(stacked(file))
+    Ok(merge_with(file))
 }
 
 /// A data folder's own file cannot send the node to another folder.
-fn refuse_other_folder(file: &Layer, folder: &Path) -> Result<(), SettingsError> {
-    let Some(said) = file.dict.get("data_dir") else { return Ok(()) };
-    if said.as_str().is_some_and(|said| Path::new(said) == folder) {
+fn check_data_dir(file: &Layer, dir: &Path) -> Result<(), SettingsError> {
+    let Some(value) = file.dict.get("data_dir") else { return Ok(()) };
+    if value.as_str().is_some_and(|value| Path::new(value) == dir) {
         return Ok(());
     }
-    Err(SettingsError::Nonsense {
+    Err(SettingsError::Invalid {
         key: "data_dir".to_owned(),
         origin: file.origin.clone(),
-        wrong: "a file in the data folder cannot name another data folder".to_owned(),
+        problem: "a file in the data folder cannot name another data folder".to_owned(),
         fix: "take the line out; use TERTULIA_DATA_DIR or --data-dir".to_owned(),
     })
 }
 
 fn file_layer(path: &Path, must_exist: bool) -> Result<Option<Layer>, SettingsError> {
-    let unreadable = |why| SettingsError::Unreadable { file: path.to_owned(), why };
+    let unreadable = |reason| SettingsError::Unreadable { file: path.to_owned(), reason };
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound && !must_exist => return Ok(None),
         Err(e) => return Err(unreadable(e.to_string())),
     };
-    let layer = Layer::toml(path.display().to_string(), &text).map_err(unreadable)?;
+    let layer = Layer::from_toml(path.display().to_string(), &text).map_err(unreadable)?;
     layer.check_keys()?;
     Ok(Some(layer))
 }
 
-fn variables(
+fn read_env(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Vec<Layer>, SettingsError> {
-    let mut found = Vec::new();
+    let mut env_layers = Vec::new();
     for (name, value) in environment {
-        let Some(rest) = name.to_str().and_then(|name| name.strip_prefix(VARIABLE_PREFIX)) else {
+        let Some(suffix) = name.to_str().and_then(|name| name.strip_prefix(VARIABLE_PREFIX)) else {
             continue;
         };
         // An empty variable is one that was not set: container tools hand them on like this.
@@ -365,23 +366,23 @@ fn variables(
             continue;
         }
         let origin = format!("the variable {}", name.display());
-        let key = rest.to_ascii_lowercase().replace("__", ".");
-        let Some(form) = form_of(&key) else {
+        let key = suffix.to_ascii_lowercase().replace("__", ".");
+        let Some(value_type) = type_of(&key) else {
             return Err(SettingsError::UnknownKey { key, origin });
         };
-        let value = parse(form, &value.to_string_lossy());
-        found.push(Layer::one(origin, &key, value));
+        let value = parse(value_type, &value.to_string_lossy());
+        env_layers.push(Layer::single(origin, &key, value));
     }
-    Ok(found)
+    Ok(env_layers)
 }
 
 /// Reads a text as the key's form. What does not fit stays a text, which `extract` then refuses.
-fn parse(form: Form, text: &str) -> Value {
-    match form {
-        Form::Text => Value::from(text),
-        Form::Number => text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from),
-        Form::Switch => text.parse::<bool>().map_or_else(|_| Value::from(text), Value::from),
-        Form::List => {
+fn parse(value_type: ValueType, text: &str) -> Value {
+    match value_type {
+        ValueType::String => Value::from(text),
+        ValueType::Number => text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from),
+        ValueType::Bool => text.parse::<bool>().map_or_else(|_| Value::from(text), Value::from),
+        ValueType::List => {
             let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
             Value::from(items.map(Value::from).collect::<Vec<_>>())
         }
@@ -391,21 +392,21 @@ fn parse(form: Form, text: &str) -> Value {
 pub(super) fn extract(figment: &Figment) -> Result<RawSettings, SettingsError> {
     figment.extract().map_err(|error: figment::Error| {
         let key = error.path.join(".");
-        let fix = match form_of(&key) {
-            Some(Form::Number) => "give a whole number, not below 0",
-            Some(Form::Switch) => "give true or false",
-            Some(Form::List) => "give a list of texts",
-            Some(Form::Text) | None => "give a text in quotes",
+        let fix = match type_of(&key) {
+            Some(ValueType::Number) => "give a whole number, not below 0",
+            Some(ValueType::Bool) => "give true or false",
+            Some(ValueType::List) => "give a list of texts",
+            Some(ValueType::String) | None => "give a text in quotes",
         };
         let origin = origin_of(figment, &key);
-        SettingsError::Nonsense { key, origin, wrong: error.kind.to_string(), fix: fix.to_owned() }
+        SettingsError::Invalid { key, origin, problem: error.kind.to_string(), fix: fix.to_owned() }
     })
 }
 
-pub(super) fn refusal(figment: &Figment, fault: SettingFault) -> SettingsError {
-    let origin = origin_of(figment, fault.key);
-    let (key, wrong, fix) = (fault.key.to_owned(), fault.wrong, fault.fix);
-    SettingsError::Nonsense { key, origin, wrong, fix }
+pub(super) fn with_origin(figment: &Figment, error: InvalidSetting) -> SettingsError {
+    let origin = origin_of(figment, error.key);
+    let (key, problem, fix) = (error.key.to_owned(), error.problem, error.fix);
+    SettingsError::Invalid { key, origin, problem, fix }
 }
 
 fn origin_of(figment: &Figment, key: &str) -> String {

@@ -9,9 +9,9 @@ fn load_with(
     variables: &[(&str, &str)],
     overrides: Overrides,
 ) -> Result<Settings, SettingsError> {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("tertulia.toml"), file).unwrap();
-    let overrides = Overrides { data_dir: Some(folder.path().to_owned()), ..overrides };
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("tertulia.toml"), file).unwrap();
+    let overrides = Overrides { data_dir: Some(dir.path().to_owned()), ..overrides };
     load(None, environment(variables), &overrides)
 }
 
@@ -19,12 +19,12 @@ fn environment(variables: &[(&str, &str)]) -> Vec<(OsString, OsString)> {
     variables.iter().map(|(name, value)| (name.into(), value.into())).collect()
 }
 
-fn refusal(file: &str, variables: &[(&str, &str)]) -> String {
+fn load_error(file: &str, variables: &[(&str, &str)]) -> String {
     load_with(file, variables, Overrides::default()).unwrap_err().to_string()
 }
 
 #[test]
-fn the_embedded_file_is_the_default() {
+fn embedded_file_matches_defaults() {
     let raw: RawSettings = {
         let figment = sources::layers(None, [], &Overrides::default()).unwrap();
         sources::extract(&figment).unwrap()
@@ -33,30 +33,30 @@ fn the_embedded_file_is_the_default() {
 }
 
 #[test]
-fn the_embedded_file_documents_every_setting() {
+fn embedded_file_documents_every_setting() {
     for key in known_keys() {
         let (table, name) = key.split_once('.').unwrap_or(("", key));
-        let mut inside = String::new();
-        let mut above = "";
-        let mut found = false;
+        let mut current_table = String::new();
+        let mut previous_line = "";
+        let mut is_documented = false;
         for line in DEFAULTS.lines() {
             if let Some(header) = line.strip_prefix('[').and_then(|l| l.strip_suffix(']')) {
-                inside = header.to_owned();
+                current_table = header.to_owned();
             }
             let setting = line.strip_prefix("# ").unwrap_or(line);
-            if inside == table && setting.starts_with(&format!("{name} = ")) {
-                assert!(above.starts_with("# "), "{key} has no comment above it");
-                found = true;
+            if current_table == table && setting.starts_with(&format!("{name} = ")) {
+                assert!(previous_line.starts_with("# "), "{key} has no comment above it");
+                is_documented = true;
             }
-            above = line;
+            previous_line = line;
         }
-        assert!(found, "{key} is not in config/default.toml");
+        assert!(is_documented, "{key} is not in config/default.toml");
     }
 }
 
 #[test]
-fn examples_in_the_embedded_file_are_valid() {
-    let optional = DEFAULTS.lines().map(|line| match line.strip_prefix("# ") {
+fn embedded_file_examples_are_valid() {
+    let uncommented = DEFAULTS.lines().map(|line| match line.strip_prefix("# ") {
         Some(rest)
             if known_keys()
                 .iter()
@@ -66,9 +66,9 @@ fn examples_in_the_embedded_file_are_valid() {
         }
         _ => line,
     });
-    let text = optional.collect::<Vec<_>>().join("\n");
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("all.toml");
+    let text = uncommented.collect::<Vec<_>>().join("\n");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("all.toml");
     std::fs::write(&file, text).unwrap();
     let settings = load(Some(&file), [], &Overrides::default()).unwrap();
     assert_eq!(settings.http.advertise.unwrap().to_string(), "broker1.example.com:7420");
@@ -77,7 +77,7 @@ fn examples_in_the_embedded_file_are_valid() {
 }
 
 #[test]
-fn later_sources_win() {
+fn later_sources_take_precedence() {
     let file = "[http]\nlisten = \"127.0.0.1:1\"\n[log]\nlevel = \"warn\"\n[cluster]\nname = \"a\"";
     let variables =
         [("TERTULIA_HTTP__LISTEN", "127.0.0.1:2"), ("TERTULIA_LOG__LEVEL", "debug"), ("PATH", "x")];
@@ -91,11 +91,14 @@ fn later_sources_win() {
 }
 
 #[test]
-fn f13_a_node_is_one_of_its_seeds_by_the_address_that_others_are_told() {
+fn f13_node_matches_seed_by_advertised_address() {
     let file = "[cluster]\nlisten = \"0.0.0.0:7421\"\nadvertise = \"B:7421\"\n\
                 seeds = [\"a:7421\", \"b:7421\"]\nbootstrap_expect = 2";
     let settings = load_with(file, &[], Overrides::default()).unwrap();
-    assert_eq!((settings.own_seed().as_str(), settings.fit_for_birth()), ("b:7421", Ok(())));
+    assert_eq!(
+        (settings.advertised_peer_addr().as_str(), settings.validate_for_bootstrap()),
+        ("b:7421", Ok(()))
+    );
     assert_eq!(settings.other_seeds(), ["a:7421".to_owned()].into());
     let seeds = [
         ("TERTULIA_CLUSTER__SEEDS", "127.0.0.1:7421, 127.0.0.1:7431"),
@@ -103,15 +106,15 @@ fn f13_a_node_is_one_of_its_seeds_by_the_address_that_others_are_told() {
     ];
     let settings = load_with("", &seeds, Overrides::default()).unwrap();
     assert_eq!(
-        (settings.own_seed().as_str(), settings.fit_for_birth()),
+        (settings.advertised_peer_addr().as_str(), settings.validate_for_bootstrap()),
         ("127.0.0.1:7421", Ok(()))
     );
 }
 
 /// A cluster often begins with one node: others must find it without any setting about the cluster.
 #[test]
-fn other_nodes_find_a_node_next_to_where_clients_do() {
-    for (file, listen, told) in [
+fn peer_address_defaults_to_next_port() {
+    for (file, listen, advertised) in [
         ("", "127.0.0.1:7421", "127.0.0.1:7421"),
         ("http.listen = \"10.0.0.1:80\"", "10.0.0.1:81", "10.0.0.1:81"),
         ("http.listen = \"[::]:80\"\nhttp.advertise = \"B:443\"", "[::]:81", "b:81"),
@@ -120,14 +123,14 @@ fn other_nodes_find_a_node_next_to_where_clients_do() {
         ("cluster.advertise = \"b:9\"", "127.0.0.1:7421", "b:9"),
     ] {
         let settings = load_with(file, &[], Overrides::default()).unwrap();
-        let found = (settings.cluster_listen().to_string(), settings.own_seed());
-        assert_eq!(found, (listen.to_owned(), told.to_owned()), "{file}");
+        let actual = (settings.cluster_listen().to_string(), settings.advertised_peer_addr());
+        assert_eq!(actual, (listen.to_owned(), advertised.to_owned()), "{file}");
     }
 }
 
 /// A node that is in a cluster already starts with any seeds: see `tests/integration/nodes/birth.rs`.
 #[test]
-fn f13_seeds_that_do_not_fit_a_birth_are_named_with_the_fix() {
+fn f13_invalid_bootstrap_seeds_report_key_and_fix() {
     for (file, key, fix) in [
         ("cluster.seeds = [\"127.0.0.1:7421\"]", "cluster.bootstrap_expect", "set it to 1"),
         ("cluster.bootstrap_expect = 3", "cluster.bootstrap_expect", "name them"),
@@ -143,14 +146,17 @@ fn f13_seeds_that_do_not_fit_a_birth_are_named_with_the_fix() {
         ),
     ] {
         let settings = load_with(file, &[], Overrides::default()).unwrap();
-        let said = settings.fit_for_birth().unwrap_err().to_string();
-        assert!(said.starts_with(&format!("{key} (")) && said.contains(fix), "{file}: {said}");
+        let message = settings.validate_for_bootstrap().unwrap_err().to_string();
+        assert!(
+            message.starts_with(&format!("{key} (")) && message.contains(fix),
+            "{file}: {message}"
+        );
     }
-    assert_eq!(Settings::default().fit_for_birth(), Ok(()));
+    assert_eq!(Settings::default().validate_for_bootstrap(), Ok(()));
 }
 
 #[test]
-fn variables_have_the_form_of_their_setting() {
+fn env_vars_are_parsed_by_setting_type() {
     let settings = load_with(
         "",
         &[
@@ -178,14 +184,14 @@ fn variables_have_the_form_of_their_setting() {
 }
 
 #[test]
-fn the_data_folder_comes_from_a_variable_and_its_file_is_read() {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("tertulia.toml"), "[cluster]\nname = \"b\"").unwrap();
-    let variables = environment(&[("TERTULIA_DATA_DIR", folder.path().to_str().unwrap())]);
+fn config_file_is_read_from_data_dir() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("tertulia.toml"), "[cluster]\nname = \"b\"").unwrap();
+    let variables = environment(&[("TERTULIA_DATA_DIR", dir.path().to_str().unwrap())]);
     let settings = load(None, variables.clone(), &Overrides::default()).unwrap();
-    assert_eq!((settings.data_dir.as_path(), &*settings.cluster.name), (folder.path(), "b"));
+    assert_eq!((settings.data_dir.as_path(), &*settings.cluster.name), (dir.path(), "b"));
     // A file named by --config is read instead, and must be there.
-    let other = folder.path().join("other.toml");
+    let other = dir.path().join("other.toml");
     let error = load(Some(&other), variables.clone(), &Overrides::default()).unwrap_err();
     assert!(error.to_string().contains("other.toml cannot be read"), "{error}");
     std::fs::write(&other, "[cluster]\nname = \"c\"").unwrap();
@@ -194,20 +200,23 @@ fn the_data_folder_comes_from_a_variable_and_its_file_is_read() {
 }
 
 #[test]
-fn unknown_settings_are_refused_by_name() {
-    let said = refusal("[http]\nlisten = \"127.0.0.1:1\"\nlisen = 3", &[]);
-    assert!(said.contains("there is no setting `http.lisen`"), "{said}");
-    assert!(said.contains("tertulia.toml") && said.contains("http.listen, "), "{said}");
-    let said = refusal("", &[("TERTULIA_HTTP_LISTEN", "127.0.0.1:1")]);
-    assert!(said.contains("TERTULIA_HTTP_LISTEN") && said.contains("`http_listen`"), "{said}");
-    assert!(refusal("http = 3", &[]).contains("there is no setting `http`"));
-    assert!(refusal("[htp]\na = 1", &[]).contains("there is no setting `htp`"));
-    assert!(refusal("data_dir = \"/elsewhere\"", &[]).contains("another data folder"));
-    assert!(refusal("[http", &[]).contains("cannot be read"));
+fn unknown_settings_are_rejected() {
+    let message = load_error("[http]\nlisten = \"127.0.0.1:1\"\nlisen = 3", &[]);
+    assert!(message.contains("there is no setting `http.lisen`"), "{message}");
+    assert!(message.contains("tertulia.toml") && message.contains("http.listen, "), "{message}");
+    let message = load_error("", &[("TERTULIA_HTTP_LISTEN", "127.0.0.1:1")]);
+    assert!(
+        message.contains("TERTULIA_HTTP_LISTEN") && message.contains("`http_listen`"),
+        "{message}"
+    );
+    assert!(load_error("http = 3", &[]).contains("there is no setting `http`"));
+    assert!(load_error("[htp]\na = 1", &[]).contains("there is no setting `htp`"));
+    assert!(load_error("data_dir = \"/elsewhere\"", &[]).contains("another data folder"));
+    assert!(load_error("[http", &[]).contains("cannot be read"));
 }
 
 #[test]
-fn nonsense_is_refused_with_key_and_fix() {
+fn invalid_values_report_key_and_fix() {
     for (file, key, fix) in [
         ("http.listen = \"localhost\"", "http.listen", "127.0.0.1:7420"),
         ("http.listen = 7420", "http.listen", "a text"),
@@ -260,19 +269,23 @@ fn nonsense_is_refused_with_key_and_fix() {
         ("log.level = \"infoo\"", "log.level", "error, warn"),
         ("log.level = \"tertulia=loud\"", "log.level", "error, warn"),
     ] {
-        let said = refusal(file, &[]);
-        assert!(said.starts_with(&format!("{key} (")) && said.contains(fix), "{file}: {said}");
+        let message = load_error(file, &[]);
+        assert!(
+            message.starts_with(&format!("{key} (")) && message.contains(fix),
+            "{file}: {message}"
+        );
     }
-    let said = refusal("", &[("TERTULIA_STORE__CACHE_BYTES", "much")]);
-    assert!(said.starts_with("store.cache_bytes (the variable TERTULIA_STORE__CACHE_BYTES)"));
+    let message = load_error("", &[("TERTULIA_STORE__CACHE_BYTES", "much")]);
+    assert!(message.starts_with("store.cache_bytes (the variable TERTULIA_STORE__CACHE_BYTES)"));
 }
 
 #[test]
-fn the_first_administrator_needs_no_token_only_on_loopback() {
-    let open = |file| load_with(file, &[], Overrides::default()).unwrap().admits_local_admin();
-    assert!(open(""));
-    assert!(!open("http.listen = \"10.0.0.1:1\""));
-    assert!(!open("http.listen = \"10.0.0.1:1\"\nauth.registration = \"open\""));
-    assert!(!open("auth.registration = \"closed\""));
-    assert!(!open("http.listen = \"0.0.0.0:1\"\nhttp.advertise = \"[fe80::1]:1\""));
+fn first_admin_skips_token_only_on_loopback() {
+    let is_allowed =
+        |file| load_with(file, &[], Overrides::default()).unwrap().allows_local_admin();
+    assert!(is_allowed(""));
+    assert!(!is_allowed("http.listen = \"10.0.0.1:1\""));
+    assert!(!is_allowed("http.listen = \"10.0.0.1:1\"\nauth.registration = \"open\""));
+    assert!(!is_allowed("auth.registration = \"closed\""));
+    assert!(!is_allowed("http.listen = \"0.0.0.0:1\"\nhttp.advertise = \"[fe80::1]:1\""));
 }

@@ -6,15 +6,15 @@ use super::repeats::{RepeatFilter, Repeats};
 use std::io::{self, Write};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tertulia_base::limits::{LOG_REPEAT_TIME, LOG_WAITING_BYTES_MAX};
+use tertulia_base::limits::{LOG_DEDUP_WINDOW, LOG_WAITING_BYTES_MAX};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
 /// How long the end of the process waits for the reader of the last lines.
-const FLUSH_TIME: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the counts of repeated lines are looked at.
-const REPEATS_PERIOD: Duration = Duration::from_secs(1);
+const REPEAT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 static QUEUE: LogQueue =
     LogQueue { backlog: Mutex::new(LogBacklog::EMPTY), changed: Condvar::new() };
@@ -22,7 +22,7 @@ static REPEATS: Repeats = Repeats::new();
 
 /// How log lines look.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lines {
+pub enum LineFormat {
     /// For people.
     Text,
     /// For machines: one JSON object a line.
@@ -42,27 +42,27 @@ pub enum LogError {
     },
     /// The process has a log already.
     #[error(transparent)]
-    Twice(#[from] TryInitError),
+    AlreadyInitialized(#[from] TryInitError),
     /// The operating system starts no thread.
     #[error("no thread for the log: {0}")]
     Thread(#[from] io::Error),
 }
 
 /// Sends log lines, and what panics say, to standard error. `directives` is a level or like
-/// `info,tertulia_api=debug`. The process has to call [`end_log`] before it ends.
+/// `info,tertulia_api=debug`. The process has to call [`flush_log`] before it ends.
 ///
 /// # Errors
 /// [`LogError`].
-pub fn init_log(lines: Lines, directives: &str) -> Result<(), LogError> {
-    let wrong = |source| LogError::Directives { directives: directives.to_owned(), source };
+pub fn init_log(format: LineFormat, directives: &str) -> Result<(), LogError> {
+    let invalid = |source| LogError::Directives { directives: directives.to_owned(), source };
     // The later directive wins. `tungstenite` traces every frame of a WebSocket, tokens included.
-    let secretive = "tungstenite=info";
-    let filter = EnvFilter::try_new(format!("{directives},{secretive}")).map_err(wrong)?;
+    let hide_tokens = "tungstenite=info";
+    let filter = EnvFilter::try_new(format!("{directives},{hide_tokens}")).map_err(invalid)?;
     let registry = tracing_subscriber::registry().with(filter).with(RepeatFilter(&REPEATS));
     let layer = tracing_subscriber::fmt::layer().with_writer(|| &QUEUE);
-    match lines {
-        Lines::Text => registry.with(layer.with_ansi(false)).try_init()?,
-        Lines::Json => registry.with(layer.json().flatten_event(true)).try_init()?,
+    match format {
+        LineFormat::Text => registry.with(layer.with_ansi(false)).try_init()?,
+        LineFormat::Json => registry.with(layer.json().flatten_event(true)).try_init()?,
     }
     #[expect(
         clippy::disallowed_methods,
@@ -74,27 +74,27 @@ pub fn init_log(lines: Lines, directives: &str) -> Result<(), LogError> {
         QUEUE.push(format!("{panic}\n{}\n", std::backtrace::Backtrace::capture()).as_bytes());
         // The process ends with that thread. Other panics are caught, and their threads have work to do.
         if std::thread::current().name() == Some("main") {
-            QUEUE.flush_within(FLUSH_TIME);
+            QUEUE.flush_within(FLUSH_TIMEOUT);
         }
     }));
     Ok(())
 }
 
-/// Writes what is left of the log to standard error, and then `last_words`. If there is a log, this takes a second at
+/// Writes what is left of the log to standard error, and then `exit_message`. If there is a log, this takes a second at
 /// most.
-pub fn end_log(last_words: &str) {
+pub fn flush_log(exit_message: &str) {
     if !QUEUE.backlog().has_writer {
-        let _ = io::stderr().write_all(last_words.as_bytes());
+        let _ = io::stderr().write_all(exit_message.as_bytes());
         return;
     }
     REPEATS.report(Duration::ZERO);
-    QUEUE.push(last_words.as_bytes());
-    QUEUE.flush_within(FLUSH_TIME);
+    QUEUE.push(exit_message.as_bytes());
+    QUEUE.flush_within(FLUSH_TIMEOUT);
 }
 
 /// The thread of the log.
 fn write_lines() {
-    let mut looked_at = tokio::time::Instant::now();
+    let mut last_check = tokio::time::Instant::now();
     loop {
         let lines = QUEUE.take();
         let is_written = !lines.is_empty() && io::stderr().write_all(&lines).is_ok();
@@ -113,9 +113,9 @@ fn write_lines() {
                 "lines of this log are missing: standard error did not take them"
             );
         }
-        if looked_at.elapsed() >= REPEATS_PERIOD {
-            looked_at = tokio::time::Instant::now();
-            REPEATS.report(LOG_REPEAT_TIME);
+        if last_check.elapsed() >= REPEAT_CHECK_INTERVAL {
+            last_check = tokio::time::Instant::now();
+            REPEATS.report(LOG_DEDUP_WINDOW);
         }
     }
 }
@@ -163,22 +163,21 @@ impl LogQueue {
         backlog.lines.extend_from_slice(line);
     }
 
-    /// Takes the lines that wait; none if none comes within [`REPEATS_PERIOD`].
+    /// Takes the lines that wait; none if none comes within [`REPEAT_CHECK_INTERVAL`].
     fn take(&self) -> Vec<u8> {
-        let waited = self
-            .changed
-            .wait_timeout_while(self.backlog(), REPEATS_PERIOD, |it| it.lines.is_empty());
-        let (mut backlog, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let wait_result =
+            self.changed.wait_timeout_while(self.backlog(), REPEAT_CHECK_INTERVAL, |it| {
+                it.lines.is_empty()
+            });
+        let (mut backlog, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
         backlog.is_writing = true;
         std::mem::take(&mut backlog.lines)
     }
 
-    fn flush_within(&self, time: Duration) {
-        drop(
-            self.changed.wait_timeout_while(self.backlog(), time, |it| {
-                it.is_writing || !it.lines.is_empty()
-            }),
-        );
+    fn flush_within(&self, timeout: Duration) {
+        drop(self.changed.wait_timeout_while(self.backlog(), timeout, |it| {
+            it.is_writing || !it.lines.is_empty()
+        }));
     }
 }
 

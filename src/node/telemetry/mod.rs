@@ -9,7 +9,7 @@ mod log;
 pub mod names;
 mod repeats;
 
-pub use log::{Lines, LogError, end_log, init_log};
+pub use log::{LineFormat, LogError, flush_log, init_log};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use names::{METRICS, Metric, MetricKind};
@@ -30,7 +30,7 @@ impl Metrics {
 
     /// Moves recorded values on to where `render` finds them; without it they pile up. To be
     /// called every few seconds.
-    pub fn run_upkeep(&self) {
+    pub fn run_maintenance(&self) {
         self.handle.run_upkeep();
     }
 }
@@ -63,16 +63,16 @@ pub fn install() -> Result<Metrics, MetricsError> {
 }
 
 /// Bounds of latency buckets, in seconds: 50 µs to 10 s, two or three a decade.
-const SECONDS: &[f64] = &[
+const LATENCY_BUCKETS: &[f64] = &[
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 5.0, 10.0,
 ];
 /// Bounds of buckets that count rows: powers of two up to the largest commit.
-const ROWS: &[f64] = &[
+const ROW_BUCKETS: &[f64] = &[
     1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0, 4_096.0, 8_192.0,
 ];
 /// Bounds of buckets of sizes: 256 B to 16 MiB, times four.
-const BYTES: &[f64] = &[
+const SIZE_BUCKETS: &[f64] = &[
     256.0,
     1_024.0,
     4_096.0,
@@ -87,9 +87,9 @@ const BYTES: &[f64] = &[
 fn builder() -> Result<PrometheusBuilder, BuildError> {
     let suffix = |text: &str| Matcher::Suffix(text.to_owned());
     PrometheusBuilder::new()
-        .set_buckets_for_metric(suffix("_seconds"), SECONDS)?
-        .set_buckets_for_metric(suffix("_rows"), ROWS)?
-        .set_buckets_for_metric(suffix("_bytes"), BYTES)
+        .set_buckets_for_metric(suffix("_seconds"), LATENCY_BUCKETS)?
+        .set_buckets_for_metric(suffix("_rows"), ROW_BUCKETS)?
+        .set_buckets_for_metric(suffix("_bytes"), SIZE_BUCKETS)
 }
 
 fn describe(metric: &Metric) {
@@ -113,11 +113,12 @@ mod tests {
         for metric in METRICS {
             let name = metric.name;
             assert!(seen.insert(name), "{name} twice");
-            let words = name.strip_prefix("tertulia_").unwrap();
-            let word = |w: &str| !w.is_empty() && w.bytes().all(|b| b.is_ascii_lowercase());
-            assert!(words.split('_').all(word), "{name}");
-            let counts = metric.kind == MetricKind::Counter;
-            assert_eq!(name.ends_with("_total"), counts, "{name}: counters, and only they");
+            let segments = name.strip_prefix("tertulia_").unwrap();
+            let is_valid_segment =
+                |w: &str| !w.is_empty() && w.bytes().all(|b| b.is_ascii_lowercase());
+            assert!(segments.split('_').all(is_valid_segment), "{name}");
+            let is_counter = metric.kind == MetricKind::Counter;
+            assert_eq!(name.ends_with("_total"), is_counter, "{name}: counters, and only they");
             let base = name.strip_suffix("_total").unwrap_or(name);
             let unit = match metric.unit {
                 metrics::Unit::Seconds => "_seconds",
@@ -129,8 +130,8 @@ mod tests {
             let units = ["_seconds", "_bytes"].iter().filter(|u| base.ends_with(**u)).count();
             assert_eq!(units, usize::from(!unit.is_empty()), "{name}: the unit is declared");
             let reserved = ["_count", "_sum", "_bucket", "_info"];
-            let ends_reserved = reserved.iter().any(|r| name.ends_with(r));
-            assert!(!ends_reserved || name == "tertulia_build_info", "{name}");
+            let has_reserved_suffix = reserved.iter().any(|r| name.ends_with(r));
+            assert!(!has_reserved_suffix || name == "tertulia_build_info", "{name}");
             assert!(
                 metric.help.ends_with('.') && metric.help.len() > 15,
                 "{name}: {}",
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn histograms_have_buckets_and_all_is_described() {
+    fn metrics_have_help_and_histograms_have_buckets() {
         let recorder = builder().unwrap().build_recorder();
         metrics::with_local_recorder(&recorder, || {
             METRICS.iter().for_each(describe);
@@ -154,7 +155,7 @@ mod tests {
         });
         let text = recorder.handle().render();
         for metric in METRICS {
-            let (name, kind) = (metric.name, metric.kind.word());
+            let (name, kind) = (metric.name, metric.kind.as_str());
             assert!(text.contains(&format!("# TYPE {name} {kind}\n")), "{name}");
             assert!(text.contains(&format!("# HELP {name} {}\n", metric.help)), "{name}");
         }
@@ -165,12 +166,12 @@ mod tests {
     }
 
     #[test]
-    fn the_recorder_is_installed_once_and_handed_out_again() {
+    fn install_is_idempotent() {
         let first = install().unwrap();
         let second = install().unwrap();
         metrics::counter!("tertulia_leases_total").increment(0);
         for metrics in [first, second] {
-            metrics.run_upkeep();
+            metrics.run_maintenance();
             let text = metrics.render();
             assert!(text.contains("tertulia_leases_total "), "{text}");
             assert!(text.contains("tertulia_build_info{version=\""), "{text}");
@@ -178,8 +179,8 @@ mod tests {
     }
 
     #[test]
-    fn wrong_directives_are_refused() {
-        let error = init_log(Lines::Text, "tertulia=loud").unwrap_err();
+    fn invalid_directives_are_rejected() {
+        let error = init_log(LineFormat::Text, "tertulia=loud").unwrap_err();
         assert!(matches!(error, LogError::Directives { .. }), "{error}");
     }
 }

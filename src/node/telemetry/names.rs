@@ -16,7 +16,7 @@ pub enum MetricKind {
 impl MetricKind {
     /// Prometheus's word for it.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Counter => "counter",
             Self::Gauge => "gauge",

@@ -22,9 +22,9 @@ pub(super) struct Repeats(Mutex<BTreeMap<LineKind, BTreeMap<String, Repeat>>>);
 type LineKind = (&'static str, String);
 
 struct Repeat {
-    kind: &'static Metadata<'static>,
+    metadata: &'static Metadata<'static>,
     /// When the line, or its count, was logged last.
-    since: Instant,
+    logged_at: Instant,
     /// How often it has come since.
     count: u64,
 }
@@ -35,42 +35,42 @@ impl Repeats {
     }
 
     /// Whether a line is to be logged; if not, it is counted.
-    fn is_news(&self, kind: &'static Metadata<'static>, line: LineText) -> bool {
-        let LineText { mut text, refusal, address } = line;
+    fn should_log(&self, metadata: &'static Metadata<'static>, line: LineText) -> bool {
+        let LineText { mut text, failure, address } = line;
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let variants = all.entry((kind.name(), refusal.clone())).or_default();
+        let mut by_kind = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let variants = by_kind.entry((metadata.name(), failure.clone())).or_default();
         let is_known = variants.contains_key(&text);
-        let is_news = !is_known && variants.len() < LOG_VARIANTS_MAX;
-        if !is_known && !is_news {
+        let should_log = !is_known && variants.len() < LOG_VARIANTS_MAX;
+        if !is_known && !should_log {
             // A client that makes up a name for each try must not hide where the tries come from.
-            text = format!("(various lines of {}) {refusal} {address}", kind.target());
+            text = format!("(various lines of {}) {failure} {address}", metadata.target());
             if !variants.contains_key(&text) && variants.len() >= 2 * LOG_VARIANTS_MAX {
-                text = format!("(various lines of {}) {refusal}", kind.target());
+                text = format!("(various lines of {}) {failure}", metadata.target());
             }
         }
-        let first = || Repeat { kind, since: Instant::now(), count: 0 };
-        variants.entry(text).or_insert_with(first).count += u64::from(!is_news);
-        is_news
+        let new_repeat = || Repeat { metadata, logged_at: Instant::now(), count: 0 };
+        variants.entry(text).or_insert_with(new_repeat).count += u64::from(!should_log);
+        should_log
     }
 
     /// Logs the counts of lines that were last logged so long ago, and forgets the lines that have not come again.
     pub(super) fn report(&self, age: Duration) {
         let mut due = Vec::new();
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        for variants in all.values_mut() {
+        let mut by_kind = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for variants in by_kind.values_mut() {
             variants.retain(|text, repeat| {
-                let (seconds, count) = (repeat.since.elapsed(), repeat.count);
+                let (seconds, count) = (repeat.logged_at.elapsed(), repeat.count);
                 if seconds >= age && count > 0 {
-                    due.push((repeat.kind, text.clone(), count, seconds.as_secs()));
-                    (repeat.since, repeat.count) = (Instant::now(), 0);
+                    due.push((repeat.metadata, text.clone(), count, seconds.as_secs()));
+                    (repeat.logged_at, repeat.count) = (Instant::now(), 0);
                 }
                 seconds < age || count > 0
             });
         }
-        drop(all);
-        for (kind, line, repeats, seconds) in due {
-            match (kind.target(), *kind.level()) {
+        drop(by_kind);
+        for (metadata, line, repeats, seconds) in due {
+            match (metadata.target(), *metadata.level()) {
                 ("audit", _) => {
                     tracing::info!(target: "audit", event = "repeated", repeats, seconds, line)
                 }
@@ -87,14 +87,14 @@ pub(super) struct RepeatFilter(pub(super) &'static Repeats);
 
 impl<S: Subscriber> Layer<S> for RepeatFilter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        let kind = event.metadata();
-        if *kind.level() > Level::INFO || kind.fields().field("repeats").is_some() {
+        let metadata = event.metadata();
+        if *metadata.level() > Level::INFO || metadata.fields().field("repeats").is_some() {
             return true;
         }
         let mut line = LineText::default();
         event.record(&mut line);
-        let is_routine = *kind.level() == Level::INFO && line.refusal.is_empty();
-        is_routine || self.0.is_news(kind, line)
+        let is_routine = *metadata.level() == Level::INFO && line.failure.is_empty();
+        is_routine || self.0.should_log(metadata, line)
     }
 }
 
@@ -103,7 +103,7 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
 struct LineText {
     text: String,
     /// The status of a request that has failed, or the outcome of an act in the audit log that was not done.
-    refusal: String,
+    failure: String,
     /// The field with the client's address.
     address: String,
 }
@@ -111,14 +111,14 @@ struct LineText {
 impl Visit for LineText {
     fn record_u64(&mut self, field: &Field, value: u64) {
         if field.name() == "status" && value >= 400 {
-            self.refusal = format!("status={value}");
+            self.failure = format!("status={value}");
         }
         self.record_debug(field, &value);
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
         if field.name() == "outcome" && value != "ok" {
-            self.refusal = format!("outcome={value}");
+            self.failure = format!("outcome={value}");
         }
         self.record_debug(field, &format_args!("{value}"));
     }
@@ -127,11 +127,11 @@ impl Visit for LineText {
         if field.name() == "address" {
             self.address = format!("address={value:?}");
         }
-        let gap = if self.text.is_empty() { "" } else { " " };
+        let separator = if self.text.is_empty() { "" } else { " " };
         let _ = match field.name() {
             "request_id" | "duration_us" => Ok(()),
-            "message" => write!(self.text, "{gap}{value:?}"),
-            name => write!(self.text, "{gap}{name}={value:?}"),
+            "message" => write!(self.text, "{separator}{value:?}"),
+            name => write!(self.text, "{separator}{name}={value:?}"),
         };
     }
 }
@@ -141,37 +141,37 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use std::io::{Read as _, Seek as _};
-    use tertulia_base::limits::LOG_REPEAT_TIME;
+    use tertulia_base::limits::LOG_DEDUP_WINDOW;
     use tracing_subscriber::layer::SubscriberExt as _;
 
     /// The lines that some work logs.
-    fn logged(work: impl FnOnce(&Repeats)) -> Vec<String> {
+    fn capture_log(work: impl FnOnce(&Repeats)) -> Vec<String> {
         let (repeats, mut file) =
             (Box::leak(Box::new(Repeats::new())), tempfile::tempfile().unwrap());
-        let lines =
+        let layer =
             tracing_subscriber::fmt::layer().without_time().with_ansi(false).with_target(false);
-        let lines = lines.with_writer(file.try_clone().unwrap());
-        let log = tracing_subscriber::registry().with(RepeatFilter(repeats)).with(lines);
-        tracing::subscriber::with_default(log, || work(repeats));
+        let layer = layer.with_writer(file.try_clone().unwrap());
+        let subscriber = tracing_subscriber::registry().with(RepeatFilter(repeats)).with(layer);
+        tracing::subscriber::with_default(subscriber, || work(repeats));
         let mut text = String::new();
         file.rewind().and_then(|()| file.read_to_string(&mut text)).unwrap();
         text.lines().map(|line| line.trim().to_owned()).collect()
     }
 
     #[test]
-    fn a_repeated_refusal_is_one_line_and_then_a_count() {
+    fn repeated_rejection_is_logged_once_then_counted() {
         let request = |status: u16, request_id: u64| tracing::info!(status, request_id, "request");
-        let lines = logged(|repeats| {
+        let lines = capture_log(|repeats| {
             for (id, status) in (1..).zip([401, 401, 201, 201, 403, 401]) {
                 request(status, id);
             }
-            repeats.report(LOG_REPEAT_TIME);
+            repeats.report(LOG_DEDUP_WINDOW);
             repeats.report(Duration::ZERO);
             // The first has gone on, and is still counted. The second had ended.
             request(401, 7);
             request(403, 8);
         });
-        let wanted = [
+        let expected = [
             "INFO request status=401 request_id=1",
             "INFO request status=201 request_id=3",
             "INFO request status=201 request_id=4",
@@ -179,15 +179,15 @@ mod tests {
             "INFO repeated repeats=2 seconds=0 line=\"request status=401\"",
             "INFO request status=403 request_id=8",
         ];
-        assert_eq!(lines, wanted);
+        assert_eq!(lines, expected);
     }
 
     #[test]
-    fn lines_that_differ_each_time_are_bounded_and_hide_no_other_kind() {
-        let lines = logged(|repeats| {
-            let refuse = |name: u64, outcome: &str| tracing::info!(target: "audit", name, outcome, address = 7);
-            (0..1_000).for_each(|name| refuse(name, "bad_credentials"));
-            refuse(0, "unknown");
+    fn distinct_lines_are_capped_per_kind() {
+        let lines = capture_log(|repeats| {
+            let reject = |name: u64, outcome: &str| tracing::info!(target: "audit", name, outcome, address = 7);
+            (0..1_000).for_each(|name| reject(name, "bad_credentials"));
+            reject(0, "unknown");
             repeats.report(Duration::ZERO);
         });
         assert_eq!(lines.len(), LOG_VARIANTS_MAX + 2);

@@ -10,14 +10,14 @@ use super::interval_set::IntervalSet;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::ids::{Incarnation, NodeId};
 
 /// Dots by origin. Merging is union.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DotSet {
     /// Numbers of minted and derived dots; no set is empty. An origin that is over has [`IntervalSet::all`],
     /// which also covers the earlier starts: they have no entry.
-    #[serde(deserialize_with = "canonical")]
+    #[serde(deserialize_with = "deserialize_canonical")]
     numbered: BTreeMap<Origin, IntervalSet>,
     keyed: BTreeSet<KeyedId>,
 }
@@ -33,7 +33,7 @@ impl DotSet {
     pub fn insert(&mut self, dot: Dot) -> bool {
         match (dot.origin(), dot) {
             // No message has the number 0.
-            (Some((origin, seq)), _) if seq == 0 || self.is_over(origin) => false,
+            (Some((origin, seq)), _) if seq == 0 || self.is_retired(origin) => false,
             (Some((origin, seq)), _) => self.numbered.entry(origin).or_default().insert(seq),
             (None, Dot::Keyed(id)) => self.keyed.insert(id),
             (None, _) => false,
@@ -46,11 +46,11 @@ impl DotSet {
         match (dot.origin(), dot) {
             (Some((origin, seq)), _) => {
                 let Some(set) = self.numbered.get_mut(&origin) else { return false };
-                let was = set.remove(seq);
+                let removed = set.remove(seq);
                 if set.is_empty() {
                     self.numbered.remove(&origin);
                 }
-                was
+                removed
             }
             (None, Dot::Keyed(id)) => self.keyed.remove(&id),
             (None, _) => false,
@@ -63,7 +63,7 @@ impl DotSet {
         match (dot.origin(), dot) {
             (Some((origin, seq)), _) => {
                 self.numbered.get(&origin).is_some_and(|set| set.contains(seq))
-                    || self.is_over(origin)
+                    || self.is_retired(origin)
             }
             (None, Dot::Keyed(id)) => self.keyed.contains(&id),
             (None, _) => false,
@@ -76,54 +76,55 @@ impl DotSet {
     }
 
     /// Marks an origin as over, and with it every earlier start of its node with the same `route`.
-    pub fn end(&mut self, origin: Origin) {
-        if self.is_over(origin) {
+    pub fn retire(&mut self, origin: Origin) {
+        if self.is_retired(origin) {
             return;
         }
-        let earlier: Vec<Origin> = self.lives(origin).map(|(life, _)| *life).collect();
-        for life in earlier {
-            self.numbered.remove(&life);
+        let earlier: Vec<Origin> = self.incarnations(origin).map(|(key, _)| *key).collect();
+        for key in earlier {
+            self.numbered.remove(&key);
         }
         self.numbered.insert(origin, IntervalSet::all());
     }
 
     /// Whether any origin is over.
     #[must_use]
-    pub fn has_ended(&self) -> bool {
+    pub fn has_retired(&self) -> bool {
         self.numbered.values().any(IntervalSet::is_all)
     }
 
     /// Whether an origin is over.
     #[must_use]
-    pub fn is_over(&self, origin: Origin) -> bool {
-        self.ended(origin).is_some_and(|ended| ended.boot >= origin.boot)
+    pub fn is_retired(&self, origin: Origin) -> bool {
+        self.last_retired(origin).is_some_and(|retired| retired.incarnation >= origin.incarnation)
     }
 
     /// The last start that is over, of an origin's node with its `route`.
-    fn ended(&self, origin: Origin) -> Option<Origin> {
+    fn last_retired(&self, origin: Origin) -> Option<Origin> {
         // The starts before it have no entry.
-        let (first, set) = self.lives(Origin { boot: Boot(u64::MAX), ..origin }).next()?;
+        let (first, set) =
+            self.incarnations(Origin { incarnation: Incarnation(u64::MAX), ..origin }).next()?;
         set.is_all().then_some(*first)
     }
 
     /// The starts of an origin's node with its `route`, up to that origin.
-    fn lives(&self, last: Origin) -> impl Iterator<Item = (&Origin, &IntervalSet)> {
-        self.numbered.range(Origin { boot: Boot(0), ..last }..=last)
+    fn incarnations(&self, last: Origin) -> impl Iterator<Item = (&Origin, &IntervalSet)> {
+        self.numbered.range(Origin { incarnation: Incarnation(0), ..last }..=last)
     }
 
     /// The numbers of an origin from 1 to `up_to` that are not in the set, as intervals, rising.
     pub fn gaps(&self, origin: Origin, up_to: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
         static NONE: IntervalSet = IntervalSet::new();
-        let up_to = if self.is_over(origin) { 0 } else { up_to };
+        let up_to = if self.is_retired(origin) { 0 } else { up_to };
         self.numbered.get(&origin).unwrap_or(&NONE).gaps(up_to)
     }
 
     /// Whether all numbers of an origin from `first` to `last` are in the set.
     #[must_use]
     pub fn has_range(&self, origin: Origin, first: u64, last: u64) -> bool {
-        let holds = |(f, l): (u64, u64)| f <= first && last <= l;
-        self.numbered.get(&origin).is_some_and(|set| set.intervals().any(holds))
-            || self.is_over(origin)
+        let covers = |(f, l): (u64, u64)| f <= first && last <= l;
+        self.numbered.get(&origin).is_some_and(|set| set.intervals().any(covers))
+            || self.is_retired(origin)
     }
 
     /// Takes out all numbers of an origin.
@@ -133,40 +134,41 @@ impl DotSet {
 
     /// Adds the numbers of an origin from `first` to `last`, both included.
     pub fn insert_range(&mut self, origin: Origin, first: u64, last: u64) {
-        if first <= last && !self.is_over(origin) {
+        if first <= last && !self.is_retired(origin) {
             self.numbered.entry(origin).or_default().insert_range(first, last);
         }
     }
 
     /// The smallest number of an origin in the set.
     #[must_use]
-    pub fn low(&self, origin: Origin) -> Option<u64> {
+    pub fn min_seq(&self, origin: Origin) -> Option<u64> {
         self.numbered.get(&origin)?.intervals().next().map(|(first, _)| first)
     }
 
     /// The greatest minted number of a node's boot; 0 when it has none, or is over.
     #[must_use]
-    pub fn high(&self, node: NodeId, boot: Boot) -> u64 {
-        let set = self.numbered.get(&Origin { route: None, node, boot });
+    pub fn max_seq(&self, node: NodeId, incarnation: Incarnation) -> u64 {
+        let set = self.numbered.get(&Origin { route: None, node, incarnation });
         set.filter(|set| !set.is_all()).and_then(IntervalSet::max).unwrap_or(0)
     }
 
     /// The highest boot seen of a node [R17: Stores from a lower one are refused].
     #[must_use]
-    pub fn highest_boot(&self, node: NodeId) -> Option<Boot> {
-        let origin = |boot| Origin { route: None, node, boot: Boot(boot) };
-        let of_node = origin(0)..=origin(u64::MAX);
-        self.numbered.range(of_node).next_back().map(|(origin, _)| origin.boot)
+    pub fn max_incarnation(&self, node: NodeId) -> Option<Incarnation> {
+        let origin =
+            |incarnation| Origin { route: None, node, incarnation: Incarnation(incarnation) };
+        let range = origin(0)..=origin(u64::MAX);
+        self.numbered.range(range).next_back().map(|(origin, _)| origin.incarnation)
     }
 
     /// All dots but those of origins that are over: it is not known how many were drawn there.
     pub fn iter(&self) -> impl Iterator<Item = Dot> + '_ {
         let numbered =
             self.numbered.iter().filter(|(_, set)| !set.is_all()).flat_map(|(origin, set)| {
-                let Origin { route, node, boot } = *origin;
+                let Origin { route, node, incarnation } = *origin;
                 set.intervals().flat_map(|(first, last)| first..=last).map(move |seq| match route {
-                    None => Dot::Minted { node, boot, seq },
-                    Some((link, hop)) => Dot::Derived { link, hop, node, boot, seq },
+                    None => Dot::Sequenced { node, incarnation, seq },
+                    Some((link, hop)) => Dot::Derived { link, hop, node, incarnation, seq },
                 })
             });
         numbered.chain(self.keyed.iter().map(|id| Dot::Keyed(*id)))
@@ -187,32 +189,35 @@ impl DotSet {
     /// Takes out every dot that is in the other set; returns how many. An origin that is over stays whole,
     /// unless it is over in the other set too.
     pub fn subtract(&mut self, other: &Self) -> u64 {
-        let mut taken = 0;
+        let mut removed = 0;
         for (origin, set) in &other.numbered {
             if set.is_all() {
-                let over: Vec<Origin> = self.lives(*origin).map(|(life, _)| *life).collect();
-                for life in over {
-                    taken += self.numbered.remove(&life).as_ref().map_or(0, count);
+                let retired: Vec<Origin> =
+                    self.incarnations(*origin).map(|(key, _)| *key).collect();
+                for key in retired {
+                    removed += self.numbered.remove(&key).as_ref().map_or(0, count);
                 }
-            } else if let Some(own) = self.numbered.get_mut(origin).filter(|own| !own.is_all()) {
-                taken += own.subtract(set);
-                if own.is_empty() {
+            } else if let Some(numbers) =
+                self.numbered.get_mut(origin).filter(|numbers| !numbers.is_all())
+            {
+                removed += numbers.subtract(set);
+                if numbers.is_empty() {
                     self.numbered.remove(origin);
                 }
             }
         }
         for id in &other.keyed {
-            taken += u64::from(self.keyed.remove(id));
+            removed += u64::from(self.keyed.remove(id));
         }
-        taken
+        removed
     }
 
     /// The union: commutative, associative, idempotent.
     pub fn merge(&mut self, other: &Self) {
         for (origin, set) in &other.numbered {
             if set.is_all() {
-                self.end(*origin);
-            } else if !self.is_over(*origin) {
+                self.retire(*origin);
+            } else if !self.is_retired(*origin) {
                 self.numbered.entry(*origin).or_default().merge(set);
             }
         }
@@ -222,31 +227,31 @@ impl DotSet {
     /// The dots that are in both.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
-        let mut both = Self::new();
+        let mut result = Self::new();
         for (origin, set) in &self.numbered {
-            let met = match other.ended(*origin) {
+            let common = match other.last_retired(*origin) {
                 // In both sets the starts up to the earlier one are over.
-                Some(theirs) if set.is_all() && theirs < *origin => {
-                    both.numbered.insert(theirs, IntervalSet::all());
+                Some(retired) if set.is_all() && retired < *origin => {
+                    result.numbered.insert(retired, IntervalSet::all());
                     continue;
                 }
-                Some(theirs) if theirs >= *origin => set.clone(),
+                Some(retired) if retired >= *origin => set.clone(),
                 _ if set.is_all() => continue,
                 _ => {
                     other.numbered.get(origin).map_or(IntervalSet::new(), |it| set.intersection(it))
                 }
             };
-            if !met.is_empty() {
-                both.numbered.insert(*origin, met);
+            if !common.is_empty() {
+                result.numbered.insert(*origin, common);
             }
         }
         // What the other set has of origins that are over in this one.
         let covered =
-            |(origin, set): &(&Origin, &IntervalSet)| !set.is_all() && self.is_over(**origin);
+            |(origin, set): &(&Origin, &IntervalSet)| !set.is_all() && self.is_retired(**origin);
         let covered = other.numbered.iter().filter(covered);
-        both.numbered.extend(covered.map(|(origin, set)| (*origin, set.clone())));
-        both.keyed = self.keyed.intersection(&other.keyed).copied().collect();
-        both
+        result.numbered.extend(covered.map(|(origin, set)| (*origin, set.clone())));
+        result.keyed = self.keyed.intersection(&other.keyed).copied().collect();
+        result
     }
 
     /// The set without its keyed dots.
@@ -266,17 +271,17 @@ fn count(set: &IntervalSet) -> u64 {
 }
 
 /// Reads the numbered dots. Only the canonical form is accepted, because equal sets must have equal digests.
-fn canonical<'de, D: Deserializer<'de>>(
-    from: D,
+fn deserialize_canonical<'de, D: Deserializer<'de>>(
+    deserializer: D,
 ) -> Result<BTreeMap<Origin, IntervalSet>, D::Error> {
-    let numbered = BTreeMap::<Origin, IntervalSet>::deserialize(from)?;
-    let mut before: Option<Origin> = None;
+    let numbered = BTreeMap::<Origin, IntervalSet>::deserialize(deserializer)?;
+    let mut previous: Option<Origin> = None;
     for (origin, set) in &numbered {
-        let is_first = before.is_none_or(|it| (it.route, it.node) != (origin.route, origin.node));
+        let is_first = previous.is_none_or(|it| (it.route, it.node) != (origin.route, origin.node));
         if set.is_empty() || (set.contains(0) && !(set.is_all() && is_first)) {
             return Err(D::Error::custom("an origin has no number, or 0, or is over twice"));
         }
-        before = Some(*origin);
+        previous = Some(*origin);
     }
     Ok(numbered)
 }
@@ -297,41 +302,50 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use tertulia_base::ids::LinkId;
-    use tertulia_base::sizes::pin;
+    use tertulia_base::sizes::assert_size;
 
     #[test]
-    fn what_a_replica_says_it_has_seen_is_small() {
+    fn encoded_context_is_small() {
         let bytes = |set: &DotSet| postcard::to_stdvec(set).unwrap().len();
-        let origin = |boot| Origin { route: None, node: NodeId(u64::MAX), boot: Boot(boot) };
+        let origin = |incarnation| Origin {
+            route: None,
+            node: NodeId(u64::MAX),
+            incarnation: Incarnation(incarnation),
+        };
         let mut set = DotSet::new();
         set.insert_range(origin(12), 1, 1_000_000);
-        let one = bytes(&set);
-        pin("a million messages of one life", one, 18);
+        let one_interval = bytes(&set);
+        assert_size("a million messages of one life", one_interval, 18);
         set.insert_range(origin(12), 1_000_002, 2_000_000);
-        pin("one more interval", bytes(&set) - one, 6);
-        let two = bytes(&set);
-        set.end(origin(13));
-        assert!(bytes(&set) <= two + 8, "lives that are over: {}", bytes(&set));
+        assert_size("one more interval", bytes(&set) - one_interval, 6);
+        let two_intervals = bytes(&set);
+        set.retire(origin(13));
+        assert!(bytes(&set) <= two_intervals + 8, "lives that are over: {}", bytes(&set));
     }
 
     fn dot(n: u64) -> Dot {
-        let minted = Dot::Minted { node: NodeId(n % 3), boot: Boot(n % 2), seq: n / 6 + 1 };
+        let sequenced =
+            Dot::Sequenced { node: NodeId(n % 3), incarnation: Incarnation(n % 2), seq: n / 6 + 1 };
         match n % 5 {
             0 => Dot::Keyed(KeyedId([u8::try_from(n).unwrap(); 16])),
-            1 => minted.copied_by(LinkId([1; 16]), 1),
-            _ => minted,
+            1 => sequenced.derive_copy(LinkId([1; 16]), 1),
+            _ => sequenced,
         }
     }
 
     /// Numbers below 90 are dots, those from 90 on are origins that are over.
-    fn set(of: &[u64]) -> DotSet {
+    fn set(numbers: &[u64]) -> DotSet {
         let mut set = DotSet::new();
-        for n in of {
+        for n in numbers {
             match n.checked_sub(90) {
                 None => _ = set.insert(dot(*n)),
                 Some(n) => {
                     let route = (n % 4 == 0).then_some((LinkId([1; 16]), 1));
-                    set.end(Origin { route, node: NodeId(n % 3), boot: Boot(n / 3 % 2) });
+                    set.retire(Origin {
+                        route,
+                        node: NodeId(n % 3),
+                        incarnation: Incarnation(n / 3 % 2),
+                    });
                 }
             }
         }
@@ -349,80 +363,92 @@ mod tests {
             prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
             prop_assert_eq!(join(&a, &a), a.clone());
             for n in 0..90 {
-                let has = a.contains(dot(n)) || b.contains(dot(n));
-                prop_assert_eq!(join(&a, &b).contains(dot(n)), has);
+                let expected = a.contains(dot(n)) || b.contains(dot(n));
+                prop_assert_eq!(join(&a, &b).contains(dot(n)), expected);
             }
         }
 
         #[test]
-        fn an_intersection_is_what_both_have(a in prop::collection::vec(0..102u64, 0..60),
+        fn intersection_contains_common_dots(a in prop::collection::vec(0..102u64, 0..60),
                                              b in prop::collection::vec(0..102u64, 0..60)) {
             let (a, b) = (set(&a), set(&b));
-            let both = a.intersection(&b);
-            prop_assert_eq!(&both, &b.intersection(&a));
+            let result = a.intersection(&b);
+            prop_assert_eq!(&result, &b.intersection(&a));
             for n in 0..90 {
-                let has = a.contains(dot(n)) && b.contains(dot(n));
-                prop_assert_eq!(both.contains(dot(n)), has);
+                let expected = a.contains(dot(n)) && b.contains(dot(n));
+                prop_assert_eq!(result.contains(dot(n)), expected);
             }
         }
 
         #[test]
-        fn subtracting_takes_exactly_what_both_have(a in prop::collection::vec(0..90u64, 0..60),
+        fn subtract_removes_exactly_the_common_dots(a in prop::collection::vec(0..90u64, 0..60),
                                                     b in prop::collection::vec(0..102u64, 0..60)) {
             let (before, other) = (set(&a), set(&b));
-            let mut left = before.clone();
-            let taken = left.subtract(&other);
+            let mut remaining = before.clone();
+            let removed = remaining.subtract(&other);
             for n in 0..90 {
-                prop_assert_eq!(left.contains(dot(n)),
+                prop_assert_eq!(remaining.contains(dot(n)),
                     before.contains(dot(n)) && !other.contains(dot(n)));
             }
-            prop_assert_eq!(taken, before.len() - left.len());
+            prop_assert_eq!(removed, before.len() - remaining.len());
         }
 
         /// An origin that is over is news only to a set that does not know it.
         #[test]
-        fn a_set_finds_no_news_in_dots_that_it_contains(a in prop::collection::vec(0..102u64, 0..60),
+        fn subtracting_a_superset_leaves_nothing(a in prop::collection::vec(0..102u64, 0..60),
                                          b in prop::collection::vec(0..102u64, 0..60)) {
             let (a, b) = (set(&a), set(&b));
-            let mut all = a.clone();
-            all.merge(&b);
-            let mut news = a;
-            news.subtract(&all);
-            prop_assert!(news.is_empty());
+            let mut union = a.clone();
+            union.merge(&b);
+            let mut difference = a;
+            difference.subtract(&union);
+            prop_assert!(difference.is_empty());
         }
 
         #[test]
-        fn its_bytes_are_canonical(v in prop::collection::vec(0..102u64, 0..40)) {
+        fn encoding_is_canonical(v in prop::collection::vec(0..102u64, 0..40)) {
             let forward = set(&v);
             let backward = set(&v.iter().rev().copied().collect::<Vec<_>>());
             let bytes = |s: &DotSet| postcard::to_stdvec(s).unwrap();
             prop_assert_eq!(bytes(&forward), bytes(&backward));
-            let back: DotSet = postcard::from_bytes(&bytes(&forward)).unwrap();
-            prop_assert_eq!(back, forward);
+            let decoded: DotSet = postcard::from_bytes(&bytes(&forward)).unwrap();
+            prop_assert_eq!(decoded, forward);
         }
     }
 
     #[test]
-    fn an_origin_has_a_high_water_mark_per_boot() {
+    fn high_water_mark_is_per_incarnation() {
         let mut set = DotSet::new();
-        set.insert(Dot::Minted { node: NodeId(1), boot: Boot(4), seq: 9 });
-        set.insert(Dot::Minted { node: NodeId(1), boot: Boot(5), seq: 2 });
-        assert_eq!(set.high(NodeId(1), Boot(4)), 9);
-        assert_eq!(set.high(NodeId(1), Boot(6)), 0);
-        assert_eq!(set.highest_boot(NodeId(1)), Some(Boot(5)));
-        assert_eq!(set.highest_boot(NodeId(2)), None);
+        set.insert(Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(4), seq: 9 });
+        set.insert(Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(5), seq: 2 });
+        assert_eq!(set.max_seq(NodeId(1), Incarnation(4)), 9);
+        assert_eq!(set.max_seq(NodeId(1), Incarnation(6)), 0);
+        assert_eq!(set.max_incarnation(NodeId(1)), Some(Incarnation(5)));
+        assert_eq!(set.max_incarnation(NodeId(2)), None);
     }
 
     #[test]
-    fn f16_one_entry_stands_for_all_lives_that_are_over() {
-        let origin = |boot| Origin { route: None, node: NodeId(1), boot: Boot(boot) };
+    fn f16_retired_incarnations_share_one_entry() {
+        let origin = |incarnation| Origin {
+            route: None,
+            node: NodeId(1),
+            incarnation: Incarnation(incarnation),
+        };
         let mut set = DotSet::new();
-        (1..100).for_each(|boot| set.insert_range(origin(boot), 1, boot));
-        set.end(origin(98));
+        (1..100).for_each(|incarnation| set.insert_range(origin(incarnation), 1, incarnation));
+        set.retire(origin(98));
         assert_eq!(set.origins().collect::<Vec<_>>(), [origin(99)]);
         assert_eq!((set.len(), set.numbered.len()), (99, 2));
-        assert!(!set.insert(Dot::Minted { node: NodeId(1), boot: Boot(7), seq: 1_000 }));
-        assert!(set.insert(Dot::Minted { node: NodeId(1), boot: Boot(100), seq: 1 }));
+        assert!(!set.insert(Dot::Sequenced {
+            node: NodeId(1),
+            incarnation: Incarnation(7),
+            seq: 1_000
+        }));
+        assert!(set.insert(Dot::Sequenced {
+            node: NodeId(1),
+            incarnation: Incarnation(100),
+            seq: 1
+        }));
         assert!(postcard::to_stdvec(&set).unwrap().len() < 40);
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::fmt;
 use tertulia_base::encode::encode;
-use tertulia_base::ids::{Boot, Generation, LinkId, NodeId, UserId};
+use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, UserId};
 use tertulia_base::rules::{Rule, rule_on};
 
 /// Bytes of a dot, at most: a derived one has a link's 16 and four numbers.
@@ -35,7 +35,7 @@ impl DedupKey {
     pub fn new(stream: Generation, purges: u64, sender: UserId, key: SendKey<'_>) -> Self {
         let hash = Sha256::new().chain_update(b"tertulia/1 key").chain_update(stream.0);
         let hash = hash.chain_update(purges.to_be_bytes()).chain_update(sender.0);
-        Self(first_half(match key {
+        Self(truncate_hash(match key {
             SendKey::Item(key, index) => {
                 hash.chain_update([0]).chain_update(index.to_be_bytes()).chain_update(key)
             }
@@ -45,7 +45,7 @@ impl DedupKey {
 }
 
 /// The time for which a send occupies its key. The coordinator fixes it, so it is the same on every replica and
-/// does not follow later changes of `dedup_seconds` [R31].
+/// does not follow later changes of `dedup_window_seconds` [R31].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DedupWindow {
     /// The key.
@@ -76,7 +76,7 @@ impl DedupWindow {
     /// Whether no send at this cluster time competes for the key: the window has ended, or the clock was set back
     /// to long before it.
     #[must_use]
-    pub fn is_over(&self, wall_ms: u64) -> bool {
+    pub fn is_expired(&self, wall_ms: u64) -> bool {
         wall_ms >= self.until_ms || wall_ms.saturating_add(self.duration_ms()) <= self.from_ms
     }
 
@@ -86,19 +86,19 @@ impl DedupWindow {
     /// name therefore have one content and overlapping windows: they are the same send. A retry whose coordinator
     /// missed the first attempt gets the same name too, unless a period ended in between.
     #[must_use]
-    pub fn name(&self, content_mac: &[u8; 32]) -> KeyedId {
+    pub fn message_id(&self, content_mac: &[u8; 32]) -> KeyedId {
         let mut hash = Sha256::new().chain_update(b"tertulia/1 keyed").chain_update(self.key.0);
-        if rule_on(Rule::NamesIdentifyOneSend) {
+        if rule_on(Rule::KeyedIdsAreUniquePerSend) {
             hash.update(self.duration_ms().to_be_bytes());
             hash.update((self.from_ms / self.duration_ms()).to_be_bytes());
         }
-        if rule_on(Rule::VotesNameTheContent) {
+        if rule_on(Rule::VotesCoverContent) {
             hash.update(content_mac);
         }
-        let mut name = first_half(hash);
+        let mut id = truncate_hash(hash);
         // Repair compares buckets by the first byte, and must see all messages under one key together.
-        name[0] = self.key.0[0];
-        KeyedId(name)
+        id[0] = self.key.0[0];
+        KeyedId(id)
     }
 }
 
@@ -106,15 +106,15 @@ impl DedupWindow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Dot {
     /// Drawn by a replica inside the commit that stores the message [R10, R17].
-    Minted {
+    Sequenced {
         /// The replica.
         node: NodeId,
         /// Its boot: a number used before a crash is never used again [H12].
-        boot: Boot,
+        incarnation: Incarnation,
         /// Dense from 1 within node, boot and stream.
         seq: u64,
     },
-    /// A hash that is the same on whichever replica stores the message: see [`DedupWindow::name`].
+    /// A hash that is the same on whichever replica stores the message: see [`DedupWindow::message_id`].
     Keyed(KeyedId),
     /// The copy that a link made of a minted message: the same dot on whichever node makes the copy.
     Derived {
@@ -125,7 +125,7 @@ pub enum Dot {
         /// The node of the source's dot.
         node: NodeId,
         /// Its boot.
-        boot: Boot,
+        incarnation: Incarnation,
         /// Its number.
         seq: u64,
     },
@@ -139,26 +139,28 @@ pub struct Origin {
     /// The node.
     pub node: NodeId,
     /// Its boot.
-    pub boot: Boot,
+    pub incarnation: Incarnation,
 }
 
 impl Dot {
     /// The dot of this message's copy: a pure function, so that copying twice stores one copy [F17].
     #[must_use]
-    pub fn copied_by(self, link: LinkId, hop: u8) -> Self {
-        if let Self::Minted { node, boot, seq } = self {
-            return Self::Derived { link, hop, node, boot, seq };
+    pub fn derive_copy(self, link: LinkId, hop: u8) -> Self {
+        if let Self::Sequenced { node, incarnation, seq } = self {
+            return Self::Derived { link, hop, node, incarnation, seq };
         }
         let hash = Sha256::new().chain_update(b"tertulia/1 copied").chain_update(link.0);
-        Self::Keyed(KeyedId(first_half(hash.chain_update([hop]).chain_update(self.to_bytes()))))
+        Self::Keyed(KeyedId(truncate_hash(hash.chain_update([hop]).chain_update(self.to_bytes()))))
     }
 
     /// The name of this message's copy after a move out of `source`, into a queue that was purged `purges` times.
     /// A repeated move stores one copy, unless a purge has removed the first [R34].
     #[must_use]
-    pub fn moved_from(self, source: Generation, purges: u64) -> KeyedId {
+    pub fn moved_id(self, source: Generation, purges: u64) -> KeyedId {
         let hash = Sha256::new().chain_update(b"tertulia/1 moved").chain_update(source.0);
-        KeyedId(first_half(hash.chain_update(purges.to_be_bytes()).chain_update(self.to_bytes())))
+        KeyedId(truncate_hash(
+            hash.chain_update(purges.to_be_bytes()).chain_update(self.to_bytes()),
+        ))
     }
 
     /// The hash in a keyed dot; `None` for a numbered one.
@@ -166,7 +168,7 @@ impl Dot {
     pub fn key(self) -> Option<KeyedId> {
         match self {
             Self::Keyed(id) => Some(id),
-            Self::Minted { .. } | Self::Derived { .. } => None,
+            Self::Sequenced { .. } | Self::Derived { .. } => None,
         }
     }
 
@@ -174,9 +176,11 @@ impl Dot {
     #[must_use]
     pub fn origin(self) -> Option<(Origin, u64)> {
         match self {
-            Self::Minted { node, boot, seq } => Some((Origin { route: None, node, boot }, seq)),
-            Self::Derived { link, hop, node, boot, seq } => {
-                Some((Origin { route: Some((link, hop)), node, boot }, seq))
+            Self::Sequenced { node, incarnation, seq } => {
+                Some((Origin { route: None, node, incarnation }, seq))
+            }
+            Self::Derived { link, hop, node, incarnation, seq } => {
+                Some((Origin { route: Some((link, hop)), node, incarnation }, seq))
             }
             Self::Keyed(_) => None,
         }
@@ -198,7 +202,7 @@ impl Dot {
     }
 }
 
-fn first_half(hash: Sha256) -> [u8; 16] {
+fn truncate_hash(hash: Sha256) -> [u8; 16] {
     hash.finalize()[..16].try_into().expect("16 of 32 bytes")
 }
 
@@ -213,51 +217,54 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dot_survives_its_text_and_its_bytes_never_change() {
-        let dot = Dot::Minted { node: NodeId(258), boot: Boot(3), seq: 300 };
+    fn dot_round_trips_and_its_encoding_is_stable() {
+        let dot = Dot::Sequenced { node: NodeId(258), incarnation: Incarnation(3), seq: 300 };
         assert_eq!(Dot::parse(&dot.to_string()), Some(dot));
         assert_eq!(dot.to_bytes(), [0, 130, 2, 3, 172, 2]);
         let keyed = Dot::Keyed(KeyedId([7; 16]));
         assert_eq!(keyed.to_bytes(), [&[1], &[7; 16][..]].concat());
-        let copy = dot.copied_by(LinkId([9; 16]), 2);
+        let copy = dot.derive_copy(LinkId([9; 16]), 2);
         assert_eq!(copy.to_bytes(), [&[2], &[9; 16][..], &[2, 130, 2, 3, 172, 2]].concat());
         assert_eq!(Dot::parse("AA"), None);
         assert_eq!(Dot::parse("not a dot"), None);
     }
 
     #[test]
-    fn f1_keys_of_a_request_and_of_a_message_never_meet() {
-        let of = |key| DedupKey::new(Generation([1; 16]), 0, UserId([2; 16]), key);
-        assert_eq!(of(SendKey::Item("a", 0)), of(SendKey::Item("a", 0)));
-        assert_ne!(of(SendKey::Item("a", 0)), of(SendKey::Item("a", 1)));
-        assert_ne!(of(SendKey::Dedup("a")), of(SendKey::Item("a", 0)));
+    fn f1_request_keys_and_message_keys_never_collide() {
+        let dedup_key = |key| DedupKey::new(Generation([1; 16]), 0, UserId([2; 16]), key);
+        assert_eq!(dedup_key(SendKey::Item("a", 0)), dedup_key(SendKey::Item("a", 0)));
+        assert_ne!(dedup_key(SendKey::Item("a", 0)), dedup_key(SendKey::Item("a", 1)));
+        assert_ne!(dedup_key(SendKey::Dedup("a")), dedup_key(SendKey::Item("a", 0)));
         let other = DedupKey::new(Generation([1; 16]), 0, UserId([3; 16]), SendKey::Dedup("a"));
-        assert_ne!(of(SendKey::Dedup("a")), other, "a key belongs to its sender");
+        assert_ne!(dedup_key(SendKey::Dedup("a")), other, "a key belongs to its sender");
     }
 
     #[test]
-    fn f17_a_copy_is_named_by_its_source_its_link_and_its_hop() {
-        let source = Dot::Minted { node: NodeId(1), boot: Boot(2), seq: 3 };
+    fn f17_copy_id_depends_on_source_link_and_hop() {
+        let source = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(2), seq: 3 };
         let link = LinkId([1; 16]);
-        let copy = source.copied_by(link, 1);
-        assert_ne!(copy, source.copied_by(link, 2), "redriven, it is another");
-        assert_ne!(copy, source.copied_by(LinkId([2; 16]), 1));
-        let again = copy.copied_by(link, 2);
-        assert!(matches!(again, Dot::Keyed(_)));
-        assert_eq!(again, copy.copied_by(link, 2));
-        assert_ne!(again.copied_by(link, 3), again.copied_by(link, 4));
+        let copy = source.derive_copy(link, 1);
+        assert_ne!(copy, source.derive_copy(link, 2), "redriven, it is another");
+        assert_ne!(copy, source.derive_copy(LinkId([2; 16]), 1));
+        let second_copy = copy.derive_copy(link, 2);
+        assert!(matches!(second_copy, Dot::Keyed(_)));
+        assert_eq!(second_copy, copy.derive_copy(link, 2));
+        assert_ne!(second_copy.derive_copy(link, 3), second_copy.derive_copy(link, 4));
     }
 
     #[test]
-    fn r31_sends_whose_windows_do_not_overlap_never_share_a_name() {
+    fn r31_sends_with_disjoint_windows_never_share_an_id() {
         let windows = (0..30).flat_map(|from_ms| {
             (0..8).map(move |duration_ms| DedupWindow::new(DedupKey([1; 16]), from_ms, duration_ms))
         });
-        let named: Vec<_> = windows.map(|window| (window, window.name(&[0; 32]))).collect();
-        for (window, name) in &named {
-            assert!(named.iter().all(|(other, its)| its != name || other.overlaps(window)));
-            let rival = window.name(&[1; 32]);
-            assert!(*name != rival && name.0[0] == rival.0[0], "rivals differ, and share a bucket");
+        let ids: Vec<_> = windows.map(|window| (window, window.message_id(&[0; 32]))).collect();
+        for (window, id) in &ids {
+            assert!(ids.iter().all(|(other, other_id)| other_id != id || other.overlaps(window)));
+            let conflicting = window.message_id(&[1; 32]);
+            assert!(
+                *id != conflicting && id.0[0] == conflicting.0[0],
+                "rivals differ, and share a bucket"
+            );
         }
     }
 }

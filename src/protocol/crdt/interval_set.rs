@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IntervalSet {
     /// First to last number of each interval. Invariant: `last[i] + 1 < first[i + 1]`.
-    #[serde(deserialize_with = "disjoint")]
+    #[serde(deserialize_with = "deserialize_disjoint")]
     intervals: BTreeMap<u64, u64>,
 }
 
@@ -22,13 +22,13 @@ impl IntervalSet {
     /// Every number that a message can have, and 0, which none has.
     #[must_use]
     pub fn all() -> Self {
-        Self { intervals: BTreeMap::from([(0, NUMBER_MAX)]) }
+        Self { intervals: BTreeMap::from([(0, SEQ_MAX)]) }
     }
 
     /// Whether it is [`IntervalSet::all`].
     #[must_use]
     pub fn is_all(&self) -> bool {
-        self.intervals.get(&0) == Some(&NUMBER_MAX)
+        self.intervals.get(&0) == Some(&SEQ_MAX)
     }
 
     /// Adds one number; returns whether it was new.
@@ -125,52 +125,52 @@ impl IntervalSet {
     /// The numbers that are in both.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
-        let mut met = Self::new();
-        let (mut ours, mut theirs) = (self.intervals().peekable(), other.intervals().peekable());
-        while let (Some(&(f, l)), Some(&(g, m))) = (ours.peek(), theirs.peek()) {
+        let mut result = Self::new();
+        let (mut left, mut right) = (self.intervals().peekable(), other.intervals().peekable());
+        while let (Some(&(f, l)), Some(&(g, m))) = (left.peek(), right.peek()) {
             let (first, last) = (f.max(g), l.min(m));
             if first <= last {
-                met.intervals.insert(first, last);
+                result.intervals.insert(first, last);
             }
             if l <= m {
-                ours.next();
+                left.next();
             } else {
-                theirs.next();
+                right.next();
             }
         }
-        met
+        result
     }
 
     /// Takes out every number that is in the other set; returns how many.
     pub fn subtract(&mut self, other: &Self) -> u64 {
-        let mut taken = 0;
+        let mut removed = 0;
         for (first, last) in other.intervals() {
-            taken += self.remove_range(first, last);
+            removed += self.remove_range(first, last);
         }
-        taken
+        removed
     }
 
     fn remove_range(&mut self, first: u64, last: u64) -> u64 {
-        let mut taken = 0;
+        let mut removed = 0;
         // What begins before the range and reaches into it is cut.
         if let Some((&f, &l)) = self.intervals.range(..first).next_back()
             && l >= first
         {
             self.intervals.insert(f, first - 1);
-            taken += l.min(last) - first + 1;
+            removed += l.min(last) - first + 1;
             if l > last {
                 self.intervals.insert(last + 1, l);
-                return taken;
+                return removed;
             }
         }
         while let Some((&f, &l)) = self.intervals.range(first..=last).next() {
             self.intervals.remove(&f);
-            taken = taken.saturating_add((l.min(last) - f).saturating_add(1));
+            removed = removed.saturating_add((l.min(last) - f).saturating_add(1));
             if l > last {
                 self.intervals.insert(last + 1, l);
             }
         }
-        taken
+        removed
     }
 
     /// The union: commutative, associative, idempotent.
@@ -183,19 +183,21 @@ impl IntervalSet {
 
 /// The greatest number that is accepted from another node: a million a second for nine years of one boot. An
 /// interval beyond it could mark all future numbers of an origin as known [R14].
-const NUMBER_MAX: u64 = 1 << 48;
+const SEQ_MAX: u64 = 1 << 48;
 
 /// Reads intervals. Those that break the invariant are refused: the operations would compute wrong results.
-fn disjoint<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<u64, u64>, D::Error> {
-    let intervals = BTreeMap::<u64, u64>::deserialize(from)?;
-    let mut before: Option<u64> = None;
+fn deserialize_disjoint<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<u64, u64>, D::Error> {
+    let intervals = BTreeMap::<u64, u64>::deserialize(deserializer)?;
+    let mut prev_last: Option<u64> = None;
     for (&first, &last) in &intervals {
-        if last < first || before.is_some_and(|before| before.saturating_add(1) >= first) {
+        if last < first || prev_last.is_some_and(|prev_last| prev_last.saturating_add(1) >= first) {
             return Err(D::Error::custom("the intervals meet, or end before they begin"));
         }
-        before = Some(last);
+        prev_last = Some(last);
     }
-    if before > Some(NUMBER_MAX) {
+    if prev_last > Some(SEQ_MAX) {
         return Err(D::Error::custom("the numbers are greater than any that was drawn"));
     }
     Ok(intervals)
@@ -207,15 +209,15 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    fn canonical(set: &IntervalSet) -> bool {
-        let all: Vec<_> = set.intervals().collect();
-        all.iter().all(|(f, l)| f <= l) && all.windows(2).all(|w| w[0].1 + 1 < w[1].0)
+    fn is_canonical(set: &IntervalSet) -> bool {
+        let intervals: Vec<_> = set.intervals().collect();
+        intervals.iter().all(|(f, l)| f <= l) && intervals.windows(2).all(|w| w[0].1 + 1 < w[1].0)
     }
 
-    fn built(steps: &[(u8, u64, u64)]) -> (IntervalSet, BTreeSet<u64>) {
+    fn build(steps: &[(u8, u64, u64)]) -> (IntervalSet, BTreeSet<u64>) {
         let (mut set, mut model) = (IntervalSet::new(), BTreeSet::new());
-        for &(what, a, b) in steps {
-            match what % 3 {
+        for &(op, a, b) in steps {
+            match op % 3 {
                 0 => assert_eq!(set.insert(a), model.insert(a)),
                 1 => {
                     set.insert_range(a, a + b % 9);
@@ -229,9 +231,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(steps in prop::collection::vec((any::<u8>(), 0..60u64, any::<u64>()), 0..80)) {
-            let (set, model) = built(&steps);
-            prop_assert!(canonical(&set));
+        fn behaves_like_a_btree_set(steps in prop::collection::vec((any::<u8>(), 0..60u64, any::<u64>()), 0..80)) {
+            let (set, model) = build(&steps);
+            prop_assert!(is_canonical(&set));
             prop_assert_eq!(set.len(), model.len() as u64);
             prop_assert_eq!(set.max(), model.last().copied());
             for n in 0..80 {
@@ -245,28 +247,28 @@ mod tests {
             b in prop::collection::vec((0..2u8, 0..60u64, any::<u64>()), 0..30),
             c in prop::collection::vec((0..2u8, 0..60u64, any::<u64>()), 0..30),
         ) {
-            let (a, b, c) = (built(&a).0, built(&b).0, built(&c).0);
+            let (a, b, c) = (build(&a).0, build(&b).0, build(&c).0);
             let join = |x: &IntervalSet, y: &IntervalSet| { let mut x = x.clone(); x.merge(y); x };
             prop_assert_eq!(join(&a, &b), join(&b, &a));
             prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
             prop_assert_eq!(join(&a, &a), a.clone());
-            prop_assert!(canonical(&join(&a, &b)));
+            prop_assert!(is_canonical(&join(&a, &b)));
         }
     }
 
     #[test]
-    fn r14_an_interval_without_an_end_is_not_read() {
-        let read = |last| {
+    fn r14_unbounded_interval_is_rejected() {
+        let decodes = |last| {
             let mut set = IntervalSet::new();
             set.insert_range(5, last);
             let bytes = postcard::to_stdvec(&set).expect("a set always encodes");
             postcard::from_bytes::<IntervalSet>(&bytes).is_ok()
         };
-        assert_eq!((read(NUMBER_MAX), read(1 << 63)), (true, false));
+        assert_eq!((decodes(SEQ_MAX), decodes(1 << 63)), (true, false));
     }
 
     #[test]
-    fn the_edges_of_the_numbers_hold() {
+    fn handles_boundary_values() {
         let mut set = IntervalSet::new();
         set.insert_range(u64::MAX - 1, u64::MAX);
         set.insert(0);

@@ -13,7 +13,7 @@ pub struct Versioned<V> {
 /// One version was decided twice, with different content: a bug [F8].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("version {version} exists with two different contents")]
-pub struct Clash {
+pub struct VersionConflict {
     /// The version.
     pub version: u64,
 }
@@ -40,14 +40,14 @@ impl<V: PartialEq> Versioned<V> {
     /// Takes over the other if its version is greater; answers whether it did.
     ///
     /// # Errors
-    /// [`Clash`] when the versions are equal and the contents differ; nothing changes then.
-    pub fn join(&mut self, other: Self) -> Result<bool, Clash> {
+    /// [`VersionConflict`] when the versions are equal and the contents differ; nothing changes then.
+    pub fn join(&mut self, other: Self) -> Result<bool, VersionConflict> {
         // `merge` alone would keep either side in silence.
         let version = other.version();
-        self.register.validate_merge(&other.register).map_err(|_| Clash { version })?;
-        let newer = version > self.version();
+        self.register.validate_merge(&other.register).map_err(|_| VersionConflict { version })?;
+        let is_newer = version > self.version();
         self.register.merge(other.register);
-        Ok(newer)
+        Ok(is_newer)
     }
 }
 
@@ -58,39 +58,39 @@ mod tests {
     use proptest::prelude::*;
 
     /// A history in which each version was decided once.
-    fn decided(version: u64) -> Versioned<String> {
+    fn at_version(version: u64) -> Versioned<String> {
         Versioned::new(version, format!("content {}", version.wrapping_mul(0x9e37_79b9)))
     }
 
-    fn joined(mut a: Versioned<String>, b: Versioned<String>) -> Versioned<String> {
+    fn join(mut a: Versioned<String>, b: Versioned<String>) -> Versioned<String> {
         a.join(b).unwrap();
         a
     }
 
     proptest! {
         #[test]
-        fn f8_join_is_commutative_associative_and_idempotent(a: u64, b: u64, c: u64, near: u64) {
+        fn f8_join_is_commutative_associative_and_idempotent(a: u64, b: u64, c: u64, small: u64) {
             // Near versions too, so that equal ones are met.
-            for (a, b, c) in [(a, b, c), (near % 3, a % 3, b % 3)] {
-                let (a, b, c) = (decided(a), decided(b), decided(c));
-                prop_assert_eq!(joined(a.clone(), b.clone()), joined(b.clone(), a.clone()));
-                let left = joined(joined(a.clone(), b.clone()), c.clone());
-                let right = joined(a.clone(), joined(b.clone(), c.clone()));
+            for (a, b, c) in [(a, b, c), (small % 3, a % 3, b % 3)] {
+                let (a, b, c) = (at_version(a), at_version(b), at_version(c));
+                prop_assert_eq!(join(a.clone(), b.clone()), join(b.clone(), a.clone()));
+                let left = join(join(a.clone(), b.clone()), c.clone());
+                let right = join(a.clone(), join(b.clone(), c.clone()));
                 prop_assert_eq!(&left, &right);
-                prop_assert_eq!(joined(a.clone(), a.clone()), a.clone());
+                prop_assert_eq!(join(a.clone(), a.clone()), a.clone());
                 prop_assert_eq!(left.version(), a.version().max(b.version()).max(c.version()));
             }
         }
     }
 
     #[test]
-    fn f8_equal_versions_with_different_content_clash_and_change_nothing() {
-        let mut ours = Versioned::new(3, "ours");
-        assert_eq!(ours.join(Versioned::new(3, "theirs")), Err(Clash { version: 3 }));
-        assert_eq!(ours, Versioned::new(3, "ours"));
-        assert_eq!(ours.join(Versioned::new(3, "ours")), Ok(false));
-        assert_eq!(ours.join(Versioned::new(2, "older")), Ok(false));
-        assert_eq!(ours.join(Versioned::new(4, "newer")), Ok(true));
-        assert_eq!(*ours.value(), "newer");
+    fn f8_version_conflict_changes_nothing() {
+        let mut local = Versioned::new(3, "ours");
+        assert_eq!(local.join(Versioned::new(3, "theirs")), Err(VersionConflict { version: 3 }));
+        assert_eq!(local, Versioned::new(3, "ours"));
+        assert_eq!(local.join(Versioned::new(3, "ours")), Ok(false));
+        assert_eq!(local.join(Versioned::new(2, "older")), Ok(false));
+        assert_eq!(local.join(Versioned::new(4, "newer")), Ok(true));
+        assert_eq!(*local.value(), "newer");
     }
 }

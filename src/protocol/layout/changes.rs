@@ -10,7 +10,7 @@
 //! together leave by one change.
 
 use super::placement::Placement;
-use super::seats::{Seat, Seats};
+use super::versions::{Layout, LayoutMember};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::NodeId;
@@ -28,9 +28,9 @@ pub enum ChangeKind {
     /// A lost member is given up, and no node takes its place.
     Remove,
     /// The share of a member changes, or its zone.
-    Weights,
+    SetWeight,
     /// A member that is away replicates no stream until it is back.
-    Rest,
+    Exclude,
 }
 
 /// How far a change has come. Persisted: only appended to.
@@ -46,15 +46,15 @@ pub enum ChangePhase {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayoutTransition {
     /// The last order.
-    pub order: LayoutOrder,
+    pub command: LayoutCommand,
     /// The seats after the change.
-    pub seats: BTreeMap<NodeId, Seat>,
+    pub members: BTreeMap<NodeId, LayoutMember>,
     /// Leaving members whose disks are gone: data that only they had may be given up.
     pub lost: BTreeSet<NodeId>,
     /// Copies that were made since this version count for the change. Before it begins to copy, a node
     /// removes what it still has from earlier [R15].
-    pub began: u64,
-    /// Whether a node's share has shrunk since `began`. It may still have rows of what it no longer keeps.
+    pub start_version: u64,
+    /// Whether a node's share has shrunk since `start_version`. It may still have rows of what it no longer keeps.
     pub has_narrowed: bool,
     /// How far it has come.
     pub phase: ChangePhase,
@@ -64,7 +64,7 @@ pub struct LayoutTransition {
 
 /// What is ordered. Persisted: only appended to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LayoutOrder {
+pub enum LayoutCommand {
     /// The new node takes the place of the old one.
     Replace {
         /// A member.
@@ -88,18 +88,18 @@ pub enum LayoutOrder {
     /// The lost member leaves. If the node is only about to join, that is called off.
     Remove(NodeId),
     /// The member's share of the data changes.
-    Weigh {
+    SetWeight {
         /// A member.
         node: NodeId,
         /// The member's share of the data, relative to the other members.
         weight: u8,
     },
     /// The member replicates no stream any more, and keeps its seat.
-    Rest(NodeId),
+    Exclude(NodeId),
     /// A resting member replicates streams again. Only the member itself orders that, once it is back.
-    Wake(NodeId),
+    Rejoin(NodeId),
     /// The member's machine is in another zone. Only the member itself orders that.
-    Locate {
+    SetZone {
         /// A member.
         node: NodeId,
         /// The new zone; `None`: it names none.
@@ -109,38 +109,38 @@ pub enum LayoutOrder {
 
 /// Why a change cannot be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum InvalidChange {
     /// Orders that members give by themselves (rest, wake, locate) wait for the end of a change that an
     /// operator ordered. While the data of lost members is copied, joining may have to wait too.
     #[error("another change is under way; wait until that is done")]
-    UnderWay,
+    InProgress,
     /// The node has no seat.
     #[error("the node is no member")]
-    NoMember,
+    NotMember,
     /// The new node has a seat of its own.
     #[error("the new node is a member already")]
-    Member,
+    AlreadyMember,
     /// At least one member has to keep the streams.
     #[error("the node is the last member that keeps copies")]
-    Last,
+    LastMember,
     /// The node would return with outdated data.
     #[error(
         "the node was a member before, and what it knows is old; start it again with an empty data folder"
     )]
-    Past,
+    FormerMember,
 }
 
-impl LayoutOrder {
+impl LayoutCommand {
     /// The kind of change that the order asks for.
     #[must_use]
     pub fn kind(&self) -> ChangeKind {
         match self {
             Self::Replace { .. } => ChangeKind::Replace,
-            Self::Join { .. } | Self::Wake(_) => ChangeKind::Join,
+            Self::Join { .. } | Self::Rejoin(_) => ChangeKind::Join,
             Self::Drain(_) => ChangeKind::Drain,
             Self::Remove(_) => ChangeKind::Remove,
-            Self::Weigh { .. } | Self::Locate { .. } => ChangeKind::Weights,
-            Self::Rest(_) => ChangeKind::Rest,
+            Self::SetWeight { .. } | Self::SetZone { .. } => ChangeKind::SetWeight,
+            Self::Exclude(_) => ChangeKind::Exclude,
         }
     }
 
@@ -149,14 +149,18 @@ impl LayoutOrder {
     pub fn node(&self) -> NodeId {
         match *self {
             Self::Replace { old, .. } => old,
-            Self::Join { node, .. } | Self::Weigh { node, .. } | Self::Locate { node, .. } => node,
-            Self::Drain(node) | Self::Remove(node) | Self::Rest(node) | Self::Wake(node) => node,
+            Self::Join { node, .. } | Self::SetWeight { node, .. } | Self::SetZone { node, .. } => {
+                node
+            }
+            Self::Drain(node) | Self::Remove(node) | Self::Exclude(node) | Self::Rejoin(node) => {
+                node
+            }
         }
     }
 
     /// The node that is to join.
     #[must_use]
-    pub fn newcomer(&self) -> Option<NodeId> {
+    pub fn joining_node(&self) -> Option<NodeId> {
         match *self {
             Self::Replace { new, .. } => Some(new),
             Self::Join { node, .. } => Some(node),
@@ -165,170 +169,212 @@ impl LayoutOrder {
     }
 }
 
-impl Seats {
+impl Layout {
     /// The next version, in which an order begins to be carried out; this version, if there is nothing to do.
     /// An order that comes during a change becomes part of it. `is_lost`: whether the disk of a leaving
     /// member is gone, so that data that only this member had may be given up.
     ///
     /// # Errors
-    /// [`Unfit`].
-    pub fn ordered(
+    /// [`InvalidChange`].
+    pub fn apply(
         &self,
-        order: LayoutOrder,
+        command: LayoutCommand,
         is_lost: impl Fn(NodeId) -> bool,
-    ) -> Result<Self, Unfit> {
-        let (seats, had) = (self.target(order)?, self.change.as_ref());
-        let stays = |node: &NodeId| seats.values().any(|seat| seat.node == *node);
-        let was_lost = |node| had.is_some_and(|had| had.lost.contains(&node));
-        let leavers = self.members().filter(|node| !stays(node));
-        let lost: BTreeSet<NodeId> = leavers.filter(|it| was_lost(*it) || is_lost(*it)).collect();
-        if is_same(self.goal(), &seats) && had.is_none_or(|had| had.lost == lost) {
+    ) -> Result<Self, InvalidChange> {
+        let (members, current) = (self.members_after(command)?, self.change.as_ref());
+        let will_remain = |node: &NodeId| members.values().any(|member| member.node == *node);
+        let was_lost = |node| current.is_some_and(|current| current.lost.contains(&node));
+        let leaving = self.member_ids().filter(|node| !will_remain(node));
+        let lost: BTreeSet<NodeId> = leaving.filter(|it| was_lost(*it) || is_lost(*it)).collect();
+        if same_members(self.target_members(), &members)
+            && current.is_none_or(|current| current.lost == lost)
+        {
             return Ok(self.clone());
         }
-        if !self.has_its_turn(order) {
-            return Err(Unfit::UnderWay);
+        if !self.may_merge(command) {
+            return Err(InvalidChange::InProgress);
         }
         let mut next = Self { version: self.version + 1, change: None, ..self.clone() };
         // A node that is called off may have begun to copy: its data will be outdated.
-        next.past.extend(self.newcomers().filter(|node| !stays(node)));
-        if seats != self.seats {
-            let (phase, copied, began) = (ChangePhase::Copy, BTreeSet::new(), next.version);
-            let new =
-                LayoutTransition { order, seats, lost, began, has_narrowed: false, phase, copied };
-            next.change = Some(new);
-            if let LayoutOrder::Wake(node) = order
-                && self.returning().is_none()
+        next.former_members.extend(self.joining_nodes().filter(|node| !will_remain(node)));
+        if members != self.members {
+            let (phase, copied, start_version) = (ChangePhase::Copy, BTreeSet::new(), next.version);
+            let change = LayoutTransition {
+                command,
+                members,
+                lost,
+                start_version,
+                has_narrowed: false,
+                phase,
+                copied,
+            };
+            next.change = Some(change);
+            if let LayoutCommand::Rejoin(node) = command
+                && self.rejoining().is_none()
             {
-                let is_it = |seat: &&mut Seat| seat.node == node && seat.rests;
-                next.seats.values_mut().filter(is_it).for_each(|seat| seat.returns = next.version);
+                let is_rejoining =
+                    |member: &&mut LayoutMember| member.node == node && member.is_excluded;
+                next.members
+                    .values_mut()
+                    .filter(is_rejoining)
+                    .for_each(|member| member.rejoining_since = next.version);
             }
-            let (began, has_narrowed) = self.began_of(&next);
-            let begins_anew = had.is_some_and(|had| had.began != began);
-            if (has_narrowed || begins_anew) && !self.may_narrow(order) {
-                return Err(Unfit::UnderWay);
+            let (start_version, has_narrowed) = self.copy_progress(&next);
+            let restarts = current.is_some_and(|current| current.start_version != start_version);
+            if (has_narrowed || restarts) && !self.may_narrow(command) {
+                return Err(InvalidChange::InProgress);
             }
             next.change
                 .iter_mut()
-                .for_each(|it| (it.began, it.has_narrowed) = (began, has_narrowed));
+                .for_each(|it| (it.start_version, it.has_narrowed) = (start_version, has_narrowed));
         }
         // The phase ends at once if no node has anything to copy.
-        Ok(next.advanced().unwrap_or(next))
+        Ok(next.advance().unwrap_or(next))
     }
 
-    /// The values of `began` and `has_narrowed` for the change as it goes on in `next`. Nodes keep what they
+    /// The values of `start_version` and `has_narrowed` for the change as it goes on in `next`. Nodes keep what they
     /// have copied so far, because it may be the only copy by now. They begin anew only if a share grows
     /// after one has shrunk: a node may then regain what it was not to keep for a while, and the others may
     /// have forgotten what it missed [R15].
-    fn began_of(&self, next: &Self) -> (u64, bool) {
-        let Some(had) = &self.change else { return (next.version, false) };
-        let [before, after] = [self, next].map(|seats| Placement::new(seats).gains());
-        let is_within = |some: &[BTreeSet<NodeId>], others: &[BTreeSet<NodeId>]| {
-            some.iter().zip(others).all(|(some, others)| some.is_subset(others))
+    fn copy_progress(&self, next: &Self) -> (u64, bool) {
+        let Some(current) = &self.change else { return (next.version, false) };
+        let [before, after] = [self, next].map(|layout| Placement::new(layout).new_replicas());
+        let is_within = |left: &[BTreeSet<NodeId>], right: &[BTreeSet<NodeId>]| {
+            left.iter().zip(right).all(|(left, right)| left.is_subset(right))
         };
-        if had.has_narrowed && !is_within(&after, &before) {
+        if current.has_narrowed && !is_within(&after, &before) {
             return (next.version, false);
         }
-        (had.began, had.has_narrowed || !is_within(&before, &after))
+        (current.start_version, current.has_narrowed || !is_within(&before, &after))
     }
 
     /// Whether an order may take from a node what it was to keep. The node may have copied that from a member
     /// that is lost by now, and have the only copy; other nodes copy only from the old replicas.
-    fn may_narrow(&self, order: LayoutOrder) -> bool {
+    fn may_narrow(&self, command: LayoutCommand) -> bool {
         let has_lost = self.change.as_ref().is_some_and(|change| !change.lost.is_empty());
-        let is_growth = match order {
-            LayoutOrder::Join { node, .. } => !self.has(node),
-            LayoutOrder::Weigh { .. } => true,
+        let is_growth = match command {
+            LayoutCommand::Join { node, .. } => !self.is_member(node),
+            LayoutCommand::SetWeight { .. } => true,
             _ => false,
         };
         !has_lost || !is_growth
     }
 
     /// The seats that an order leads to.
-    fn target(&self, order: LayoutOrder) -> Result<BTreeMap<NodeId, Seat>, Unfit> {
-        let locates = |order| matches!(order, LayoutOrder::Locate { .. });
+    fn members_after(
+        &self,
+        command: LayoutCommand,
+    ) -> Result<BTreeMap<NodeId, LayoutMember>, InvalidChange> {
+        let is_set_zone = |command| matches!(command, LayoutCommand::SetZone { .. });
         // A change of zones must not hold up a more urgent order. The members order it again.
-        let overtakes = !locates(order) && self.change.as_ref().is_some_and(|it| locates(it.order));
-        let base = if overtakes { &self.seats } else { self.goal() };
-        let (since, mut seats) = (self.version + 1, base.clone());
-        let seat_in = |seats: &BTreeMap<NodeId, Seat>, node: NodeId| {
-            seats.iter().find(|(_, seat)| seat.node == node).map(|(name, seat)| (*name, *seat))
+        let preempts =
+            !is_set_zone(command) && self.change.as_ref().is_some_and(|it| is_set_zone(it.command));
+        let base = if preempts { &self.members } else { self.target_members() };
+        let (since, mut members) = (self.version + 1, base.clone());
+        let find_member = |members: &BTreeMap<NodeId, LayoutMember>, node: NodeId| {
+            members
+                .iter()
+                .find(|(_, member)| member.node == node)
+                .map(|(id, member)| (*id, *member))
         };
-        let had = |node| seat_in(&self.seats, node);
-        let is_new = |node: NodeId| match node {
-            _ if self.past.contains(&node) => Err(Unfit::Past),
-            _ if self.has(node) => Err(Unfit::Member),
+        let current_entry = |node| find_member(&self.members, node);
+        let check_new = |node: NodeId| match node {
+            _ if self.former_members.contains(&node) => Err(InvalidChange::FormerMember),
+            _ if self.is_member(node) => Err(InvalidChange::AlreadyMember),
             _ => Ok(()),
         };
         // A node was about to join, and does not: the node that has the seat keeps it.
-        let call_off =
-            |seats: &mut BTreeMap<NodeId, Seat>, name: NodeId| match self.seats.get(&name) {
-                Some(seat) => drop(seats.insert(name, *seat)),
-                None => drop(seats.remove(&name)),
-            };
-        let will_have = seat_in(&seats, order.node());
-        match order {
-            LayoutOrder::Replace { old, new, .. } if old == new => return Err(Unfit::Member),
+        let cancel_join = |members: &mut BTreeMap<NodeId, LayoutMember>, id: NodeId| match self
+            .members
+            .get(&id)
+        {
+            Some(member) => drop(members.insert(id, *member)),
+            None => drop(members.remove(&id)),
+        };
+        let target_entry = find_member(&members, command.node());
+        match command {
+            LayoutCommand::Replace { old, new, .. } if old == new => {
+                return Err(InvalidChange::AlreadyMember);
+            }
             // The order was given twice, and is carried out already.
-            LayoutOrder::Replace { old, new, .. } if self.past.contains(&old) && self.has(new) => {}
-            LayoutOrder::Replace { old, new, zone } => {
-                let (name, seat) = had(old).ok_or(Unfit::NoMember)?;
-                if seats.get(&name).is_none_or(|seat| seat.node != new) {
-                    is_new(new)?;
+            LayoutCommand::Replace { old, new, .. }
+                if self.former_members.contains(&old) && self.is_member(new) => {}
+            LayoutCommand::Replace { old, new, zone } => {
+                let (id, member) = current_entry(old).ok_or(InvalidChange::NotMember)?;
+                if members.get(&id).is_none_or(|member| member.node != new) {
+                    check_new(new)?;
                     // The new node may have been about to get another seat.
-                    seat_in(&seats, new).into_iter().for_each(|(at, _)| call_off(&mut seats, at));
-                    let weight = will_have.map_or(seat.weight, |(_, seat)| seat.weight);
-                    seats.insert(name, Seat::new(new, since, weight, zone));
+                    find_member(&members, new)
+                        .into_iter()
+                        .for_each(|(id, _)| cancel_join(&mut members, id));
+                    let weight = target_entry.map_or(member.weight, |(_, member)| member.weight);
+                    members.insert(id, LayoutMember::new(new, since, weight, zone));
                 }
             }
-            LayoutOrder::Join { .. } if will_have.is_some() => {}
-            LayoutOrder::Join { node, weight, zone } => {
+            LayoutCommand::Join { .. } if target_entry.is_some() => {}
+            LayoutCommand::Join { node, weight, zone } => {
                 // A member that was about to leave stays.
-                let stays = had(node);
-                let (name, seat) = stays.unwrap_or((node, Seat::new(node, since, weight, zone)));
-                stays.map_or_else(|| is_new(node), |_| Ok(()))?;
-                seats.insert(name, seat);
+                let existing = current_entry(node);
+                let (id, member) =
+                    existing.unwrap_or((node, LayoutMember::new(node, since, weight, zone)));
+                existing.map_or_else(|| check_new(node), |_| Ok(()))?;
+                members.insert(id, member);
             }
-            LayoutOrder::Drain(node) | LayoutOrder::Remove(node) => match (will_have, had(node)) {
-                (Some((name, _)), None) => call_off(&mut seats, name),
-                (Some((name, _)), Some(_)) => drop(seats.remove(&name)),
-                (None, None) if !self.past.contains(&node) => return Err(Unfit::NoMember),
-                (None, _) => {}
-            },
-            LayoutOrder::Weigh { .. }
-            | LayoutOrder::Rest(_)
-            | LayoutOrder::Wake(_)
-            | LayoutOrder::Locate { .. } => {
-                let (name, seat) = will_have.ok_or(Unfit::NoMember)?;
-                let seat = match order {
-                    LayoutOrder::Weigh { weight, .. } => Seat { weight, ..seat },
-                    LayoutOrder::Locate { zone, .. } => Seat { zone, ..seat },
-                    _ => Seat { rests: matches!(order, LayoutOrder::Rest(_)), ..seat },
+            LayoutCommand::Drain(node) | LayoutCommand::Remove(node) => {
+                match (target_entry, current_entry(node)) {
+                    (Some((id, _)), None) => cancel_join(&mut members, id),
+                    (Some((id, _)), Some(_)) => drop(members.remove(&id)),
+                    (None, None) if !self.former_members.contains(&node) => {
+                        return Err(InvalidChange::NotMember);
+                    }
+                    (None, _) => {}
+                }
+            }
+            LayoutCommand::SetWeight { .. }
+            | LayoutCommand::Exclude(_)
+            | LayoutCommand::Rejoin(_)
+            | LayoutCommand::SetZone { .. } => {
+                let (id, member) = target_entry.ok_or(InvalidChange::NotMember)?;
+                let member = match command {
+                    LayoutCommand::SetWeight { weight, .. } => LayoutMember { weight, ..member },
+                    LayoutCommand::SetZone { zone, .. } => LayoutMember { zone, ..member },
+                    _ => LayoutMember {
+                        is_excluded: matches!(command, LayoutCommand::Exclude(_)),
+                        ..member
+                    },
                 };
-                seats.insert(name, seat);
+                members.insert(id, member);
             }
         }
-        // The goal never has a returning member: `returns` describes the current seats only.
-        seats.values_mut().for_each(|seat| seat.returns = 0);
+        // The goal never has a returning member: `rejoining` describes the current seats only.
+        members.values_mut().for_each(|member| member.rejoining_since = 0);
         // At least one member has to keep the streams.
-        if seats.values().all(|seat| seat.rests) { Err(Unfit::Last) } else { Ok(seats) }
+        if members.values().all(|member| member.is_excluded) {
+            Err(InvalidChange::LastMember)
+        } else {
+            Ok(members)
+        }
     }
 
     /// Whether an order may join the change under way. An operator's order may. A member's own order waits
     /// for any change but one of its kind: else the goal would keep changing, and no copying would end.
-    fn has_its_turn(&self, order: LayoutOrder) -> bool {
+    fn may_merge(&self, command: LayoutCommand) -> bool {
         let Some(change) = &self.change else { return true };
-        match order {
-            LayoutOrder::Rest(_) | LayoutOrder::Wake(_)
-                if matches!(change.order, LayoutOrder::Locate { .. }) =>
+        match command {
+            LayoutCommand::Exclude(_) | LayoutCommand::Rejoin(_)
+                if matches!(change.command, LayoutCommand::SetZone { .. }) =>
             {
                 true
             }
             // Also for a resting member that was about to wake and is away again.
-            LayoutOrder::Rest(node) => {
-                matches!(change.order, LayoutOrder::Rest(_)) || self.resting().contains(&node)
+            LayoutCommand::Exclude(node) => {
+                matches!(change.command, LayoutCommand::Exclude(_))
+                    || self.excluded().contains(&node)
             }
-            LayoutOrder::Wake(node) => self.is_put_to_rest(node),
-            LayoutOrder::Locate { .. } => matches!(change.order, LayoutOrder::Locate { .. }),
+            LayoutCommand::Rejoin(node) => self.may_rejoin(node),
+            LayoutCommand::SetZone { .. } => {
+                matches!(change.command, LayoutCommand::SetZone { .. })
+            }
             _ => true,
         }
     }
@@ -336,39 +382,40 @@ impl Seats {
     /// The layout after a node has copied all it had to in this phase: the next version, if it was the last
     /// such node. `None`: there is no change under way.
     #[must_use]
-    pub fn copied_by(&self, node: NodeId) -> Option<Self> {
+    pub fn mark_copied(&self, node: NodeId) -> Option<Self> {
         let mut next = self.clone();
         next.change.as_mut()?.copied.insert(node);
-        Some(next.advanced().unwrap_or(next))
+        Some(next.advance().unwrap_or(next))
     }
 
     /// The next version: the second phase, or the layout as it was ordered. `None`: a node still has to copy
     /// something.
-    fn advanced(&self) -> Option<Self> {
+    fn advance(&self) -> Option<Self> {
         let (change, copiers) = (self.change.as_ref()?, Placement::new(self).copiers());
         if !copiers.is_subset(&change.copied) {
             return None;
         }
         let mut next = Self { version: self.version + 1, ..self.clone() };
         if change.phase == ChangePhase::Copy && !copiers.is_empty() {
-            let mut seats = change.seats.clone();
+            let mut members = change.members.clone();
             // A newcomer votes as a member only after it has copied again since this version [R4].
-            let new = seats.values_mut().filter(|seat| !self.has(seat.node));
-            new.for_each(|seat| seat.since = next.version);
+            let joining = members.values_mut().filter(|member| !self.is_member(member.node));
+            joining.for_each(|member| member.since = next.version);
             let (phase, copied) = (ChangePhase::Joint, BTreeSet::new());
-            next.change = Some(LayoutTransition { seats, phase, copied, ..change.clone() });
+            next.change = Some(LayoutTransition { members, phase, copied, ..change.clone() });
             return Some(next);
         }
-        next.past.extend(self.leavers());
-        next.gave_up = if change.lost.is_empty() { self.gave_up } else { next.version };
-        next.seats.clone_from(&change.seats);
+        next.former_members.extend(self.leaving_nodes());
+        next.last_loss_version =
+            if change.lost.is_empty() { self.last_loss_version } else { next.version };
+        next.members.clone_from(&change.members);
         next.change = None;
         Some(next)
     }
 
     /// The next version, in which the old replicas decide alone again. `None`: they already do.
     #[must_use]
-    pub fn stepped_back(&self) -> Option<Self> {
+    pub fn roll_back(&self) -> Option<Self> {
         let change = self.change.as_ref().filter(|change| change.phase == ChangePhase::Joint)?;
         let change = LayoutTransition {
             phase: ChangePhase::Copy,
@@ -380,168 +427,191 @@ impl Seats {
 }
 
 /// Whether the same nodes have the same seats, whichever version called them.
-fn is_same(some: &BTreeMap<NodeId, Seat>, others: &BTreeMap<NodeId, Seat>) -> bool {
-    let of = |(name, seat): (&NodeId, &Seat)| (*name, Seat { since: 0, ..*seat });
-    some.iter().map(of).eq(others.iter().map(of))
+fn same_members(
+    left: &BTreeMap<NodeId, LayoutMember>,
+    right: &BTreeMap<NodeId, LayoutMember>,
+) -> bool {
+    let normalize =
+        |(id, member): (&NodeId, &LayoutMember)| (*id, LayoutMember { since: 0, ..*member });
+    left.iter().map(normalize).eq(right.iter().map(normalize))
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::layout::members::Layout;
+    use crate::layout::members::InitialLayout;
 
-    fn seats(members: impl IntoIterator<Item = u64>) -> Seats {
-        Seats::first(&Layout::first(members.into_iter().map(NodeId).collect()))
+    fn layout(members: impl IntoIterator<Item = u64>) -> Layout {
+        Layout::initial(&InitialLayout::new(members.into_iter().map(NodeId).collect()))
     }
 
-    const KEPT: fn(NodeId) -> bool = |_| false;
+    const INTACT: fn(NodeId) -> bool = |_| false;
     const LOST: fn(NodeId) -> bool = |_| true;
 
-    fn replace(old: u64, new: u64) -> LayoutOrder {
-        LayoutOrder::Replace { old: NodeId(old), new: NodeId(new), zone: None }
+    fn replace(old: u64, new: u64) -> LayoutCommand {
+        LayoutCommand::Replace { old: NodeId(old), new: NodeId(new), zone: None }
     }
 
-    fn join(node: u64) -> LayoutOrder {
-        LayoutOrder::Join { node: NodeId(node), weight: 1, zone: None }
+    fn join(node: u64) -> LayoutCommand {
+        LayoutCommand::Join { node: NodeId(node), weight: 1, zone: None }
     }
 
-    fn weigh(node: u64, weight: u8) -> LayoutOrder {
-        LayoutOrder::Weigh { node: NodeId(node), weight }
+    fn set_weight(node: u64, weight: u8) -> LayoutCommand {
+        LayoutCommand::SetWeight { node: NodeId(node), weight }
     }
 
-    fn rest(node: u64) -> LayoutOrder {
-        LayoutOrder::Rest(NodeId(node))
+    fn exclude(node: u64) -> LayoutCommand {
+        LayoutCommand::Exclude(NodeId(node))
     }
 
-    fn remove(node: u64) -> LayoutOrder {
-        LayoutOrder::Remove(NodeId(node))
+    fn remove(node: u64) -> LayoutCommand {
+        LayoutCommand::Remove(NodeId(node))
     }
 
     /// The next version, after all nodes have copied what this phase asks of them.
-    fn copied(seats: &Seats) -> Seats {
-        let copies = |at: Seats, node| {
-            assert_eq!(at.version, seats.version, "not before all have copied");
-            at.copied_by(node).unwrap()
+    fn finish_phase(layout: &Layout) -> Layout {
+        let mark = |current: Layout, node| {
+            assert_eq!(current.version, layout.version, "not before all have copied");
+            current.mark_copied(node).unwrap()
         };
-        let next = Placement::new(seats).copiers().into_iter().fold(seats.clone(), copies);
-        assert_eq!(next.version, seats.version + 1);
+        let next = Placement::new(layout).copiers().into_iter().fold(layout.clone(), mark);
+        assert_eq!(next.version, layout.version + 1);
         next
     }
 
     /// The layout after both phases of a change.
-    fn carried_out(seats: &Seats) -> Seats {
-        let after = copied(&copied(seats));
+    fn complete(layout: &Layout) -> Layout {
+        let after = finish_phase(&finish_phase(layout));
         assert_eq!(after.change, None);
         after
     }
 
     #[test]
-    fn the_first_version_has_the_name_that_the_cluster_was_born_with() {
-        let layout = Layout::first([1, 2, 3].map(NodeId).into());
-        assert_eq!(Seats::first(&layout).id(), layout.id());
-        let next = Seats::first(&layout).ordered(replace(3, 9), KEPT).unwrap();
+    fn first_version_has_the_initial_layout_id() {
+        let layout = InitialLayout::new([1, 2, 3].map(NodeId).into());
+        assert_eq!(Layout::initial(&layout).id(), layout.id());
+        let next = Layout::initial(&layout).apply(replace(3, 9), INTACT).unwrap();
         assert_eq!(next.id().version, 2);
         assert_ne!(next.id().hash, layout.id().hash);
     }
 
     #[test]
-    fn a_node_takes_exactly_the_place_of_another() {
-        let (before, new) = (seats(1..8), NodeId(99));
-        let joint = before.ordered(replace(3, 99), KEPT).unwrap();
-        let after = carried_out(&joint);
-        assert_eq!((after.version, after.has(new), after.has(NodeId(3))), (4, true, false));
+    fn replacement_inherits_exact_placement() {
+        let (before, new) = (layout(1..8), NodeId(99));
+        let joint = before.apply(replace(3, 99), INTACT).unwrap();
+        let after = complete(&joint);
+        assert_eq!(
+            (after.version, after.is_member(new), after.is_member(NodeId(3))),
+            (4, true, false)
+        );
         let placements = [&before, &joint, &after].map(Placement::new);
         assert_eq!(placements[1].copiers(), BTreeSet::from([new]));
         let mut moved = 0;
         for slot in 0..before.slots {
-            let [old, mid, then] = placements.each_ref().map(|it| it.view_of_slot(slot, 3));
-            let take = |node: &NodeId| if *node == NodeId(3) { new } else { *node };
-            let expected: Vec<NodeId> = old.replicas().iter().map(take).collect();
-            assert_eq!(then.replicas(), expected);
-            assert_eq!(mid.before().replicas(), old.replicas(), "who was there comes first");
-            assert_eq!(mid.is_new(new), old.replicas() != expected);
-            moved += usize::from(old.replicas() != expected);
+            let [old_view, joint_view, new_view] =
+                placements.each_ref().map(|it| it.view_of_slot(slot, 3));
+            let substitute = |node: &NodeId| if *node == NodeId(3) { new } else { *node };
+            let expected: Vec<NodeId> = old_view.replicas().iter().map(substitute).collect();
+            assert_eq!(new_view.replicas(), expected);
+            assert_eq!(
+                joint_view.old_set_only().replicas(),
+                old_view.replicas(),
+                "who was there comes first"
+            );
+            assert_eq!(joint_view.is_new(new), old_view.replicas() != expected);
+            moved += usize::from(old_view.replicas() != expected);
         }
         assert!(moved > 0 && moved < usize::from(before.slots));
     }
 
-    fn members(seats: &Seats) -> Vec<u64> {
-        seats.members().map(|node| node.0).collect()
+    fn member_ids(layout: &Layout) -> Vec<u64> {
+        layout.member_ids().map(|node| node.0).collect()
     }
 
-    fn began(seats: &Seats) -> Option<u64> {
-        seats.change.as_ref().map(|change| change.began)
+    fn start_version(layout: &Layout) -> Option<u64> {
+        layout.change.as_ref().map(|change| change.start_version)
     }
 
     /// With the fifth member each record gets five homes, so old members copy too, and one of them may be
     /// lost meanwhile. What the newcomer has copied from that member may be the only copy by now.
     #[test]
-    fn a_member_that_is_lost_while_others_join_leaves_with_the_same_change() {
-        let joins = seats(1..5).ordered(join(9), KEPT).unwrap();
-        assert!(Placement::new(&joins).copiers().contains(&NodeId(4)));
-        let removed = joins.ordered(remove(4), LOST).unwrap();
-        assert_eq!((began(&joins), began(&removed)), (Some(2), Some(2)));
-        assert_eq!(members(&carried_out(&removed)), [1, 2, 3, 9]);
+    fn member_lost_during_a_join_leaves_in_the_same_change() {
+        let joining = layout(1..5).apply(join(9), INTACT).unwrap();
+        assert!(Placement::new(&joining).copiers().contains(&NodeId(4)));
+        let removed = joining.apply(remove(4), LOST).unwrap();
+        assert_eq!((start_version(&joining), start_version(&removed)), (Some(2), Some(2)));
+        assert_eq!(member_ids(&complete(&removed)), [1, 2, 3, 9]);
         // The newcomer may also take over the seat of the lost member.
-        let replaced = joins.ordered(replace(4, 9), LOST).unwrap();
-        assert_eq!(replaced.change.as_ref().unwrap().seats.len(), 4);
-        assert!(carried_out(&replaced).has(NodeId(9)));
+        let replaced = joining.apply(replace(4, 9), LOST).unwrap();
+        assert_eq!(replaced.change.as_ref().unwrap().members.len(), 4);
+        assert!(complete(&replaced).is_member(NodeId(9)));
     }
 
     /// Two separate changes could never end: a queue may have two of its three replicas on the lost members.
     #[test]
-    fn members_that_are_lost_together_leave_together() {
-        let before = seats(1..6);
-        let two = before.ordered(remove(4), LOST).unwrap().ordered(remove(5), LOST).unwrap();
-        let lost = |seats: &Seats| seats.change.as_ref().unwrap().lost.clone();
-        assert_eq!(lost(&two), [4, 5].map(NodeId).into());
-        assert_eq!(two.leavers().collect::<Vec<_>>(), [4, 5].map(NodeId));
-        assert!(Placement::new(&two).copiers().is_subset(&[1, 2, 3].map(NodeId).into()));
-        let after = carried_out(&two);
-        assert_eq!((members(&after), after.gave_up), (vec![1, 2, 3], after.version));
-        assert!(after.first_counter() > 1 << 32, "the two may have granted leases alone");
-        let one = before.ordered(replace(4, 8), LOST).unwrap();
-        let two = one.ordered(replace(5, 9), KEPT).unwrap();
-        assert_eq!(lost(&two), [NodeId(4)].into(), "of the other one nothing is given up");
-        let after = carried_out(&two);
-        assert_eq!(after.seats.values().map(|it| it.node.0).collect::<Vec<_>>(), [1, 2, 3, 8, 9]);
+    fn members_lost_together_leave_together() {
+        let before = layout(1..6);
+        let second = before.apply(remove(4), LOST).unwrap().apply(remove(5), LOST).unwrap();
+        let lost = |layout: &Layout| layout.change.as_ref().unwrap().lost.clone();
+        assert_eq!(lost(&second), [4, 5].map(NodeId).into());
+        assert_eq!(second.leaving_nodes().collect::<Vec<_>>(), [4, 5].map(NodeId));
+        assert!(Placement::new(&second).copiers().is_subset(&[1, 2, 3].map(NodeId).into()));
+        let after = complete(&second);
+        assert_eq!((member_ids(&after), after.last_loss_version), (vec![1, 2, 3], after.version));
+        assert!(after.min_counter() > 1 << 32, "the two may have granted leases alone");
+        let first = before.apply(replace(4, 8), LOST).unwrap();
+        let second = first.apply(replace(5, 9), INTACT).unwrap();
+        assert_eq!(lost(&second), [NodeId(4)].into(), "of the other one nothing is given up");
+        let after = complete(&second);
+        assert_eq!(after.members.values().map(|it| it.node.0).collect::<Vec<_>>(), [1, 2, 3, 8, 9]);
         // One of the two was not lost after all.
-        let one = two.ordered(join(4), KEPT).unwrap();
-        assert_eq!((one.leavers().collect::<Vec<_>>(), lost(&one)), (vec![NodeId(5)], [].into()));
-        assert!(one.past.contains(&NodeId(8)));
+        let first = second.apply(join(4), INTACT).unwrap();
+        assert_eq!(
+            (first.leaving_nodes().collect::<Vec<_>>(), lost(&first)),
+            (vec![NodeId(5)], [].into())
+        );
+        assert!(first.former_members.contains(&NodeId(8)));
     }
 
     #[test]
-    fn all_that_is_ordered_meanwhile_is_one_change() {
-        let orders =
-            [join(8), LayoutOrder::Drain(NodeId(2)), weigh(3, 4), remove(5), replace(1, 9)];
-        let change = |seats: Seats, order| seats.ordered(order, KEPT).unwrap();
-        let after = carried_out(&orders.into_iter().fold(seats(1..6), change));
-        let is = |(name, seat): (&NodeId, &Seat)| (name.0, seat.node.0, seat.weight);
-        let is: Vec<_> = after.seats.iter().map(is).collect();
-        assert_eq!(is, [(1, 9, 1), (3, 3, 4), (4, 4, 1), (8, 8, 1)]);
-        assert_eq!(after.past, [1, 2, 5].map(NodeId).into());
+    fn concurrent_commands_merge_into_one_change() {
+        let commands =
+            [join(8), LayoutCommand::Drain(NodeId(2)), set_weight(3, 4), remove(5), replace(1, 9)];
+        let change = |layout: Layout, command| layout.apply(command, INTACT).unwrap();
+        let after = complete(&commands.into_iter().fold(layout(1..6), change));
+        let summary = |(id, member): (&NodeId, &LayoutMember)| (id.0, member.node.0, member.weight);
+        let summary: Vec<_> = after.members.iter().map(summary).collect();
+        assert_eq!(summary, [(1, 9, 1), (3, 3, 4), (4, 4, 1), (8, 8, 1)]);
+        assert_eq!(after.former_members, [1, 2, 5].map(NodeId).into());
     }
 
     /// [R15]: the node may still have old data of its former share, and has missed what came since.
     #[test]
-    fn r15_what_is_to_be_kept_again_is_copied_from_the_beginning() {
-        let one = seats(1..5).ordered(join(8), KEPT).unwrap();
-        let two = one.ordered(join(9), KEPT).unwrap();
-        assert_eq!((began(&one), began(&two)), (Some(2), Some(2)), "the first keeps less now");
-        assert!(two.change.as_ref().unwrap().has_narrowed);
-        let again = two.ordered(remove(9), KEPT).unwrap();
-        assert_eq!(began(&again), Some(again.version), "and what the other one was to get");
-        assert!(!again.change.as_ref().unwrap().has_narrowed);
+    fn r15_regained_share_is_copied_from_scratch() {
+        let first = layout(1..5).apply(join(8), INTACT).unwrap();
+        let second = first.apply(join(9), INTACT).unwrap();
+        assert_eq!(
+            (start_version(&first), start_version(&second)),
+            (Some(2), Some(2)),
+            "the first keeps less now"
+        );
+        assert!(second.change.as_ref().unwrap().has_narrowed);
+        let restarted = second.apply(remove(9), INTACT).unwrap();
+        assert_eq!(
+            start_version(&restarted),
+            Some(restarted.version),
+            "and what the other one was to get"
+        );
+        assert!(!restarted.change.as_ref().unwrap().has_narrowed);
     }
 
     #[test]
-    fn one_more_node_takes_its_share_and_nothing_else_moves() {
-        let before = seats(1..8);
-        let joint = before.ordered(join(99), KEPT).unwrap();
+    fn join_moves_only_the_new_share() {
+        let before = layout(1..8);
+        let joint = before.apply(join(99), INTACT).unwrap();
         assert_eq!(Placement::new(&joint).copiers(), BTreeSet::from([NodeId(99)]));
-        let after = carried_out(&joint);
+        let after = complete(&joint);
         assert_eq!(after.len(), 8);
         let changed = Placement::new(&joint).views(3).filter(|view| view.sets().len() > 1).count();
         // Three copies of 256 slots over eight nodes.
@@ -549,246 +619,283 @@ mod tests {
     }
 
     #[test]
-    fn the_replicas_as_they_were_decide_alone_until_all_is_copied() {
-        let before = seats([1]);
-        let copying = before.ordered(join(8), KEPT).unwrap();
-        let joint = copied(&copying);
-        let decide = |seats: &Seats| Placement::new(seats).view_of_slot(0, 3).deciding().to_vec();
+    fn old_replicas_decide_alone_during_copy_phase() {
+        let before = layout([1]);
+        let copying = before.apply(join(8), INTACT).unwrap();
+        let joint = finish_phase(&copying);
+        let deciding =
+            |layout: &Layout| Placement::new(layout).view_of_slot(0, 3).deciding_sets().to_vec();
         let (old, new) = (vec![NodeId(1)], vec![NodeId(1), NodeId(8)]);
         let sorted = |sets: Vec<Vec<NodeId>>| -> Vec<BTreeSet<NodeId>> {
             sets.into_iter().map(|set| set.into_iter().collect()).collect()
         };
-        assert_eq!(sorted(decide(&copying)), sorted(vec![old.clone()]));
-        assert_eq!(sorted(decide(&joint)), sorted(vec![old.clone(), new.clone()]));
+        assert_eq!(sorted(deciding(&copying)), sorted(vec![old.clone()]));
+        assert_eq!(sorted(deciding(&joint)), sorted(vec![old.clone(), new.clone()]));
         // The newcomer is gone: the old replicas go on without it, and it has to copy again once it is back.
-        let back = joint.stepped_back().unwrap();
-        assert_eq!((back.version, sorted(decide(&back))), (joint.version + 1, sorted(vec![old])));
-        assert_eq!(back.change.as_ref().unwrap().began, copying.version, "it keeps what it has");
-        assert_eq!((back.stepped_back(), before.stepped_back()), (None, None));
-        let after = carried_out(&back);
-        assert_eq!(sorted(decide(&after)), sorted(vec![new]));
-        assert!(after.seats[&NodeId(8)].since > back.version, "what it copied first is not enough");
+        let rolled_back = joint.roll_back().unwrap();
+        assert_eq!(
+            (rolled_back.version, sorted(deciding(&rolled_back))),
+            (joint.version + 1, sorted(vec![old]))
+        );
+        assert_eq!(
+            rolled_back.change.as_ref().unwrap().start_version,
+            copying.version,
+            "it keeps what it has"
+        );
+        assert_eq!((rolled_back.roll_back(), before.roll_back()), (None, None));
+        let after = complete(&rolled_back);
+        assert_eq!(sorted(deciding(&after)), sorted(vec![new]));
+        assert!(
+            after.members[&NodeId(8)].since > rolled_back.version,
+            "what it copied first is not enough"
+        );
     }
 
     #[test]
-    fn nodes_that_are_to_join_while_others_do_come_with_them() {
-        let one = seats([1]).ordered(join(8), KEPT).unwrap();
-        let two = copied(&one).ordered(join(9), KEPT).unwrap();
-        assert_eq!(two.newcomers().collect::<Vec<_>>(), [8, 9].map(NodeId));
-        let change = two.change.as_ref().unwrap();
-        assert_eq!((change.phase, change.began), (ChangePhase::Copy, 2));
-        assert_eq!(two.ordered(join(8), KEPT).unwrap(), two, "that is under way");
-        assert!(carried_out(&two).members().eq([1, 8, 9].map(NodeId)));
+    fn concurrent_joins_complete_together() {
+        let first = layout([1]).apply(join(8), INTACT).unwrap();
+        let second = finish_phase(&first).apply(join(9), INTACT).unwrap();
+        assert_eq!(second.joining_nodes().collect::<Vec<_>>(), [8, 9].map(NodeId));
+        let change = second.change.as_ref().unwrap();
+        assert_eq!((change.phase, change.start_version), (ChangePhase::Copy, 2));
+        assert_eq!(second.apply(join(8), INTACT).unwrap(), second, "that is under way");
+        assert!(complete(&second).member_ids().eq([1, 8, 9].map(NodeId)));
         // One newcomer is lost: the other one goes on, and begins anew with the share of both.
-        let less = two.ordered(remove(8), KEPT).unwrap();
-        assert_eq!(less.change.as_ref().unwrap().began, less.version);
-        assert_eq!(less.ordered(remove(8), KEPT).unwrap(), less);
-        assert!(carried_out(&less).members().eq([1, 9].map(NodeId)));
-        let none = less.ordered(remove(9), KEPT).unwrap();
-        assert_eq!((none.change, none.past), (None, [8, 9].map(NodeId).into()));
+        let one_left = second.apply(remove(8), INTACT).unwrap();
+        assert_eq!(one_left.change.as_ref().unwrap().start_version, one_left.version);
+        assert_eq!(one_left.apply(remove(8), INTACT).unwrap(), one_left);
+        assert!(complete(&one_left).member_ids().eq([1, 9].map(NodeId)));
+        let none_left = one_left.apply(remove(9), INTACT).unwrap();
+        assert_eq!((none_left.change, none_left.former_members), (None, [8, 9].map(NodeId).into()));
     }
 
     #[test]
-    fn the_share_of_a_leaving_member_goes_to_the_remaining_ones() {
-        let before = seats(1..8);
-        let joint = before.ordered(LayoutOrder::Drain(NodeId(3)), KEPT).unwrap();
+    fn leaving_share_goes_to_remaining_members() {
+        let before = layout(1..8);
+        let joint = before.apply(LayoutCommand::Drain(NodeId(3)), INTACT).unwrap();
         let copiers = Placement::new(&joint).copiers();
         assert_eq!(copiers, [1, 2, 4, 5, 6, 7].map(NodeId).into(), "all get a part of it");
-        let after = carried_out(&joint);
-        assert!(after.past.contains(&NodeId(3)) && after.len() == 6);
-        assert!(Placement::new(&after).views(3).all(|view| !view.has(NodeId(3))));
+        let after = complete(&joint);
+        assert!(after.former_members.contains(&NodeId(3)) && after.len() == 6);
+        assert!(Placement::new(&after).views(3).all(|view| !view.contains(NodeId(3))));
         // When three replicas become two, each one copies what only the other one and the leaver had.
-        let joint = seats(1..4).ordered(remove(3), KEPT).unwrap();
+        let joint = layout(1..4).apply(remove(3), INTACT).unwrap();
         assert_eq!(Placement::new(&joint).copiers(), [1, 2].map(NodeId).into());
     }
 
     #[test]
-    fn a_weight_moves_something_only_where_there_is_something_to_move() {
-        let before = seats(1..8);
-        let joint = before.ordered(weigh(3, 4), KEPT).unwrap();
+    fn weight_change_moves_data_only_if_needed() {
+        let before = layout(1..8);
+        let joint = before.apply(set_weight(3, 4), INTACT).unwrap();
         assert!(Placement::new(&joint).copiers().contains(&NodeId(3)));
-        let after = carried_out(&joint);
-        assert_eq!(after.seats[&NodeId(3)].weight, 4);
-        assert_eq!(after.ordered(weigh(3, 4), KEPT).unwrap(), after);
+        let after = complete(&joint);
+        assert_eq!(after.members[&NodeId(3)].weight, 4);
+        assert_eq!(after.apply(set_weight(3, 4), INTACT).unwrap(), after);
         // A single member keeps everything, whatever its weight.
-        let alone = seats([1]).ordered(weigh(1, 2), KEPT).unwrap();
-        assert_eq!((alone.version, alone.change), (3, None));
+        let single_node = layout([1]).apply(set_weight(1, 2), INTACT).unwrap();
+        assert_eq!((single_node.version, single_node.change), (3, None));
     }
 
     #[test]
-    fn a_resting_member_keeps_its_seat_and_replicates_nothing() {
-        let before = seats(1..5);
-        let joint = before.ordered(rest(3), KEPT).unwrap();
+    fn excluded_member_stays_a_member_but_replicates_nothing() {
+        let before = layout(1..5);
+        let joint = before.apply(exclude(3), INTACT).unwrap();
         assert!(!Placement::new(&joint).copiers().contains(&NodeId(3)), "it is away");
-        let resting = carried_out(&joint);
-        assert_eq!((resting.len(), resting.resting()), (4, [NodeId(3)].into()));
-        let [was, rests] = [&before, &resting].map(Placement::new);
-        assert!(rests.views(3).all(|view| !view.has(NodeId(3)) && view.replicas().len() == 3));
-        let homes = |it: &Placement| it.homes().map(|it| it.replicas()).collect::<Vec<_>>();
-        assert_eq!(homes(&was), homes(&rests), "records stay where they are");
+        let excluded = complete(&joint);
+        assert_eq!((excluded.len(), excluded.excluded()), (4, [NodeId(3)].into()));
+        let [old, new] = [&before, &excluded].map(Placement::new);
+        assert!(new.views(3).all(|view| !view.contains(NodeId(3)) && view.replicas().len() == 3));
+        let acceptors = |it: &Placement| it.acceptors().map(|it| it.replicas()).collect::<Vec<_>>();
+        assert_eq!(acceptors(&old), acceptors(&new), "records stay where they are");
         // A member that returns gets its old share, and copies all of it.
-        let joint = resting.ordered(LayoutOrder::Wake(NodeId(3)), KEPT).unwrap();
+        let joint = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
         assert_eq!(Placement::new(&joint).copiers(), [NodeId(3)].into());
-        let after = carried_out(&joint);
-        assert_eq!((&after.seats, after.resting()), (&before.seats, BTreeSet::new()));
+        let after = complete(&joint);
+        assert_eq!((&after.members, after.excluded()), (&before.members, BTreeSet::new()));
         // A new node takes over the whole seat of a resting member.
-        assert!(carried_out(&resting.ordered(replace(3, 9), KEPT).unwrap()).resting().is_empty());
+        assert!(complete(&excluded.apply(replace(3, 9), INTACT).unwrap()).excluded().is_empty());
     }
 
     /// With two replicas a quorum needs both, and one of them may be lost just then.
     #[test]
-    fn g19_a_returning_member_is_a_replica_at_once_beside_two_others() {
+    fn g19_rejoining_member_is_immediately_the_third_replica() {
         let [a, b, c] = [1, 2, 3].map(NodeId);
-        let rested = carried_out(&seats(1..4).ordered(rest(3), KEPT).unwrap());
-        let returns = rested.ordered(LayoutOrder::Wake(c), KEPT).unwrap();
-        let sets = |seats: &Seats, wanted| -> Vec<BTreeSet<NodeId>> {
-            let view = Placement::new(seats).view_of_slot(0, wanted);
+        let excluded = complete(&layout(1..4).apply(exclude(3), INTACT).unwrap());
+        let rejoining = excluded.apply(LayoutCommand::Rejoin(c), INTACT).unwrap();
+        let sets = |layout: &Layout, replicas| -> Vec<BTreeSet<NodeId>> {
+            let view = Placement::new(layout).view_of_slot(0, replicas);
             view.sets().iter().map(|set| set.iter().copied().collect()).collect()
         };
         assert_eq!(
-            (sets(&rested, 3), sets(&returns, 3)),
+            (sets(&excluded, 3), sets(&rejoining, 3)),
             (vec![[a, b].into()], vec![[a, b, c].into()])
         );
-        assert_eq!(sets(&returns, 2)[0], [a, b].into(), "these are enough");
-        assert_eq!(Placement::new(&returns).copiers(), [c].into(), "it still has to copy");
-        let after = carried_out(&returns);
-        assert_eq!((after.returning(), after.resting()), (None, BTreeSet::new()));
+        assert_eq!(sets(&rejoining, 2)[0], [a, b].into(), "these are enough");
+        assert_eq!(Placement::new(&rejoining).copiers(), [c].into(), "it still has to copy");
+        let after = complete(&rejoining);
+        assert_eq!((after.rejoining(), after.excluded()), (None, BTreeSet::new()));
         // When the member is away again, both others copy what only it and one of them had.
-        let again = returns.ordered(rest(3), KEPT).unwrap();
-        assert_eq!(sets(&again, 3), [[a, b, c].into(), [a, b].into()]);
-        assert_eq!(Placement::new(&again).copiers(), [a, b].into());
+        let excluded_again = rejoining.apply(exclude(3), INTACT).unwrap();
+        assert_eq!(sets(&excluded_again, 3), [[a, b, c].into(), [a, b].into()]);
+        assert_eq!(Placement::new(&excluded_again).copiers(), [a, b].into());
         assert_eq!(
-            (carried_out(&again).returning(), carried_out(&again).resting()),
+            (complete(&excluded_again).rejoining(), complete(&excluded_again).excluded()),
             (None, [c].into())
         );
     }
 
     /// If the seat still counted as returning, the replicas would not be those that the change named.
     #[test]
-    fn a_member_rests_again_when_its_return_is_called_off() {
-        let rested = carried_out(&seats(1..4).ordered(rest(3), KEPT).unwrap());
-        let returns = rested.ordered(LayoutOrder::Wake(NodeId(3)), KEPT).unwrap();
-        assert_eq!(returns.seat_of(NodeId(3)).map(|seat| seat.returns), Some(returns.version));
-        let other = returns.ordered(replace(3, 9), KEPT).unwrap();
-        let off = other.ordered(remove(9), KEPT).unwrap();
-        assert!(off.change.is_some() && off.is_put_to_rest(NodeId(3)));
-        let after = carried_out(&off);
-        assert_eq!((after.returning(), after.resting()), (None, [NodeId(3)].into()));
+    fn canceled_rejoin_excludes_the_member_again() {
+        let excluded = complete(&layout(1..4).apply(exclude(3), INTACT).unwrap());
+        let rejoining = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
+        assert_eq!(
+            rejoining.member(NodeId(3)).map(|member| member.rejoining_since),
+            Some(rejoining.version)
+        );
+        let replacing = rejoining.apply(replace(3, 9), INTACT).unwrap();
+        let canceled = replacing.apply(remove(9), INTACT).unwrap();
+        assert!(canceled.change.is_some() && canceled.may_rejoin(NodeId(3)));
+        let after = complete(&canceled);
+        assert_eq!((after.rejoining(), after.excluded()), (None, [NodeId(3)].into()));
         // When it is back once more, it goes on with what it has.
-        let again = off.ordered(LayoutOrder::Wake(NodeId(3)), KEPT).unwrap();
-        assert_eq!(again.seat_of(NodeId(3)), returns.seat_of(NodeId(3)));
-        assert!(carried_out(&again).resting().is_empty());
+        let rejoining_again = canceled.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
+        assert_eq!(rejoining_again.member(NodeId(3)), rejoining.member(NodeId(3)));
+        assert!(complete(&rejoining_again).excluded().is_empty());
     }
 
     #[test]
-    fn f22_giving_up_a_lost_member_keeps_the_copies_made_so_far() {
-        let ordered = seats(1..4).ordered(replace(3, 9), KEPT).unwrap();
-        let anew = ordered.ordered(replace(3, 9), LOST).unwrap();
-        let lost = anew.change.as_ref().unwrap().lost.clone();
-        assert_eq!((began(&ordered), began(&anew), lost), (Some(2), Some(2), [NodeId(3)].into()));
+    fn f22_declaring_a_member_lost_preserves_copied_data() {
+        let replacing = layout(1..4).apply(replace(3, 9), INTACT).unwrap();
+        let with_loss = replacing.apply(replace(3, 9), LOST).unwrap();
+        let lost = with_loss.change.as_ref().unwrap().lost.clone();
+        assert_eq!(
+            (start_version(&replacing), start_version(&with_loss), lost),
+            (Some(2), Some(2), [NodeId(3)].into())
+        );
     }
 
     #[test]
-    fn a_returning_member_calls_off_its_own_rest() {
-        let joint = seats(1..5).ordered(rest(3), KEPT).unwrap();
-        let is_put_to_rest = |it: &Seats| [2, 3].map(|node| it.is_put_to_rest(NodeId(node)));
-        assert_eq!(is_put_to_rest(&joint), [false, true]);
-        let resting = carried_out(&joint);
-        assert_eq!(is_put_to_rest(&resting), [false, true]);
-        let waking = resting.ordered(LayoutOrder::Wake(NodeId(3)), KEPT).unwrap();
-        assert_eq!(is_put_to_rest(&waking), [false, false]);
+    fn rejoining_member_cancels_its_exclusion() {
+        let joint = layout(1..5).apply(exclude(3), INTACT).unwrap();
+        let may_rejoin = |it: &Layout| [2, 3].map(|node| it.may_rejoin(NodeId(node)));
+        assert_eq!(may_rejoin(&joint), [false, true]);
+        let excluded = complete(&joint);
+        assert_eq!(may_rejoin(&excluded), [false, true]);
+        let rejoining = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
+        assert_eq!(may_rejoin(&rejoining), [false, false]);
     }
 
     /// Two members that are away must not call off each other's rest again and again.
     #[test]
-    fn a_rest_under_way_blocks_neither_other_rests_nor_operator_orders() {
-        let one = seats(1..5).ordered(rest(3), KEPT).unwrap();
-        let two = one.ordered(rest(2), KEPT).unwrap();
-        assert_eq!(carried_out(&two).resting(), [2, 3].map(NodeId).into());
-        let back = two.ordered(LayoutOrder::Wake(NodeId(3)), KEPT).unwrap();
-        assert_eq!(carried_out(&back).resting(), [NodeId(2)].into());
-        for order in [replace(1, 8), join(8), remove(2), weigh(1, 3)] {
-            let next = one.ordered(order, KEPT).unwrap();
-            assert_eq!(next.change.as_ref().unwrap().order, order);
-            assert_eq!(next.ordered(rest(4), KEPT), Err(Unfit::UnderWay));
-            assert_eq!(carried_out(&next).resting(), [NodeId(3)].into());
+    fn exclusion_blocks_neither_exclusions_nor_operator_commands() {
+        let first = layout(1..5).apply(exclude(3), INTACT).unwrap();
+        let second = first.apply(exclude(2), INTACT).unwrap();
+        assert_eq!(complete(&second).excluded(), [2, 3].map(NodeId).into());
+        let rejoining = second.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
+        assert_eq!(complete(&rejoining).excluded(), [NodeId(2)].into());
+        for command in [replace(1, 8), join(8), remove(2), set_weight(1, 3)] {
+            let next = first.apply(command, INTACT).unwrap();
+            assert_eq!(next.change.as_ref().unwrap().command, command);
+            assert_eq!(next.apply(exclude(4), INTACT), Err(InvalidChange::InProgress));
+            assert_eq!(complete(&next).excluded(), [NodeId(3)].into());
         }
-        let most = [1, 2].into_iter().fold(seats(1..4), |seats, node| {
-            carried_out(&seats.ordered(rest(node), KEPT).unwrap())
+        let one_left = [1, 2].into_iter().fold(layout(1..4), |layout, node| {
+            complete(&layout.apply(exclude(node), INTACT).unwrap())
         });
-        assert_eq!(most.ordered(rest(3), KEPT), Err(Unfit::Last));
+        assert_eq!(one_left.apply(exclude(3), INTACT), Err(InvalidChange::LastMember));
     }
 
     #[test]
-    fn a_member_says_itself_where_its_machine_stands() {
-        let locate = |node, zone: &str| LayoutOrder::Locate {
+    fn member_sets_its_own_zone() {
+        let set_zone = |node, zone: &str| LayoutCommand::SetZone {
             node: NodeId(node),
             zone: Zone::parse(zone).ok(),
         };
-        let (one, two) = (locate(1, "hall-1"), locate(2, "hall-1"));
-        let before = seats(1..5);
-        let change = |seats: Seats, order| seats.ordered(order, KEPT).unwrap();
-        let after = carried_out(&[one, two].into_iter().fold(before.clone(), change));
-        let halls = after.seats.values().map(|it| it.zone.map(|zone| zone.to_string()));
-        let hall = || Some("hall-1".to_owned());
-        assert_eq!(halls.collect::<Vec<_>>(), [hall(), hall(), None, None]);
-        assert_eq!(after.ordered(one, KEPT).unwrap(), after);
-        let joins = before.ordered(join(8), KEPT).unwrap();
-        assert_eq!(joins.ordered(one, KEPT), Err(Unfit::UnderWay), "people come first");
-        assert_eq!(before.ordered(one, KEPT).unwrap().ordered(join(8), KEPT).unwrap().len(), 4);
+        let (first, second) = (set_zone(1, "hall-1"), set_zone(2, "hall-1"));
+        let before = layout(1..5);
+        let change = |layout: Layout, command| layout.apply(command, INTACT).unwrap();
+        let after = complete(&[first, second].into_iter().fold(before.clone(), change));
+        let zones = after.members.values().map(|it| it.zone.map(|zone| zone.to_string()));
+        let hall_1 = || Some("hall-1".to_owned());
+        assert_eq!(zones.collect::<Vec<_>>(), [hall_1(), hall_1(), None, None]);
+        assert_eq!(after.apply(first, INTACT).unwrap(), after);
+        let joining = before.apply(join(8), INTACT).unwrap();
+        assert_eq!(
+            joining.apply(first, INTACT),
+            Err(InvalidChange::InProgress),
+            "people come first"
+        );
+        assert_eq!(before.apply(first, INTACT).unwrap().apply(join(8), INTACT).unwrap().len(), 4);
     }
 
     #[test]
-    fn an_unfit_order_is_refused_with_its_reason() {
-        let before = seats(1..4);
-        let fails = |seats: &Seats, order| seats.ordered(order, KEPT).err();
-        assert_eq!(fails(&before, replace(7, 8)), Some(Unfit::NoMember));
-        assert_eq!(fails(&before, replace(1, 2)), Some(Unfit::Member));
-        assert_eq!(fails(&before, remove(7)), Some(Unfit::NoMember));
-        assert_eq!(fails(&before, weigh(7, 2)), Some(Unfit::NoMember));
-        assert_eq!(fails(&seats([1]), remove(1)), Some(Unfit::Last));
-        let joint = before.ordered(replace(1, 8), KEPT).unwrap();
-        assert_eq!(fails(&joint, rest(2)), Some(Unfit::UnderWay));
-        assert_eq!(fails(&carried_out(&joint), replace(2, 1)), Some(Unfit::Past));
+    fn invalid_command_is_rejected_with_a_reason() {
+        let before = layout(1..4);
+        let error_of = |layout: &Layout, command| layout.apply(command, INTACT).err();
+        assert_eq!(error_of(&before, replace(7, 8)), Some(InvalidChange::NotMember));
+        assert_eq!(error_of(&before, replace(1, 2)), Some(InvalidChange::AlreadyMember));
+        assert_eq!(error_of(&before, remove(7)), Some(InvalidChange::NotMember));
+        assert_eq!(error_of(&before, set_weight(7, 2)), Some(InvalidChange::NotMember));
+        assert_eq!(error_of(&layout([1]), remove(1)), Some(InvalidChange::LastMember));
+        let joint = before.apply(replace(1, 8), INTACT).unwrap();
+        assert_eq!(error_of(&joint, exclude(2)), Some(InvalidChange::InProgress));
+        assert_eq!(error_of(&complete(&joint), replace(2, 1)), Some(InvalidChange::FormerMember));
     }
 
     #[test]
-    fn an_order_given_twice_is_carried_out_once() {
-        let before = seats(1..5);
-        for order in [replace(1, 8), join(8), remove(1), LayoutOrder::Drain(NodeId(1)), weigh(1, 3)]
+    fn commands_are_idempotent() {
+        let before = layout(1..5);
+        for command in
+            [replace(1, 8), join(8), remove(1), LayoutCommand::Drain(NodeId(1)), set_weight(1, 3)]
         {
-            let joint = before.ordered(order, KEPT).unwrap();
-            assert_eq!(joint.ordered(order, KEPT).unwrap(), joint, "{order:?}");
-            let after = carried_out(&joint);
-            assert_eq!(after.ordered(order, KEPT).unwrap(), after, "{order:?}");
+            let joint = before.apply(command, INTACT).unwrap();
+            assert_eq!(joint.apply(command, INTACT).unwrap(), joint, "{command:?}");
+            let after = complete(&joint);
+            assert_eq!(after.apply(command, INTACT).unwrap(), after, "{command:?}");
         }
     }
 
     /// Otherwise a leaver that dies with the only copy of something would block the change for ever.
     #[test]
-    fn what_only_the_leaver_has_can_be_given_up_later() {
-        let joint = seats(1..4).ordered(replace(1, 8), KEPT).unwrap();
-        let again = joint.ordered(replace(1, 8), LOST).unwrap();
-        let lost = again.change.as_ref().unwrap().lost.clone();
-        assert_eq!((again.version, lost), (3, [NodeId(1)].into()));
-        assert_eq!(again.ordered(replace(1, 8), KEPT).unwrap(), again, "it is not taken back");
+    fn leaving_member_can_be_declared_lost_later() {
+        let joint = layout(1..4).apply(replace(1, 8), INTACT).unwrap();
+        let with_loss = joint.apply(replace(1, 8), LOST).unwrap();
+        let lost = with_loss.change.as_ref().unwrap().lost.clone();
+        assert_eq!((with_loss.version, lost), (3, [NodeId(1)].into()));
+        assert_eq!(
+            with_loss.apply(replace(1, 8), INTACT).unwrap(),
+            with_loss,
+            "it is not taken back"
+        );
     }
 
     #[test]
-    fn a_change_whose_newcomer_or_leaver_is_lost_is_not_stuck() {
-        let before = seats(1..4);
-        let joint = before.ordered(replace(1, 8), KEPT).unwrap();
+    fn change_survives_loss_of_joining_or_leaving_node() {
+        let before = layout(1..4);
+        let joint = before.apply(replace(1, 8), INTACT).unwrap();
         // The newcomer itself was lost: another node is called, and the lost one never comes back.
-        let again = joint.ordered(replace(1, 9), KEPT).unwrap();
-        assert_eq!(again.ordered(replace(1, 8), KEPT).err(), Some(Unfit::Past));
-        assert!(carried_out(&again).has(NodeId(9)));
-        for (order, back) in [(join(8), remove(8)), (remove(1), join(1)), (replace(1, 8), join(1))]
+        let retried = joint.apply(replace(1, 9), INTACT).unwrap();
+        assert_eq!(retried.apply(replace(1, 8), INTACT).err(), Some(InvalidChange::FormerMember));
+        assert!(complete(&retried).is_member(NodeId(9)));
+        for (command, undo) in
+            [(join(8), remove(8)), (remove(1), join(1)), (replace(1, 8), join(1))]
         {
-            let off = before.ordered(order, KEPT).unwrap().ordered(back, KEPT).unwrap();
-            assert_eq!((off.version, &off.change, &off.seats), (3, &None, &before.seats));
-            assert_eq!(off.past.contains(&NodeId(8)), order.newcomer().is_some());
+            let canceled = before.apply(command, INTACT).unwrap().apply(undo, INTACT).unwrap();
+            assert_eq!(
+                (canceled.version, &canceled.change, &canceled.members),
+                (3, &None, &before.members)
+            );
+            assert_eq!(
+                canceled.former_members.contains(&NodeId(8)),
+                command.joining_node().is_some()
+            );
         }
-        let off = before.ordered(weigh(1, 9), KEPT).unwrap().ordered(weigh(1, 1), KEPT).unwrap();
-        assert_eq!((off.change, off.seats), (None, before.seats));
+        let canceled = before
+            .apply(set_weight(1, 9), INTACT)
+            .unwrap()
+            .apply(set_weight(1, 1), INTACT)
+            .unwrap();
+        assert_eq!((canceled.change, canceled.members), (None, before.members));
     }
 }

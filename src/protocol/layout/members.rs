@@ -9,7 +9,7 @@ use tertulia_base::limits;
 
 /// One version of the layout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Layout {
+pub struct InitialLayout {
     /// Starts at 1, rises by one with every change.
     pub version: u64,
     /// How many placement slots there are; fixed by the first version.
@@ -18,16 +18,16 @@ pub struct Layout {
     pub members: BTreeSet<NodeId>,
 }
 
-impl Layout {
+impl InitialLayout {
     /// The first layout of a cluster of one node.
     #[must_use]
-    pub fn alone(node: NodeId) -> Self {
-        Self::first(BTreeSet::from([node]))
+    pub fn single_node(node: NodeId) -> Self {
+        Self::new(BTreeSet::from([node]))
     }
 
     /// The first layout of a cluster of these nodes.
     #[must_use]
-    pub fn first(members: BTreeSet<NodeId>) -> Self {
+    pub fn new(members: BTreeSet<NodeId>) -> Self {
         Self { version: 1, slots: limits::SLOTS, members }
     }
 

@@ -5,10 +5,10 @@
 //! Must not know: which nodes seem alive (`membership`), how a layout is decided (`metadata`).
 //! Way in: `protocol` and above. Way out: `base`.
 
-pub mod birth;
+pub mod bootstrap;
 pub mod changes;
 pub mod members;
 pub mod placement;
-pub mod seats;
 pub mod starts;
+pub mod versions;
 pub mod view;

@@ -6,10 +6,10 @@
 //! majority what they remember, compares that with its folder, and then reports its new start to them.
 //!
 //! Losing a commit that no other member knew of goes unnoticed, so a node reports its commits once a second
-//! ([`tertulia_base::limits::START_TELL_PERIOD`]).
+//! ([`tertulia_base::limits::COMMIT_REPORT_INTERVAL`]).
 
 use serde::{Deserialize, Serialize};
-use tertulia_base::ids::Boot;
+use tertulia_base::ids::Incarnation;
 
 /// The most starts that a folder remembers. Starts that were never reported are not among them.
 const STARTS_MAX: usize = 64;
@@ -18,9 +18,9 @@ const STARTS_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStart {
     /// The node's boot number.
-    pub boot: Boot,
+    pub incarnation: Incarnation,
     /// Random: two copies of one folder start with the same boot number, but never with the same `life`.
-    pub life: u64,
+    pub nonce: u64,
     /// The last commit that other nodes may rely on, as far as it is known to be durable.
     pub commit: u64,
 }
@@ -29,51 +29,51 @@ impl NodeStart {
     /// Whether both are the same start, however many commits each one counts.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
-        (self.boot, self.life) == (other.boot, other.life)
+        (self.incarnation, self.nonce) == (other.incarnation, other.nonce)
     }
 
-    /// What a member remembers of a node after the node reported `told`: the later start, with its highest
+    /// What a member remembers of a node after the node reported `reported`: the later start, with its highest
     /// commit. Of two different starts with one boot number, the one that was reported first stays.
     #[must_use]
-    pub fn remember(known: Option<Self>, told: Self) -> Self {
+    pub fn merge(known: Option<Self>, reported: Self) -> Self {
         match known {
-            Some(known) if known.is_same(&told) => {
-                Self { commit: known.commit.max(told.commit), ..known }
+            Some(known) if known.is_same(&reported) => {
+                Self { commit: known.commit.max(reported.commit), ..known }
             }
-            Some(known) if known.boot >= told.boot => known,
-            _ => told,
+            Some(known) if known.incarnation >= reported.incarnation => known,
+            _ => reported,
         }
     }
 }
 
 /// A node's own starts in its folder: the last ones that other members may have heard of, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Starts(Vec<NodeStart>);
+pub struct StartHistory(Vec<NodeStart>);
 
-impl Starts {
+impl StartHistory {
     /// Notes the last commit of a start, as found in the folder.
-    pub fn end(&mut self, boot: Boot, commit: u64) {
+    pub fn record_last_commit(&mut self, incarnation: Incarnation, commit: u64) {
         match self.0.last_mut() {
-            Some(last) if last.boot == boot => last.commit = commit,
+            Some(last) if last.incarnation == incarnation => last.commit = commit,
             // That start was never reported, or the folder is older than this list.
             Some(_) => {}
-            None => self.0.push(NodeStart { boot, life: 0, commit }),
+            None => self.0.push(NodeStart { incarnation, nonce: 0, commit }),
         }
     }
 
     /// The list to keep when the node starts again: with the last commit of the start before, or with its
     /// first start.
     #[must_use]
-    pub fn after(mut self, last: Option<(Boot, u64)>, start: NodeStart) -> Self {
+    pub fn after_restart(mut self, last: Option<(Incarnation, u64)>, start: NodeStart) -> Self {
         match last {
-            Some((boot, commit)) => self.end(boot, commit),
-            None => self.begin(start),
+            Some((incarnation, commit)) => self.record_last_commit(incarnation, commit),
+            None => self.push(start),
         }
         self
     }
 
     /// Notes a start. This has to be durable before another node is told of it.
-    pub fn begin(&mut self, start: NodeStart) {
+    pub fn push(&mut self, start: NodeStart) {
         if self.0.len() >= STARTS_MAX {
             self.0.remove(0);
         }
@@ -82,18 +82,18 @@ impl Starts {
 
     /// Whether other members may have been told of a start.
     #[must_use]
-    pub fn knows(&self, start: &NodeStart) -> bool {
+    pub fn contains(&self, start: &NodeStart) -> bool {
         self.0.iter().any(|known| known.is_same(start))
     }
 
     /// Whether another member remembers something of this node that its folder lacks: then the folder is an
     /// older copy, and the node must not vote.
     #[must_use]
-    pub fn lacks(&self, remembered: &NodeStart) -> bool {
-        match self.0.iter().find(|start| start.boot == remembered.boot) {
-            Some(start) => !start.is_same(remembered) || remembered.commit > start.commit,
+    pub fn is_behind(&self, observed: &NodeStart) -> bool {
+        match self.0.iter().find(|start| start.incarnation == observed.incarnation) {
+            Some(start) => !start.is_same(observed) || observed.commit > start.commit,
             // A start from before this list proves nothing: the member that remembers it was away for long.
-            None => self.0.first().is_none_or(|first| remembered.boot > first.boot),
+            None => self.0.first().is_none_or(|first| observed.incarnation > first.incarnation),
         }
     }
 }

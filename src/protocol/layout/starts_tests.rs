@@ -5,81 +5,85 @@ use proptest::prelude::*;
 
 /// What a node has on its disk.
 #[derive(Clone, Debug, Default)]
-struct Folder {
-    starts: Starts,
-    boot: u64,
+struct DataDir {
+    starts: StartHistory,
+    incarnation: u64,
     commit: u64,
 }
 
 /// What may happen to a node whose starts are remembered by two other members.
 #[derive(Clone, Debug)]
 enum Event {
-    /// The node starts and commits. `reached`: the members that answer it; `told`: those among them that
+    /// The node starts and commits. `reached`: the members that answer it; `notified`: those among them that
     /// learn of the start before the node dies or votes.
-    Starts { reached: [bool; 2], told: [bool; 2], commits: u64 },
+    Start { reached: [bool; 2], notified: [bool; 2], commits: u64 },
     /// The node reports its commits to a member.
-    Tells { fellow: usize },
+    Report { peer: usize },
     /// Its folder is copied.
-    Copied,
+    Backup,
 }
 
 /// One node of three, and what the two others remember of it.
 #[derive(Default)]
 struct World {
-    folder: Folder,
+    dir: DataDir,
     /// What each of the others remembers.
-    fellows: [Option<NodeStart>; 2],
+    peers: [Option<NodeStart>; 2],
     running: Option<NodeStart>,
-    copy: Option<Folder>,
-    lives: u64,
+    backup: Option<DataDir>,
+    start_count: u64,
     /// The members that know of more than the copy has.
     ahead: [bool; 2],
 }
 
 impl World {
     /// Starts the node; `Err`: it finds that its folder is an older copy. `Ok`: whether it votes.
-    fn start(&mut self, reached: [bool; 2], told: [bool; 2], commits: u64) -> Result<bool, ()> {
+    fn start(&mut self, reached: [bool; 2], notified: [bool; 2], commits: u64) -> Result<bool, ()> {
         self.running = None;
-        self.lives += 1;
-        let folder = &mut self.folder;
-        folder.starts.end(Boot(folder.boot), folder.commit);
-        folder.boot += 1;
-        folder.commit += 1;
-        let heard = (0..2).filter(|at| reached[*at]).filter_map(|at| self.fellows[at]);
-        if heard.into_iter().any(|start| folder.starts.lacks(&start)) {
+        self.start_count += 1;
+        let dir = &mut self.dir;
+        dir.starts.record_last_commit(Incarnation(dir.incarnation), dir.commit);
+        dir.incarnation += 1;
+        dir.commit += 1;
+        let observed = (0..2).filter(|index| reached[*index]).filter_map(|index| self.peers[index]);
+        if observed.into_iter().any(|start| dir.starts.is_behind(&start)) {
             return Err(());
         }
         if reached == [false; 2] {
             return Ok(false);
         }
-        let start = NodeStart { boot: Boot(folder.boot), life: self.lives, commit: folder.commit };
-        folder.starts.begin(start);
-        folder.commit += 1;
-        let mut votes = false;
-        for at in 0..2 {
-            if reached[at] && told[at] {
-                let now = NodeStart::remember(self.fellows[at], start);
-                assert!(now.is_same(&start), "nobody else starts this node");
-                self.fellows[at] = Some(now);
-                self.ahead[at] = true;
-                votes = true;
+        let start = NodeStart {
+            incarnation: Incarnation(dir.incarnation),
+            nonce: self.start_count,
+            commit: dir.commit,
+        };
+        dir.starts.push(start);
+        dir.commit += 1;
+        let mut has_voted = false;
+        for index in 0..2 {
+            if reached[index] && notified[index] {
+                let merged = NodeStart::merge(self.peers[index], start);
+                assert!(merged.is_same(&start), "nobody else starts this node");
+                self.peers[index] = Some(merged);
+                self.ahead[index] = true;
+                has_voted = true;
             }
         }
-        if votes {
-            folder.commit += commits;
+        if has_voted {
+            dir.commit += commits;
             self.running = Some(start);
         }
-        Ok(votes)
+        Ok(has_voted)
     }
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
-    let starts = (any::<[bool; 2]>(), any::<[bool; 2]>(), 0..5_u64)
-        .prop_map(|(reached, told, commits)| Event::Starts { reached, told, commits });
+    let start = (any::<[bool; 2]>(), any::<[bool; 2]>(), 0..5_u64)
+        .prop_map(|(reached, notified, commits)| Event::Start { reached, notified, commits });
     let event = prop_oneof![
-        4 => starts,
-        4 => (0..2_usize).prop_map(|fellow| Event::Tells { fellow }),
-        1 => Just(Event::Copied),
+        4 => start,
+        4 => (0..2_usize).prop_map(|peer| Event::Report { peer }),
+        1 => Just(Event::Backup),
     ];
     prop::collection::vec(event, 1..60)
 }
@@ -88,64 +92,71 @@ proptest! {
     /// H4: each member that knows of more than the restored copy has detects it; and a node whose folder was
     /// never restored is never rejected, however many of its starts went wrong.
     #[test]
-    fn h4_an_older_copy_is_found_out_and_nobody_else_is(events in events(), idle in 0..4_u64) {
+    fn h4_older_copy_is_detected_without_false_positives(events in events(), isolated_starts in 0..4_u64) {
         let mut world = World::default();
-        let first = NodeStart { boot: Boot(1), life: 0, commit: 1 };
-        world.folder.boot = 1;
-        world.folder.commit = 1;
-        world.folder.starts.begin(first);
+        let first = NodeStart { incarnation: Incarnation(1), nonce: 0, commit: 1 };
+        world.dir.incarnation = 1;
+        world.dir.commit = 1;
+        world.dir.starts.push(first);
         world.running = Some(first);
         for event in events {
             match event {
-                Event::Starts { reached, told, commits } => {
-                    prop_assert!(world.start(reached, told, commits).is_ok(), "it was never put back");
+                Event::Start { reached, notified, commits } => {
+                    prop_assert!(world.start(reached, notified, commits).is_ok(), "it was never put back");
                 }
-                Event::Tells { fellow } => {
+                Event::Report { peer } => {
                     if let Some(start) = world.running {
-                        let now = NodeStart { commit: world.folder.commit, ..start };
-                        let known = world.fellows[fellow];
-                        world.fellows[fellow] = Some(NodeStart::remember(known, now));
-                        let copied = world.copy.as_ref().map_or(0, |copy| copy.commit);
-                        world.ahead[fellow] |= now.commit > copied;
+                        let current = NodeStart { commit: world.dir.commit, ..start };
+                        let known = world.peers[peer];
+                        world.peers[peer] = Some(NodeStart::merge(known, current));
+                        let backup_commit = world.backup.as_ref().map_or(0, |backup| backup.commit);
+                        world.ahead[peer] |= current.commit > backup_commit;
                     }
                 }
-                Event::Copied => {
-                    world.copy = Some(world.folder.clone());
+                Event::Backup => {
+                    world.backup = Some(world.dir.clone());
                     world.ahead = [false; 2];
                 }
             }
         }
-        if let Some(copy) = world.copy.clone() {
-            world.folder = copy;
+        if let Some(backup) = world.backup.clone() {
+            world.dir = backup;
             // Starts without another member in reach do not hide that the folder is an older copy.
-            for _ in 0..idle {
+            for _ in 0..isolated_starts {
                 prop_assert_eq!(world.start([false; 2], [false; 2], 0), Ok(false));
             }
-            for fellow in (0..2).filter(|at| world.ahead[*at]) {
-                let found = world.fellows[fellow].is_some_and(|start| world.folder.starts.lacks(&start));
-                prop_assert!(found, "fellow {} was told of more", fellow);
+            for peer in (0..2).filter(|index| world.ahead[*index]) {
+                let detected = world.peers[peer].is_some_and(|start| world.dir.starts.is_behind(&start));
+                prop_assert!(detected, "fellow {} was told of more", peer);
             }
         }
     }
 }
 
 #[test]
-fn a_start_older_than_the_stored_history_is_not_reported_as_missing() {
-    let mut starts = Starts::default();
-    let start = |boot| NodeStart { boot: Boot(boot), life: boot * 7, commit: boot };
-    (1..=100).for_each(|boot| starts.begin(start(boot)));
-    assert!(!starts.lacks(&start(3)), "older than what the folder remembers");
-    assert!(!starts.lacks(&start(100)));
-    assert!(starts.lacks(&start(101)));
-    assert!(starts.lacks(&NodeStart { life: 1, ..start(99) }), "another start of that number");
-    assert!(starts.lacks(&NodeStart { commit: 100, ..start(99) }), "commits that are gone");
+fn start_older_than_the_history_is_ignored() {
+    let mut starts = StartHistory::default();
+    let start = |incarnation| NodeStart {
+        incarnation: Incarnation(incarnation),
+        nonce: incarnation * 7,
+        commit: incarnation,
+    };
+    (1..=100).for_each(|incarnation| starts.push(start(incarnation)));
+    assert!(!starts.is_behind(&start(3)), "older than what the folder remembers");
+    assert!(!starts.is_behind(&start(100)));
+    assert!(starts.is_behind(&start(101)));
+    assert!(starts.is_behind(&NodeStart { nonce: 1, ..start(99) }), "another start of that number");
+    assert!(starts.is_behind(&NodeStart { commit: 100, ..start(99) }), "commits that are gone");
 }
 
 #[test]
-fn of_two_starts_with_one_number_the_first_is_remembered() {
-    let first = NodeStart { boot: Boot(4), life: 1, commit: 10 };
-    let second = NodeStart { boot: Boot(4), life: 2, commit: 99 };
-    assert_eq!(NodeStart::remember(Some(first), second), first);
-    assert_eq!(NodeStart::remember(Some(first), NodeStart { commit: 5, ..first }), first);
-    assert_eq!(NodeStart::remember(Some(first), NodeStart { boot: Boot(5), ..second }).life, 2);
+fn first_of_two_starts_with_same_incarnation_wins() {
+    let first = NodeStart { incarnation: Incarnation(4), nonce: 1, commit: 10 };
+    let second = NodeStart { incarnation: Incarnation(4), nonce: 2, commit: 99 };
+    assert_eq!(NodeStart::merge(Some(first), second), first);
+    assert_eq!(NodeStart::merge(Some(first), NodeStart { commit: 5, ..first }), first);
+    assert_eq!(
+        NodeStart::merge(Some(first), NodeStart { incarnation: Incarnation(5), ..second }).nonce,
+        2
+    );
 }

@@ -26,10 +26,10 @@ pub struct View {
     /// The replica sets, each in preference order; none is empty. Shared, as every operation has the view.
     sets: Arc<[Vec<NodeId>]>,
     /// How many of the sets decide, from the first on: at least one.
-    deciding: usize,
+    deciding_count: usize,
     /// A replica that returns from rest, and whether it is to stay: if so, it still has to copy what the
     /// other replicas have.
-    returning: Option<(NodeId, bool)>,
+    rejoining: Option<(NodeId, bool)>,
 }
 
 impl View {
@@ -40,25 +40,25 @@ impl View {
     #[must_use]
     pub fn new(id: ViewId, sets: Vec<Vec<NodeId>>) -> Self {
         assert!(!sets.is_empty() && sets.iter().all(|s| !s.is_empty()), "a view has replicas");
-        Self { id, deciding: sets.len(), sets: sets.into(), returning: None }
+        Self { id, deciding_count: sets.len(), sets: sets.into(), rejoining: None }
     }
 
-    /// The view with a replica that returns from rest. `stays`: it still has to copy from the others.
+    /// The view with a replica that returns from rest. `will_stay`: it still has to copy from the others.
     #[must_use]
-    pub fn with_returning(self, node: NodeId, stays: bool) -> Self {
-        Self { returning: Some((node, stays)), ..self }
+    pub fn with_rejoining(self, node: NodeId, will_stay: bool) -> Self {
+        Self { rejoining: Some((node, will_stay)), ..self }
     }
 
     /// The view in which the old set decides alone. The new replicas are asked too, but no quorum needs them.
     #[must_use]
-    pub fn decided_before(self) -> Self {
-        Self { deciding: 1, ..self }
+    pub fn decided_by_old_set(self) -> Self {
+        Self { deciding_count: 1, ..self }
     }
 
     /// The view where all sets decide.
     #[must_use]
     pub fn decided_by_all(self) -> Self {
-        Self { deciding: self.sets.len(), ..self }
+        Self { deciding_count: self.sets.len(), ..self }
     }
 
     /// The view's name on the wire.
@@ -75,8 +75,8 @@ impl View {
 
     /// The sets of which a quorum needs a majority each.
     #[must_use]
-    pub fn deciding(&self) -> &[Vec<NodeId>] {
-        &self.sets[..self.deciding]
+    pub fn deciding_sets(&self) -> &[Vec<NodeId>] {
+        &self.sets[..self.deciding_count]
     }
 
     /// All replicas once, in preference order: the current ones first.
@@ -93,35 +93,35 @@ impl View {
 
     /// The view with the old set alone: a read quorum of it knows all that was decided before the change.
     #[must_use]
-    pub fn before(&self) -> Self {
-        Self { sets: Arc::new([self.sets[0].clone()]), deciding: 1, ..self.clone() }
+    pub fn old_set_only(&self) -> Self {
+        Self { sets: Arc::new([self.sets[0].clone()]), deciding_count: 1, ..self.clone() }
     }
 
     /// Whether a node is a replica, in the old set or in the new one.
     #[must_use]
-    pub fn has(&self, node: NodeId) -> bool {
+    pub fn contains(&self, node: NodeId) -> bool {
         self.sets.iter().any(|set| set.contains(&node))
     }
 
     /// Whether a node becomes a replica only by the change that is under way.
     #[must_use]
     pub fn is_new(&self, node: NodeId) -> bool {
-        !self.sets[0].contains(&node) && self.has(node)
+        !self.sets[0].contains(&node) && self.contains(node)
     }
 
     /// Whether a node is a replica that returns from rest.
     #[must_use]
-    pub fn is_back(&self, node: NodeId) -> bool {
-        self.returning.is_some_and(|(back, _)| back == node)
+    pub fn is_rejoining(&self, node: NodeId) -> bool {
+        self.rejoining.is_some_and(|(rejoining, _)| rejoining == node)
     }
 
     /// Whether a node has to copy something before the change that is under way can end: it is new, or
     /// returns from rest, or the number of replicas shrinks. In the last case a message may be left with a
     /// single copy, because its other copies were on the leaving replicas.
     #[must_use]
-    pub fn has_to_copy(&self, node: NodeId) -> bool {
+    pub fn must_copy(&self, node: NodeId) -> bool {
         let next = self.sets.last().filter(|_| self.sets.len() > 1);
         let shrinks = |next: &Vec<NodeId>| next.len() < self.sets[0].len() && next.contains(&node);
-        self.is_new(node) || self.returning == Some((node, true)) || next.is_some_and(shrinks)
+        self.is_new(node) || self.rejoining == Some((node, true)) || next.is_some_and(shrinks)
     }
 }

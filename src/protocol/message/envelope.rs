@@ -73,8 +73,8 @@ pub struct Content {
     /// The topic it was published to, when it came by a link.
     pub topic: Option<String>,
     /// For a dead letter that was moved here: where and why it died.
-    pub died: Option<Died>,
-    /// The W3C trace context of the request that sent it. Stays the last field: see [`Self::compared`].
+    pub dead_letter: Option<DeadLetterInfo>,
+    /// The W3C trace context of the request that sent it. Stays the last field: see [`Self::dedup_bytes`].
     pub traceparent: Option<String>,
 }
 
@@ -87,13 +87,13 @@ pub fn is_attribute_key(key: &str) -> bool {
 
 /// Where and why a message died.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Died {
+pub struct DeadLetterInfo {
     /// The queue, or topic and subscription, in which it died.
-    pub place: String,
+    pub source: String,
     /// Why.
-    pub reason: DeathReason,
+    pub reason: DeadLetterReason,
     /// Wall time, in ms.
-    pub died_ms: u64,
+    pub dead_lettered_ms: u64,
     /// The last reason that a consumer gave for a failure.
     pub detail: Option<Reason>,
 }
@@ -111,7 +111,7 @@ impl std::fmt::Debug for Reason {
 
 /// Why a message is dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum DeathReason {
+pub enum DeadLetterReason {
     /// It failed as often as its queue allows.
     MaxFailures,
     /// A consumer called it poison.
@@ -127,7 +127,7 @@ pub struct GroupHash(pub [u8; 16]);
 impl Content {
     /// A body alone, with the default media type of text or of bytes.
     #[must_use]
-    pub fn of(body: Body) -> Self {
+    pub fn new(body: Body) -> Self {
         let content_type = match body {
             Body::Text(_) => "text/plain;charset=utf-8",
             Body::Binary(_) => "application/octet-stream",
@@ -139,7 +139,7 @@ impl Content {
             routing_key: None,
             group: None,
             topic: None,
-            died: None,
+            dead_letter: None,
             traceparent: None,
         }
     }
@@ -147,7 +147,7 @@ impl Content {
     /// The part of its bytes by which a repeat under a key is known: all but the trace context, which each
     /// try has anew [F2].
     #[must_use]
-    pub fn compared<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
+    pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         &bytes[..bytes.len() - encode(&self.traceparent, CONTENT_BYTES).len()]
     }
 
@@ -208,7 +208,7 @@ impl Header {
     /// The header of a message without a delay, a time to live, a group or subscriptions, from its place in
     /// the dispatch order.
     #[must_use]
-    pub fn plain((hlc, dot): (Hlc, Dot), sender: UserId, content_mac: [u8; 32]) -> Self {
+    pub fn new((hlc, dot): (Hlc, Dot), sender: UserId, content_mac: [u8; 32]) -> Self {
         Self {
             dot,
             sender,
@@ -230,18 +230,18 @@ impl Header {
 
 /// A message as a replica keeps it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Kept {
+pub struct StoredMessage {
     /// When the message entered the stream, in ms on this replica's service clock: see [`Moment::service_ms`].
     pub received_ms: i64,
     /// The message.
     pub envelope: Arc<Envelope>,
 }
 
-impl Kept {
+impl StoredMessage {
     /// Its bytes, as stored.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        encode(&(self.received_ms, &*self.envelope), self.envelope.weight())
+        encode(&(self.received_ms, &*self.envelope), self.envelope.size_hint())
     }
 
     /// Reads what `to_bytes` wrote.
@@ -253,7 +253,7 @@ impl Kept {
 
     /// When the message entered the stream.
     #[must_use]
-    pub fn entered(&self) -> Moment {
+    pub fn entered_at(&self) -> Moment {
         Moment { wall_ms: self.envelope.header.entered_ms(), service_ms: self.received_ms }
     }
 
@@ -272,7 +272,7 @@ pub struct Envelope {
     /// The seal's nonce.
     pub nonce: [u8; 12],
     /// The sealed [`Content`].
-    pub sealed: Bytes,
+    pub ciphertext: Bytes,
     /// The message that a link copied, where the copy's dot is only a hash. `None`: it is no copy, or its dot
     /// names the original.
     pub original: Option<Arc<Original>>,
@@ -299,34 +299,34 @@ impl Header {
     }
 
     /// Bytes that it takes when stored and sent, or somewhat more.
-    fn weight(&self) -> usize {
+    fn size_hint(&self) -> usize {
         HEADER_BYTES + self.sender_name.len() + size_of_val(&self.matched[..])
     }
 
     /// The bytes bound to the seal: format, generation and every clear field. An envelope moved
     /// to another stream, or with one field changed, does not open.
     #[must_use]
-    pub fn associated(&self, generation: Generation, original: Option<&Original>) -> Vec<u8> {
-        let mut bound = encode(&(FORMAT, generation, self), self.weight());
+    pub fn associated_data(&self, generation: Generation, original: Option<&Original>) -> Vec<u8> {
+        let mut aad = encode(&(FORMAT, generation, self), self.size_hint());
         if let Some(original) = original {
-            bound.extend(encode(original, ORIGINAL_BYTES));
+            aad.extend(encode(original, ORIGINAL_BYTES));
         }
-        bound
+        aad
     }
 }
 
 impl Envelope {
     /// Bytes that it takes when stored and sent, or somewhat more.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn size_hint(&self) -> usize {
         let original = if self.original.is_some() { ORIGINAL_BYTES } else { 1 };
-        self.header.weight() + original + self.sealed.len()
+        self.header.size_hint() + original + self.ciphertext.len()
     }
 
     /// Its bytes, as stored and sent.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        encode(self, self.weight())
+        encode(self, self.size_hint())
     }
 
     /// Reads what `to_bytes` wrote.
@@ -339,10 +339,10 @@ impl Envelope {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tertulia_base::ids::{Boot, NodeId};
+    use tertulia_base::ids::{Incarnation, NodeId};
 
     fn envelope() -> Envelope {
-        let dot = Dot::Minted { node: NodeId(1), boot: Boot(2), seq: 3 };
+        let dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(2), seq: 3 };
         let hlc = Hlc { wall_ms: 4, logical: 5, node: NodeId(1) };
         let header = Header {
             dot,
@@ -360,7 +360,7 @@ mod tests {
             set_version: 2,
             matched: vec![SubscriptionId([3; 16])],
         };
-        Envelope { header, nonce: [9; 12], sealed: Bytes::from_static(b"xyz"), original: None }
+        Envelope { header, nonce: [9; 12], ciphertext: Bytes::from_static(b"xyz"), original: None }
     }
 
     #[test]
@@ -380,44 +380,51 @@ mod tests {
         expected.push(0);
         assert_eq!(bytes, expected);
         assert_eq!(Envelope::from_bytes(&bytes), Some(envelope()));
-        let kept = Kept { received_ms: 7, envelope: Arc::new(envelope()) };
-        assert_eq!(kept.to_bytes(), [&[14], &bytes[..]].concat());
-        assert_eq!(Kept::from_bytes(&kept.to_bytes()), Some(kept));
+        let stored = StoredMessage { received_ms: 7, envelope: Arc::new(envelope()) };
+        assert_eq!(stored.to_bytes(), [&[14], &bytes[..]].concat());
+        assert_eq!(StoredMessage::from_bytes(&stored.to_bytes()), Some(stored));
     }
 
     #[test]
-    fn the_bound_bytes_name_the_generation() {
+    fn associated_data_includes_the_generation() {
         let header = envelope().header;
         let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
         let original = Original { stream, reader, dot: header.dot, is_dead_letter: false };
-        let one = header.associated(Generation([1; 16]), None);
-        assert_ne!(one, header.associated(Generation([2; 16]), None));
-        assert_ne!(one, header.associated(Generation([1; 16]), Some(&original)));
-        assert_eq!(one[0], FORMAT);
+        let aad = header.associated_data(Generation([1; 16]), None);
+        assert_ne!(aad, header.associated_data(Generation([2; 16]), None));
+        assert_ne!(aad, header.associated_data(Generation([1; 16]), Some(&original)));
+        assert_eq!(aad[0], FORMAT);
     }
 
     #[test]
-    fn a_content_has_these_bytes_and_is_compared_without_its_trace_context() {
+    fn content_encoding_is_stable_and_dedup_ignores_trace_context() {
         let detail = Some(Reason("why".into()));
-        let died =
-            Some(Died { place: "q".into(), reason: DeathReason::Poison, died_ms: 3, detail });
-        let plain =
-            Content { content_type: "b".into(), died, ..Content::of(Body::Text("a".into())) };
+        let dead_letter = Some(DeadLetterInfo {
+            source: "q".into(),
+            reason: DeadLetterReason::Poison,
+            dead_lettered_ms: 3,
+            detail,
+        });
+        let untraced = Content {
+            content_type: "b".into(),
+            dead_letter,
+            ..Content::new(Body::Text("a".into()))
+        };
         // body, content type, attributes, routing key, group, topic, died.
         let bytes =
             [&[0, 1][..], b"a", &[1], b"b", &[0, 0, 0, 0], &[1, 1], b"q", &[1, 3, 1, 3], b"why"]
                 .concat();
-        let traced = Content { traceparent: Some("t".into()), ..plain.clone() };
-        for (content, end) in [(plain, &[0][..]), (traced, &[1, 1, b't'])] {
-            assert_eq!(content.to_bytes(), [&bytes[..], end].concat());
-            assert_eq!(content.compared(&content.to_bytes()), bytes);
+        let traced = Content { traceparent: Some("t".into()), ..untraced.clone() };
+        for (content, suffix) in [(untraced, &[0][..]), (traced, &[1, 1, b't'])] {
+            assert_eq!(content.to_bytes(), [&bytes[..], suffix].concat());
+            assert_eq!(content.dedup_bytes(&content.to_bytes()), bytes);
             assert!(!format!("{content:?}").contains("why"));
             assert_eq!(Content::from_bytes(&content.to_bytes()), Some(content));
         }
     }
 
     #[test]
-    fn a_size_counts_body_attributes_and_content_type() {
+    fn size_counts_body_attributes_and_content_type() {
         let content = Content {
             body: Body::Text("añ".into()),
             content_type: "a/b".into(),
@@ -425,7 +432,7 @@ mod tests {
             routing_key: None,
             group: None,
             topic: None,
-            died: None,
+            dead_letter: None,
             traceparent: None,
         };
         assert_eq!(content.size(), 3 + 3 + 3);

@@ -1,6 +1,6 @@
 //! The values of the records that say who a client is: users, sessions and API keys.
 
-use super::Right;
+use super::Permission;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
@@ -26,7 +26,7 @@ pub struct User {
     /// before are over whether or not their own records are gone already.
     pub sessions_epoch: u64,
     /// A session of an earlier epoch that stays valid: the user set the new password in it.
-    pub spared: Option<SessionId>,
+    pub exempt_session: Option<SessionId>,
     /// Rises with each change that ends the user's API keys, as `sessions_epoch` does for sessions.
     pub keys_epoch: u64,
     /// The user registered with the setup token, or on the machine of a node: only such a user becomes the
@@ -53,14 +53,15 @@ impl User {
     /// Whether a session is this user's and was not ended by a change of the user. A session of a later epoch
     /// is valid: then this copy of the user's record is outdated.
     #[must_use]
-    pub fn keeps(&self, session: &Session) -> bool {
-        let goes_on = session.epoch >= self.sessions_epoch || self.spared == Some(session.id);
-        session.user == self.id && goes_on
+    pub fn is_session_valid(&self, session: &Session) -> bool {
+        let is_current =
+            session.epoch >= self.sessions_epoch || self.exempt_session == Some(session.id);
+        session.user == self.id && is_current
     }
 
     /// Whether an API key is this user's and was not ended by a new password.
     #[must_use]
-    pub fn keeps_key(&self, key: &ApiKey) -> bool {
+    pub fn is_key_valid(&self, key: &ApiKey) -> bool {
         key.user == self.id && key.epoch >= self.keys_epoch
     }
 }
@@ -90,7 +91,7 @@ pub struct Session {
     /// The user's epoch of sessions at the login.
     pub epoch: u64,
     /// The session is accepted only from `address`.
-    pub bound: bool,
+    pub is_address_bound: bool,
     /// The run of the kernel in which the login was made (`Clock::kernel_boot_id`).
     pub kernel_boot_id: u64,
     /// The end by that kernel's boottime, in ms: for a node that has no other clock to compare its wall clock with.
@@ -114,7 +115,7 @@ pub struct ApiKey {
     pub expires_ms: Option<u64>,
     /// It gives no other rights than these, and leaves identities alone; `None`: it gives all that
     /// its user has.
-    pub scopes: Option<BTreeSet<Right>>,
+    pub scopes: Option<BTreeSet<Permission>>,
     /// The user's epoch of keys when it was made.
     pub epoch: u64,
 }

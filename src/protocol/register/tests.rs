@@ -11,7 +11,7 @@ use tertulia_base::ids::Generation;
 
 fn record(version: u64, tag: u8) -> Arc<Record> {
     let generation = Generation([tag; 16]);
-    Arc::new(Record { generation, version, state: RecordState::Live, value: Value::Nothing })
+    Arc::new(Record { generation, version, state: RecordState::Live, value: Value::Empty })
 }
 
 fn ballot(counter: u64, proposer: u64) -> Ballot {
@@ -34,13 +34,13 @@ struct Proposer {
     ballot: Ballot,
     stage: Stage,
     /// What it knows to be decided.
-    known: u64,
+    known_version: u64,
     tag: u8,
 }
 
 /// The homes, the proposers, and every record that a majority accepted in one ballot.
 struct World {
-    homes: Vec<Acceptor>,
+    acceptors: Vec<Acceptor>,
     proposers: Vec<Proposer>,
     votes: BTreeMap<(Ballot, u64), (Arc<Record>, Vec<usize>)>,
     decided: BTreeMap<u64, Arc<Record>>,
@@ -49,24 +49,24 @@ struct World {
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// A proposer draws a new ballot.
-    Begin(usize),
+    Start(usize),
     /// A proposer's question reaches a home, and the answer comes back or not.
-    Ask(usize, usize, bool),
+    Call(usize, usize, bool),
     /// A home restarts: what it answered is durable, so nothing changes; a proposer forgets all.
     Restart(usize),
 }
 
 impl World {
-    fn new(homes: usize) -> Self {
+    fn new(acceptors: usize) -> Self {
         let proposer = |n: u64| Proposer {
             id: NodeId(n),
             ballot: Ballot::default(),
             stage: Stage::Idle,
-            known: 0,
+            known_version: 0,
             tag: u8::try_from(n).unwrap() * 64,
         };
         Self {
-            homes: vec![Acceptor::default(); homes],
+            acceptors: vec![Acceptor::default(); acceptors],
             proposers: (0..3).map(proposer).collect(),
             votes: BTreeMap::new(),
             decided: BTreeMap::new(),
@@ -74,16 +74,16 @@ impl World {
     }
 
     fn majority(&self) -> usize {
-        self.homes.len() / 2 + 1
+        self.acceptors.len() / 2 + 1
     }
 
-    fn vote(&mut self, ballot: Ballot, record: &Arc<Record>, home: usize) {
+    fn vote(&mut self, ballot: Ballot, record: &Arc<Record>, acceptor: usize) {
         let majority = self.majority();
         let key = (ballot, record.version);
-        let (held, voters) = self.votes.entry(key).or_insert((record.clone(), Vec::new()));
-        assert_eq!(held, record, "one ballot carries one record");
-        if !voters.contains(&home) {
-            voters.push(home);
+        let (first, voters) = self.votes.entry(key).or_insert((record.clone(), Vec::new()));
+        assert_eq!(first, record, "one ballot carries one record");
+        if !voters.contains(&acceptor) {
+            voters.push(acceptor);
         }
         if voters.len() >= majority {
             let decided = self.decided.entry(record.version).or_insert_with(|| record.clone());
@@ -93,7 +93,7 @@ impl World {
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Begin(p) => {
+            Step::Start(p) => {
                 let proposer = &mut self.proposers[p];
                 proposer.ballot = proposer.ballot.next(proposer.id);
                 proposer.stage = Stage::Preparing(BTreeMap::new());
@@ -104,55 +104,59 @@ impl World {
                 proposer.stage = Stage::Idle;
                 proposer.ballot = Ballot::default();
             }
-            Step::Ask(p, home, answered) => self.ask(p, home, answered),
+            Step::Call(p, acceptor, has_response) => self.call(p, acceptor, has_response),
         }
     }
 
-    fn ask(&mut self, p: usize, home: usize, answered: bool) {
+    fn call(&mut self, p: usize, acceptor: usize, has_response: bool) {
         let majority = self.majority();
-        let Proposer { ballot, stage, known, tag, .. } = self.proposers[p].clone();
+        let Proposer { ballot, stage, known_version, tag, .. } = self.proposers[p].clone();
         let next = match stage {
             Stage::Idle => return,
-            Stage::Preparing(mut told) => match self.homes[home].prepare(ballot) {
-                _ if !answered => return,
-                Err(Outbid(by)) => {
+            Stage::Preparing(mut promises) => match self.acceptors[acceptor].prepare(ballot) {
+                _ if !has_response => return,
+                Err(Preempted(promised)) => {
                     // Asked twice, a home that promised says so: that is no promise anew.
-                    let outbid = by > ballot;
-                    self.proposers[p].ballot = ballot.max(by);
-                    if outbid { Stage::Idle } else { return }
+                    let is_preempted = promised > ballot;
+                    self.proposers[p].ballot = ballot.max(promised);
+                    if is_preempted { Stage::Idle } else { return }
                 }
                 Ok(accepted) => {
-                    told.insert(home, accepted);
-                    if told.len() < majority {
-                        Stage::Preparing(told)
+                    promises.insert(acceptor, accepted);
+                    if promises.len() < majority {
+                        Stage::Preparing(promises)
                     } else {
-                        let found = latest(told.into_values().flatten());
-                        let own = record(known + 1, tag);
-                        match next_move(found.as_ref(), &own) {
-                            Move::Own => Stage::Accepting(own, Vec::new()),
-                            Move::Theirs(theirs) => Stage::Accepting(theirs, Vec::new()),
-                            Move::Forgotten | Move::Above(_) => panic!("a decided record is gone"),
+                        let found = latest(promises.into_values().flatten());
+                        let proposal = record(known_version + 1, tag);
+                        match plan_update(found.as_ref(), &proposal) {
+                            ProposerAction::ProposeOwn => Stage::Accepting(proposal, Vec::new()),
+                            ProposerAction::ProposeExisting(existing) => {
+                                Stage::Accepting(existing, Vec::new())
+                            }
+                            ProposerAction::RecordMissing | ProposerAction::VersionTooLow(_) => {
+                                panic!("a decided record is gone")
+                            }
                         }
                     }
                 }
             },
             Stage::Accepting(record, mut voters) => {
-                match self.homes[home].accept(ballot, record.clone()) {
-                    Err(Outbid(by)) if answered => {
-                        self.proposers[p].ballot = ballot.max(by);
+                match self.acceptors[acceptor].accept(ballot, record.clone()) {
+                    Err(Preempted(promised)) if has_response => {
+                        self.proposers[p].ballot = ballot.max(promised);
                         Stage::Idle
                     }
                     Err(_) => return,
                     Ok(()) => {
-                        self.vote(ballot, &record, home);
-                        if !answered {
+                        self.vote(ballot, &record, acceptor);
+                        if !has_response {
                             return;
                         }
-                        if !voters.contains(&home) {
-                            voters.push(home);
+                        if !voters.contains(&acceptor) {
+                            voters.push(acceptor);
                         }
                         if voters.len() >= majority {
-                            self.proposers[p].known = record.version;
+                            self.proposers[p].known_version = record.version;
                             Stage::Idle
                         } else {
                             Stage::Accepting(record, voters)
@@ -165,11 +169,11 @@ impl World {
     }
 }
 
-fn steps(homes: usize) -> impl Strategy<Value = Vec<Step>> {
+fn steps(acceptors: usize) -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
-        2 => (0..3usize).prop_map(Step::Begin),
-        12 => (0..3usize, 0..homes, prop::bool::weighted(0.85))
-            .prop_map(|(p, home, answered)| Step::Ask(p, home, answered)),
+        2 => (0..3usize).prop_map(Step::Start),
+        12 => (0..3usize, 0..acceptors, prop::bool::weighted(0.85))
+            .prop_map(|(p, acceptor, has_response)| Step::Call(p, acceptor, has_response)),
         1 => (0..3usize).prop_map(Step::Restart),
     ];
     prop::collection::vec(step, 0..160)
@@ -182,9 +186,9 @@ proptest! {
     /// ever forgotten.
     #[test]
     fn g9_one_record_is_decided_per_version(
-        (homes, steps) in (1..6usize).prop_flat_map(|homes| (Just(homes), steps(homes))),
+        (acceptors, steps) in (1..6usize).prop_flat_map(|acceptors| (Just(acceptors), steps(acceptors))),
     ) {
-        let mut world = World::new(homes);
+        let mut world = World::new(acceptors);
         for step in steps {
             world.step(step);
         }
@@ -195,23 +199,23 @@ proptest! {
 
 /// [H43] Two proposers, one of whom was outbid between its promises and its acceptance: B's late
 /// `accept` must find no home.
-pub(crate) fn h43_an_acceptance_is_late() {
+pub(crate) fn h43_late_accept() {
     let mut world = World::new(3);
     for step in [
-        Step::Begin(0),
-        Step::Ask(0, 0, true),
-        Step::Ask(0, 1, true),
+        Step::Start(0),
+        Step::Call(0, 0, true),
+        Step::Call(0, 1, true),
         // Proposer 1 has a majority of its own, and decides.
-        Step::Begin(1),
-        Step::Ask(1, 1, true),
-        Step::Begin(1),
-        Step::Ask(1, 1, true),
-        Step::Ask(1, 2, true),
-        Step::Ask(1, 1, true),
-        Step::Ask(1, 2, true),
+        Step::Start(1),
+        Step::Call(1, 1, true),
+        Step::Start(1),
+        Step::Call(1, 1, true),
+        Step::Call(1, 2, true),
+        Step::Call(1, 1, true),
+        Step::Call(1, 2, true),
         // Now what proposer 0 had sent before arrives.
-        Step::Ask(0, 0, true),
-        Step::Ask(0, 1, true),
+        Step::Call(0, 0, true),
+        Step::Call(0, 1, true),
     ] {
         world.step(step);
     }
@@ -219,57 +223,74 @@ pub(crate) fn h43_an_acceptance_is_late() {
 }
 
 #[test]
-fn a_ballot_is_promised_once_and_kept() {
-    let mut home = Acceptor::default();
-    assert_eq!(home.prepare(ballot(2, 1)), Ok(None));
-    assert_eq!(home.prepare(ballot(2, 1)), Err(Outbid(ballot(2, 1))));
-    assert_eq!(home.prepare(ballot(2, 0)), Err(Outbid(ballot(2, 1))));
-    assert_eq!(home.accept(ballot(1, 9), record(1, 1)), Err(Outbid(ballot(2, 1))));
-    assert_eq!(home.accept(ballot(2, 1), record(1, 1)), Ok(()));
-    let told = home.prepare(ballot(3, 0)).unwrap().unwrap();
-    assert_eq!(told, Accepted { ballot: ballot(2, 1), record: record(1, 1) });
+fn ballot_is_promised_once_and_enforced() {
+    let mut acceptor = Acceptor::default();
+    assert_eq!(acceptor.prepare(ballot(2, 1)), Ok(None));
+    assert_eq!(acceptor.prepare(ballot(2, 1)), Err(Preempted(ballot(2, 1))));
+    assert_eq!(acceptor.prepare(ballot(2, 0)), Err(Preempted(ballot(2, 1))));
+    assert_eq!(acceptor.accept(ballot(1, 9), record(1, 1)), Err(Preempted(ballot(2, 1))));
+    assert_eq!(acceptor.accept(ballot(2, 1), record(1, 1)), Ok(()));
+    let accepted = acceptor.prepare(ballot(3, 0)).unwrap().unwrap();
+    assert_eq!(accepted, Accepted { ballot: ballot(2, 1), record: record(1, 1) });
 }
 
 #[test]
-fn what_a_proposer_does_with_what_it_finds() {
-    let at = |version, tag| Accepted { ballot: ballot(1, 1), record: record(version, tag) };
-    assert_eq!(next_move(None, &record(1, 1)), Move::Own);
-    assert_eq!(next_move(Some(&at(1, 1)), &record(2, 2)), Move::Own);
-    assert_eq!(next_move(Some(&at(2, 2)), &record(2, 2)), Move::Own, "ours, from before");
-    assert_eq!(next_move(Some(&at(2, 1)), &record(2, 2)), Move::Theirs(record(2, 1)));
-    assert_eq!(next_move(Some(&at(5, 1)), &record(2, 2)), Move::Theirs(record(5, 1)));
-    assert_eq!(next_move(Some(&at(1, 1)), &record(3, 2)), Move::Forgotten);
-    assert_eq!(next_move(None, &record(2, 2)), Move::Forgotten);
+fn plan_update_depends_on_the_latest_record() {
+    let accepted = |version, tag| Accepted { ballot: ballot(1, 1), record: record(version, tag) };
+    assert_eq!(plan_update(None, &record(1, 1)), ProposerAction::ProposeOwn);
+    assert_eq!(plan_update(Some(&accepted(1, 1)), &record(2, 2)), ProposerAction::ProposeOwn);
+    assert_eq!(
+        plan_update(Some(&accepted(2, 2)), &record(2, 2)),
+        ProposerAction::ProposeOwn,
+        "ours, from before"
+    );
+    assert_eq!(
+        plan_update(Some(&accepted(2, 1)), &record(2, 2)),
+        ProposerAction::ProposeExisting(record(2, 1))
+    );
+    assert_eq!(
+        plan_update(Some(&accepted(5, 1)), &record(2, 2)),
+        ProposerAction::ProposeExisting(record(5, 1))
+    );
+    assert_eq!(plan_update(Some(&accepted(1, 1)), &record(3, 2)), ProposerAction::RecordMissing);
+    assert_eq!(plan_update(None, &record(2, 2)), ProposerAction::RecordMissing);
 }
 
 #[test]
-fn f28_a_name_that_was_forgotten_begins_above_the_floor() {
-    let at = |version, state| {
+fn f28_collected_name_restarts_above_the_floor() {
+    let accepted = |version, state| {
         let record = Record { state, ..(*record(version, 1)).clone() };
         Accepted { ballot: ballot(1, 1), record: Arc::new(record) }
     };
-    let (own, free) = (record(5, 2), |version| at(version, RecordState::Free));
-    assert_eq!(first_move(None, &own, 4), Move::Own);
-    assert_eq!(first_move(None, &own, 5), Move::Above(5));
+    let (proposal, free) = (record(5, 2), |version| accepted(version, RecordState::Free));
+    assert_eq!(plan_create(None, &proposal, 4), ProposerAction::ProposeOwn);
+    assert_eq!(plan_create(None, &proposal, 5), ProposerAction::VersionTooLow(5));
     // One home has not forgotten it.
-    assert_eq!(first_move(Some(&free(4)), &own, 4), Move::Own);
-    assert_eq!(first_move(Some(&free(4)), &own, 7), Move::Above(7));
+    assert_eq!(plan_create(Some(&free(4)), &proposal, 4), ProposerAction::ProposeOwn);
+    assert_eq!(plan_create(Some(&free(4)), &proposal, 7), ProposerAction::VersionTooLow(7));
     // It was taken, and is free again: perhaps it was this proposer who took it.
-    assert_eq!(first_move(Some(&free(6)), &own, 4), Move::Theirs(free(6).record));
-    let taken = at(4, RecordState::Live);
-    assert_eq!(first_move(Some(&taken), &own, 4), Move::Theirs(taken.record.clone()));
-    let promised = Floor { version: 4, ballot: ballot(3, 1) }.acceptor().accept(ballot(2, 9), own);
-    assert_eq!(promised, Err(Outbid(ballot(3, 1))), "what it promised is not forgotten");
+    assert_eq!(
+        plan_create(Some(&free(6)), &proposal, 4),
+        ProposerAction::ProposeExisting(free(6).record)
+    );
+    let taken = accepted(4, RecordState::Live);
+    assert_eq!(
+        plan_create(Some(&taken), &proposal, 4),
+        ProposerAction::ProposeExisting(taken.record.clone())
+    );
+    let promised =
+        Floor { version: 4, ballot: ballot(3, 1) }.acceptor().accept(ballot(2, 9), proposal);
+    assert_eq!(promised, Err(Preempted(ballot(3, 1))), "what it promised is not forgotten");
 }
 
 #[test]
 fn golden_bytes_of_an_acceptor() {
-    let held = Acceptor {
+    let acceptor = Acceptor {
         promised: ballot(3, 4),
         accepted: Some(Accepted { ballot: ballot(2, 1), record: record(7, 9) }),
     };
-    let bytes = postcard::to_stdvec(&held).unwrap();
-    let want: Vec<u8> = [&[3, 4, 1, 2, 1][..], &[9; 16], &[7, 0, 0]].concat();
-    assert_eq!(bytes, want);
-    assert_eq!(postcard::from_bytes::<Acceptor>(&bytes).unwrap(), held);
+    let bytes = postcard::to_stdvec(&acceptor).unwrap();
+    let expected: Vec<u8> = [&[3, 4, 1, 2, 1][..], &[9; 16], &[7, 0, 0]].concat();
+    assert_eq!(bytes, expected);
+    assert_eq!(postcard::from_bytes::<Acceptor>(&bytes).unwrap(), acceptor);
 }

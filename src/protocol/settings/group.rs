@@ -91,9 +91,9 @@ pub trait Change: Default {
 
     /// The specified settings whose value differs from that in `config`.
     fn differences(&self, config: &Self::Config) -> Vec<Difference> {
-        let differing = self.values().into_iter().filter_map(|(setting, wanted)| {
-            let actual = config.get(setting.tag).filter(|actual| *actual != wanted)?.to_string();
-            Some(Difference { field: setting.name, wanted: wanted.to_string(), actual })
+        let differing = self.values().into_iter().filter_map(|(setting, requested)| {
+            let actual = config.get(setting.tag).filter(|actual| *actual != requested)?.to_string();
+            Some(Difference { field: setting.name, requested: requested.to_string(), actual })
         });
         differing.collect()
     }
@@ -160,21 +160,26 @@ fn reject(violations: impl Iterator<Item = Violation>) -> Result<(), Vec<Violati
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
-pub(super) fn serialize<C: Config, S: Serializer>(config: &C, to: S) -> Result<S::Ok, S::Error> {
+pub(super) fn serialize<C: Config, S: Serializer>(
+    config: &C,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     let (Tags { unknown, missing }, defaults) = (config.tags(), C::default());
     let is_stored = |tag: &&u16| !missing.contains(tag) || config.get(**tag) != defaults.get(**tag);
     let mut values = unknown.clone();
     values
         .extend(C::TAGS.iter().filter(is_stored).filter_map(|tag| Some((*tag, config.get(*tag)?))));
-    to.collect_seq(values)
+    serializer.collect_seq(values)
 }
 
 /// A known tag with a value of the wrong type is an error: falling back to the default could silently change how
 /// messages are ordered or how long they are kept.
-pub(super) fn deserialize<'de, C: Config, D: Deserializer<'de>>(from: D) -> Result<C, D::Error> {
+pub(super) fn deserialize<'de, C: Config, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<C, D::Error> {
     let mut config = C::default();
     config.tags_mut().missing.extend(C::TAGS);
-    for (tag, value) in Vec::<(u16, Value)>::deserialize(from)? {
+    for (tag, value) in Vec::<(u16, Value)>::deserialize(deserializer)? {
         config.tags_mut().missing.remove(&tag);
         if !config.set(tag, value) {
             return Err(D::Error::custom(format_args!("invalid value for setting {tag}")));

@@ -110,7 +110,7 @@ pub struct Difference {
     /// The setting's name.
     pub field: &'static str,
     /// The requested value.
-    pub wanted: String,
+    pub requested: String,
     /// The current value.
     pub actual: String,
 }

@@ -16,7 +16,7 @@ fn the_stored_format_is_stable() {
     let expected = QueueConfig {
         lease_seconds: 45,
         ordering: Ordering::Group,
-        dead_letter: Some("dead".to_owned()),
+        dead_letter_queue: Some("dead".to_owned()),
         paused: true,
         ..QueueConfig::default()
     };

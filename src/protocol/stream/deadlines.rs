@@ -4,7 +4,7 @@ use super::Stream;
 use super::reader::Reader;
 use crate::crdt::dot::Dot;
 use crate::lease::Attempt;
-use crate::message::envelope::Kept;
+use crate::message::envelope::StoredMessage;
 use crate::time::{ClockOffset, Moment};
 use tertulia_base::ids::SubscriptionId;
 
@@ -19,16 +19,19 @@ impl Stream {
         self.timers_offset = offset;
         for reader in self.readers.values_mut() {
             reader.offset = offset;
-            for (_, dot) in std::mem::take(&mut reader.ends) {
-                self.marks.get(&dot).into_iter().for_each(|mark| reader.watch_ttl(dot, mark));
+            for (_, dot) in std::mem::take(&mut reader.expiries) {
+                self.delivery_meta
+                    .get(&dot)
+                    .into_iter()
+                    .for_each(|meta| reader.start_ttl_timer(dot, meta));
             }
-            for dot in reader.waits.dots() {
-                reader.waits.set(dot, reader.due_ms(dot, self.marks.get(&dot)));
+            for dot in reader.delays.dots() {
+                reader.delays.set(dot, reader.due_ms(dot, self.delivery_meta.get(&dot)));
             }
-            for place in std::mem::take(&mut reader.expired) {
-                let mark = self.marks.get(&place.1);
-                mark.into_iter().for_each(|mark| reader.watch_ttl(place.1, mark));
-                reader.seat(place, None, mark, now_ms);
+            for position in std::mem::take(&mut reader.expired) {
+                let meta = self.delivery_meta.get(&position.1);
+                meta.into_iter().for_each(|meta| reader.start_ttl_timer(position.1, meta));
+                reader.index(position, None, meta, now_ms);
             }
         }
     }
@@ -36,23 +39,29 @@ impl Stream {
     /// When a message expires for a reader by its TTL or its retention, on the service clock, in ms. Retention
     /// counts from when the message is due, or from its latest death or redrive [R35].
     #[must_use]
-    pub fn expires_ms(&self, id: SubscriptionId, kept: &Kept, retention_ms: u64) -> u64 {
-        let header = &kept.envelope.header;
+    pub fn expires_at_ms(
+        &self,
+        id: SubscriptionId,
+        message: &StoredMessage,
+        retention_ms: u64,
+    ) -> u64 {
+        let header = &message.envelope.header;
         let from_send =
-            || kept.entered().elapsed_at_ms(retention_ms.saturating_add(header.delay_ms));
+            || message.entered_at().elapsed_at_ms(retention_ms.saturating_add(header.delay_ms));
         let retained_ms =
             self.retained_until_ms(id, header.dot, retention_ms).unwrap_or_else(from_send);
-        let has_died = self.attempt(id, header.dot).is_some_and(Attempt::has_died);
+        let was_dead_lettered =
+            self.attempt(id, header.dot).is_some_and(Attempt::was_dead_lettered);
         match header.ttl_ms {
-            ttl_ms if ttl_ms == 0 || has_died => retained_ms,
-            ttl_ms => retained_ms.min(kept.entered().deadline_ms(ttl_ms, self.timers_offset)),
+            ttl_ms if ttl_ms == 0 || was_dead_lettered => retained_ms,
+            ttl_ms => retained_ms.min(message.entered_at().deadline_ms(ttl_ms, self.timers_offset)),
         }
     }
 
     /// See [`Moment::retained_from_ms`].
     #[must_use]
-    pub fn retained_from_ms(&self, kept: &Kept) -> u64 {
-        kept.entered().retained_from_ms(self.offset)
+    pub fn retained_from_ms(&self, message: &StoredMessage) -> u64 {
+        message.entered_at().retained_from_ms(self.offset)
     }
 
     /// When the retention of a message ends that has died or was rescheduled, on the service clock, in ms.
@@ -64,42 +73,44 @@ impl Stream {
         retention_ms: u64,
     ) -> Option<u64> {
         let attempt = self.attempt(id, dot)?;
-        let delay_ms = attempt.schedule.filter(|_| !attempt.has_died()).map_or(0, |it| it.delay_ms);
-        Some(attempt.changed()?.elapsed_at_ms(retention_ms.saturating_add(delay_ms)))
+        let delay_ms =
+            attempt.schedule.filter(|_| !attempt.was_dead_lettered()).map_or(0, |it| it.delay_ms);
+        Some(attempt.last_change()?.elapsed_at_ms(retention_ms.saturating_add(delay_ms)))
     }
 }
 
 /// Completes a merged attempt with the time of its latest change, from the attempt that has this change.
-pub(super) fn dated_like(merged: Attempt, sources: [Option<Attempt>; 2]) -> Attempt {
-    let wall_ms = merged.changed().map(|it| it.wall_ms);
-    let mut changes = sources.iter().flatten().filter_map(Attempt::changed);
-    let source = changes.find(|it| Some(it.wall_ms) == wall_ms);
+pub(super) fn inherit_change_time(merged: Attempt, sources: [Option<Attempt>; 2]) -> Attempt {
+    let wall_ms = merged.last_change().map(|it| it.wall_ms);
+    let mut change_times = sources.iter().flatten().filter_map(Attempt::last_change);
+    let source = change_times.find(|it| Some(it.wall_ms) == wall_ms);
     Attempt { changed_ms: source.map_or(merged.changed_ms, |it| it.service_ms), ..merged }
 }
 
 impl Reader {
     /// Completes the next attempt at a message with the time of its latest change on this replica's clock.
-    pub(super) fn dated(&self, next: Attempt, now_ms: u64) -> Attempt {
-        self.dated_from(next, 0, now_ms)
+    pub(super) fn with_change_time(&self, next: Attempt, now_ms: u64) -> Attempt {
+        self.with_change_time_from(next, 0, now_ms)
     }
 
     /// An attempt as other replicas get it: `changed_ms` is in cluster time.
-    pub(super) fn exported(&self, attempt: Attempt) -> Attempt {
-        let from_ms = attempt.changed().map_or(0, |it| it.retained_from_ms(self.offset));
+    pub(super) fn export_attempt(&self, attempt: Attempt) -> Attempt {
+        let from_ms = attempt.last_change().map_or(0, |it| it.retained_from_ms(self.offset));
         Attempt { changed_ms: from_ms.cast_signed(), ..attempt }
     }
 
-    /// The inverse of [`Self::exported`].
-    pub(super) fn imported(&self, theirs: Attempt, now_ms: u64) -> Attempt {
-        self.dated_from(theirs, u64::try_from(theirs.changed_ms).unwrap_or(0), now_ms)
+    /// The inverse of [`Self::export_attempt`].
+    pub(super) fn import_attempt(&self, remote: Attempt, now_ms: u64) -> Attempt {
+        self.with_change_time_from(remote, u64::try_from(remote.changed_ms).unwrap_or(0), now_ms)
     }
 
-    fn dated_from(&self, next: Attempt, theirs_ms: u64, now_ms: u64) -> Attempt {
-        let Some(Moment { wall_ms, .. }) = next.changed() else { return next };
-        let last = self.attempts.get(&next.place.1).and_then(|live| live.attempt.changed());
-        let same = last.filter(|last| last.wall_ms == wall_ms);
-        let changed =
-            same.unwrap_or_else(|| Moment::copied(wall_ms, theirs_ms, now_ms, self.offset));
-        Attempt { changed_ms: changed.service_ms, ..next }
+    fn with_change_time_from(&self, next: Attempt, remote_ms: u64, now_ms: u64) -> Attempt {
+        let Some(Moment { wall_ms, .. }) = next.last_change() else { return next };
+        let last =
+            self.attempts.get(&next.position.1).and_then(|entry| entry.attempt.last_change());
+        let unchanged = last.filter(|last| last.wall_ms == wall_ms);
+        let changed_at = unchanged
+            .unwrap_or_else(|| Moment::from_replica(wall_ms, remote_ms, now_ms, self.offset));
+        Attempt { changed_ms: changed_at.service_ms, ..next }
     }
 }

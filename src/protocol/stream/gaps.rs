@@ -11,63 +11,73 @@ use crate::crdt::context::DotSet;
 use crate::crdt::dot::Origin;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use tertulia_base::ids::{Boot, NodeId, SubscriptionId};
+use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 
 /// How far a reader is with the messages that one boot of a node has minted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkProgress {
     /// The greatest number seen.
-    pub seen: u64,
+    pub max_seen: u64,
     /// The smallest number that the reader is not done with.
-    pub open: Option<u64>,
+    pub first_pending: Option<u64>,
 }
 
 /// How far a reader is with the messages of all boots of all nodes.
-pub type Journey = BTreeMap<(NodeId, Boot), LinkProgress>;
+pub type ReaderProgress = BTreeMap<(NodeId, Incarnation), LinkProgress>;
 
 /// Up to which number the reader is done, by the reports of all replicas. A number counts only once the
 /// node that draws it has reported it: the later of two messages may reach the other replicas first, and be
 /// settled before they know of the earlier one.
 #[must_use]
-pub fn done_below(told: &[(NodeId, Journey)]) -> BTreeMap<(NodeId, Boot), u64> {
-    let lives: BTreeSet<(NodeId, Boot)> =
-        told.iter().flat_map(|(_, journey)| journey.keys().copied()).collect();
-    let below = |life: (NodeId, Boot)| {
-        let all = || told.iter().filter_map(|(_, journey)| journey.get(&life));
-        let drawn = match told.iter().find(|(node, _)| *node == life.0) {
-            Some((_, own)) => own.get(&life).map_or(0, |progress| progress.seen),
+pub fn settled_watermarks(
+    reports: &[(NodeId, ReaderProgress)],
+) -> BTreeMap<(NodeId, Incarnation), u64> {
+    let origins: BTreeSet<(NodeId, Incarnation)> =
+        reports.iter().flat_map(|(_, report)| report.keys().copied()).collect();
+    let watermark = |origin: (NodeId, Incarnation)| {
+        let reported = || reports.iter().filter_map(|(_, report)| report.get(&origin));
+        let allocated = match reports.iter().find(|(node, _)| *node == origin.0) {
+            Some((_, report)) => report.get(&origin).map_or(0, |progress| progress.max_seen),
             // The node is no replica any more, and draws no numbers.
-            None => all().map(|progress| progress.seen).max().unwrap_or(0),
+            None => reported().map(|progress| progress.max_seen).max().unwrap_or(0),
         };
-        let open = all().filter_map(|progress| progress.open).min();
-        (life, drawn.min(open.map_or(u64::MAX, |open| open.saturating_sub(1))))
+        let first_pending = reported().filter_map(|progress| progress.first_pending).min();
+        (
+            origin,
+            allocated.min(
+                first_pending.map_or(u64::MAX, |first_pending| first_pending.saturating_sub(1)),
+            ),
+        )
     };
-    lives.into_iter().map(below).collect()
+    origins.into_iter().map(watermark).collect()
 }
 
 impl Stream {
     /// How far a reader is; `None`: there is no such reader here.
     #[must_use]
-    pub fn journey(&self, id: SubscriptionId) -> Option<Journey> {
+    pub fn reader_progress(&self, id: SubscriptionId) -> Option<ReaderProgress> {
         let reader = self.readers.get(&id)?;
-        let minted = self.context.origins().filter(|origin| origin.route.is_none());
+        let sequenced = self.context.origins().filter(|origin| origin.route.is_none());
         let progress = |origin: Origin| {
-            let seen = self.context.high(origin.node, origin.boot);
-            ((origin.node, origin.boot), LinkProgress { seen, open: reader.open.low(origin) })
+            let max_seen = self.context.max_seq(origin.node, origin.incarnation);
+            (
+                (origin.node, origin.incarnation),
+                LinkProgress { max_seen, first_pending: reader.pending.min_seq(origin) },
+            )
         };
-        Some(minted.map(progress).collect())
+        Some(sequenced.map(progress).collect())
     }
 
     /// Numbers that this replica has not seen, up to a limit for each origin: the first `max` intervals of
     /// them.
     #[must_use]
-    pub fn gaps(&self, below: &[(Origin, u64)], max: usize) -> DotSet {
-        let of = |(origin, up_to): &(Origin, u64)| {
+    pub fn gaps(&self, limits: &[(Origin, u64)], max: usize) -> DotSet {
+        let origin_gaps = |(origin, up_to): &(Origin, u64)| {
             let origin = *origin;
             self.context.gaps(origin, *up_to).map(move |gap| (origin, gap))
         };
         let mut gaps = DotSet::new();
-        for (origin, (first, last)) in below.iter().flat_map(of).take(max) {
+        for (origin, (first, last)) in limits.iter().flat_map(origin_gaps).take(max) {
             gaps.insert_range(origin, first, last);
         }
         gaps
@@ -80,35 +90,42 @@ mod tests {
 
     const ONE: NodeId = NodeId(1);
     const TWO: NodeId = NodeId(2);
-    const LEFT: NodeId = NodeId(9);
+    const REMOVED: NodeId = NodeId(9);
 
-    fn journey(lives: &[(NodeId, u64, Option<u64>)]) -> Journey {
-        let life = |(node, seen, open): &(NodeId, u64, Option<u64>)| {
-            ((*node, Boot(1)), LinkProgress { seen: *seen, open: *open })
+    fn report(entries: &[(NodeId, u64, Option<u64>)]) -> ReaderProgress {
+        let entry = |(node, max_seen, first_pending): &(NodeId, u64, Option<u64>)| {
+            (
+                (*node, Incarnation(1)),
+                LinkProgress { max_seen: *max_seen, first_pending: *first_pending },
+            )
         };
-        lives.iter().map(life).collect()
+        entries.iter().map(entry).collect()
     }
 
-    fn below(told: &[(NodeId, Journey)]) -> Vec<(NodeId, u64)> {
-        done_below(told).into_iter().map(|((node, _), below)| (node, below)).collect()
+    fn watermarks(reports: &[(NodeId, ReaderProgress)]) -> Vec<(NodeId, u64)> {
+        settled_watermarks(reports).into_iter().map(|((node, _), seq)| (node, seq)).collect()
     }
 
     #[test]
-    fn f16_done_is_what_nobody_has_open() {
-        let one = journey(&[(ONE, 9, None), (LEFT, 5, Some(3))]);
+    fn f16_watermark_stops_below_first_pending_message() {
+        let first = report(&[(ONE, 9, None), (REMOVED, 5, Some(3))]);
         // This replica missed the last messages.
-        let two = journey(&[(ONE, 7, Some(4)), (LEFT, 8, None)]);
-        assert_eq!(below(&[(ONE, one.clone()), (TWO, two)]), [(ONE, 3), (LEFT, 2)]);
-        assert_eq!(below(&[(ONE, one), (TWO, Journey::new())]), [(ONE, 9), (LEFT, 2)]);
+        let second = report(&[(ONE, 7, Some(4)), (REMOVED, 8, None)]);
+        assert_eq!(watermarks(&[(ONE, first.clone()), (TWO, second)]), [(ONE, 3), (REMOVED, 2)]);
+        assert_eq!(
+            watermarks(&[(ONE, first), (TWO, ReaderProgress::new())]),
+            [(ONE, 9), (REMOVED, 2)]
+        );
     }
 
     /// Message 12 overtook message 11, which was not yet sent when its node reported 10 as the last one.
     #[test]
-    fn f16_what_its_node_has_not_told_of_is_not_done() {
-        let told = [(ONE, journey(&[(ONE, 10, None)])), (TWO, journey(&[(ONE, 12, None)]))];
-        assert_eq!(below(&told), [(ONE, 10)]);
+    fn f16_watermark_stops_at_sequence_reported_by_origin() {
+        let reports = [(ONE, report(&[(ONE, 10, None)])), (TWO, report(&[(ONE, 12, None)]))];
+        assert_eq!(watermarks(&reports), [(ONE, 10)]);
         // A node that has forgotten its own numbers reports none, until repair brings them back.
-        let told = [(ONE, Journey::new()), (TWO, journey(&[(ONE, 12, None), (LEFT, 4, None)]))];
-        assert_eq!(below(&told), [(ONE, 0), (LEFT, 4)]);
+        let reports =
+            [(ONE, ReaderProgress::new()), (TWO, report(&[(ONE, 12, None), (REMOVED, 4, None)]))];
+        assert_eq!(watermarks(&reports), [(ONE, 0), (REMOVED, 4)]);
     }
 }

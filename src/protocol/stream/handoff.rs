@@ -2,11 +2,11 @@
 //! copy grants, as a majority has them; but a replica that replaces another one must refuse every request
 //! that the old one would have refused [R49].
 
-use super::deadlines::dated_like;
+use super::deadlines::inherit_change_time;
 use super::reader::Reader;
-use super::{Place, Stream, SubscriptionSet, Summary};
+use super::{Position, Stream, SubscriptionSet, Summary};
 use crate::crdt::dot::Dot;
-use crate::lease::{Attempt, Hold, copied};
+use crate::lease::{Attempt, LeaseState, merge_attempts};
 use crate::op::Change;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -15,31 +15,31 @@ use tertulia_base::ids::SubscriptionId;
 /// What a replica knows of a stream in which nothing is open: all that a new replica has to take over. Sent
 /// as postcard: never changes its fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Idle {
+pub struct IdleSnapshot {
     /// What was seen.
     pub summary: Summary,
     /// For each reader that has one: the highest counter that was granted or refused, and the highest under which a
     /// message was moved away [R58].
-    pub tops: BTreeMap<SubscriptionId, (u64, u64)>,
+    pub max_counters: BTreeMap<SubscriptionId, (u64, u64)>,
 }
 
-impl Idle {
+impl IdleSnapshot {
     /// Whether nothing ever was in the stream.
     #[must_use]
     pub fn is_unused(&self) -> bool {
-        let Summary { context, seal, set, .. } = &self.summary;
-        let is_empty = context.is_empty() && self.tops.is_empty();
-        is_empty && seal.is_none() && *set == SubscriptionSet::default().mark()
+        let Summary { context, seal, subscriptions: fingerprint, .. } = &self.summary;
+        let is_empty = context.is_empty() && self.max_counters.is_empty();
+        is_empty && seal.is_none() && *fingerprint == SubscriptionSet::default().fingerprint()
     }
 }
 
 /// What a replica remembers of a reader's attempts. Sent as postcard: never changes its fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leases {
+pub struct LeaseSnapshot {
     /// The highest counter that it ever granted or refused.
-    pub top: u64,
+    pub max_counter: u64,
     /// The highest counter under which a message was moved away [R58].
-    pub moved: u64,
+    pub max_move: u64,
     /// Its service clock when it answered, in ms: only the differences to it count [R22].
     pub now_ms: u64,
     /// Its attempts, in the order of dots; fewer than asked for: there are no more.
@@ -49,32 +49,37 @@ pub struct Leases {
 impl Stream {
     /// Whether no message is here and no key is remembered.
     fn is_idle(&self) -> bool {
-        let is_done = |reader: &Reader| reader.open.is_empty() && reader.attempts.is_empty();
-        let is_empty = self.sizes.len() == 0 && self.identities.len() == 0 && self.holes.is_empty();
-        is_empty && self.readers.values().all(is_done)
+        let is_drained = |reader: &Reader| reader.pending.is_empty() && reader.attempts.is_empty();
+        let is_empty =
+            self.sizes.len() == 0 && self.identities.len() == 0 && self.corrupt.is_empty();
+        is_empty && self.readers.values().all(is_drained)
     }
 
     /// All there is to take over of the stream, if nothing is open in it.
     #[must_use]
-    pub fn idle(&self, now_ms: u64) -> Option<Idle> {
-        let top = |(id, reader): (&SubscriptionId, &Reader)| {
-            (*id, (reader.top.max(reader.floor), reader.moved.highest()))
+    pub fn idle_snapshot(&self, now_ms: u64) -> Option<IdleSnapshot> {
+        let highest = |(id, reader): (&SubscriptionId, &Reader)| {
+            (*id, (reader.max_counter.max(reader.floor), reader.moves.max_fence()))
         };
-        let tops = self.readers.iter().map(top).filter(|(_, (top, _))| *top > 0);
-        self.is_idle().then(|| Idle { summary: self.summary(now_ms), tops: tops.collect() })
+        let max_counters =
+            self.readers.iter().map(highest).filter(|(_, (highest, _))| *highest > 0);
+        self.is_idle().then(|| IdleSnapshot {
+            summary: self.summary(now_ms),
+            max_counters: max_counters.collect(),
+        })
     }
 
     /// Takes over what another replica knows of a stream in which it has nothing open. `None`: this replica
     /// has something of the stream, or another set of readers.
-    pub fn merge_idle(&mut self, theirs: &Idle, now_ms: u64) -> Option<Vec<Change>> {
-        if !self.is_idle() || theirs.summary.set != self.set.mark() {
+    pub fn merge_idle(&mut self, snapshot: &IdleSnapshot, now_ms: u64) -> Option<Vec<Change>> {
+        if !self.is_idle() || snapshot.summary.subscriptions != self.subscriptions.fingerprint() {
             return None;
         }
-        let mut changes = self.merge_settled(&theirs.summary, now_ms);
-        for (id, (top, moved)) in &theirs.tops {
+        let mut changes = self.merge_settled(&snapshot.summary, now_ms);
+        for (id, (max_counter, max_move)) in &snapshot.max_counters {
             if let Some(reader) = self.readers.get_mut(id) {
-                reader.refuse_up_to(*top, &mut changes);
-                reader.forget_moves_up_to(*moved, &mut changes);
+                reader.raise_floor(*max_counter, &mut changes);
+                reader.forget_moves_up_to(*max_move, &mut changes);
             }
         }
         Some(changes)
@@ -82,21 +87,21 @@ impl Stream {
 
     /// Up to `max` remembered attempts, after the one at the given dot.
     #[must_use]
-    pub fn leases(
+    pub fn lease_snapshot(
         &self,
         id: SubscriptionId,
         after: Option<Dot>,
         max: usize,
         now_ms: u64,
-    ) -> Leases {
+    ) -> LeaseSnapshot {
         use std::ops::Bound::{Excluded, Unbounded};
-        let Some(reader) = self.readers.get(&id) else { return Leases::default() };
+        let Some(reader) = self.readers.get(&id) else { return LeaseSnapshot::default() };
         let from = after.map_or(Unbounded, Excluded);
         let attempts = reader.attempts.range((from, Unbounded)).take(max);
-        let attempts = attempts.map(|(_, live)| reader.exported(live.attempt)).collect();
-        Leases {
-            top: reader.top.max(reader.floor),
-            moved: reader.moved.highest(),
+        let attempts = attempts.map(|(_, entry)| reader.export_attempt(entry.attempt)).collect();
+        LeaseSnapshot {
+            max_counter: reader.max_counter.max(reader.floor),
+            max_move: reader.moves.max_fence(),
             now_ms,
             attempts,
         }
@@ -108,35 +113,40 @@ impl Stream {
     pub fn merge_leases(
         &mut self,
         id: SubscriptionId,
-        theirs: &Leases,
+        snapshot: &LeaseSnapshot,
         now_ms: u64,
     ) -> Vec<Change> {
         let mut changes = Vec::new();
         let Some(reader) = self.readers.get_mut(&id) else { return changes };
-        reader.refuse_up_to(theirs.top, &mut changes);
-        reader.forget_moves_up_to(theirs.moved, &mut changes);
-        for told in &theirs.attempts {
-            let told = Attempt { place: self.own_place(told.place), ..theirs.here(told, now_ms) };
+        reader.raise_floor(snapshot.max_counter, &mut changes);
+        reader.forget_moves_up_to(snapshot.max_move, &mut changes);
+        for remote in &snapshot.attempts {
+            let remote = Attempt {
+                position: self.local_position(remote.position),
+                ..snapshot.to_local_clock(remote, now_ms)
+            };
             let Some(reader) = self.readers.get(&id) else { break };
-            if !reader.open.contains(told.place.1) {
+            if !reader.pending.contains(remote.position.1) {
                 continue;
             }
-            let own = reader.attempts.get(&told.place.1).map(|live| live.attempt);
-            let told = reader.imported(told, now_ms);
-            let next = copied(own, told, now_ms).map(|next| dated_like(next, [Some(told), own]));
-            let is_other = |own: Attempt| {
-                let is_same = (own.requester, own.counter) == (told.requester, told.counter);
-                own.is_held(now_ms) && told.is_held(now_ms) && !is_same
+            let local = reader.attempts.get(&remote.position.1).map(|entry| entry.attempt);
+            let remote = reader.import_attempt(remote, now_ms);
+            let next = merge_attempts(local, remote, now_ms)
+                .map(|next| inherit_change_time(next, [Some(remote), local]));
+            let is_competing = |local: Attempt| {
+                let is_same =
+                    (local.requester, local.counter) == (remote.requester, remote.counter);
+                local.is_leased(now_ms) && remote.is_leased(now_ms) && !is_same
             };
-            if own.is_some_and(is_other) {
-                self.keep_behind(id, told, next, now_ms, &mut changes);
+            if local.is_some_and(is_competing) {
+                self.merge_competing_lease(id, remote, next, now_ms, &mut changes);
                 continue;
             }
             let Some(next) = next else { continue };
-            let mark = self.marks.get(&told.place.1).copied();
-            self.put_fate(id, next, now_ms, &mut changes);
+            let meta = self.delivery_meta.get(&remote.position.1).copied();
+            self.put_attempt(id, next, now_ms, &mut changes);
             if let Some(reader) = self.readers.get_mut(&id) {
-                reader.goes_out(&told, mark.as_ref(), now_ms);
+                reader.lock_group(&remote, meta.as_ref(), now_ms);
             }
         }
         changes
@@ -145,79 +155,84 @@ impl Stream {
     /// Handles two running leases of a message. The one that is here stays, as `next` or unchanged, and the
     /// other one returns if it is withdrawn: then the one here never had a majority, and the other one's
     /// holder may be working on the message.
-    fn keep_behind(
+    fn merge_competing_lease(
         &mut self,
         id: SubscriptionId,
-        told: Attempt,
+        remote: Attempt,
         next: Option<Attempt>,
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
-        let (place, dot) = (told.place, told.place.1);
+        let (position, dot) = (remote.position, remote.position.1);
         let Some(reader) = self.readers.get_mut(&id) else { return };
-        reader.unseat(place);
+        reader.unindex(position);
 
-        let Some(live) = reader.attempts.get_mut(&dot) else { return };
-        live.attempt = next.unwrap_or(live.attempt);
-        let end = |it: &Attempt| if let Hold::Leased { until_ms } = it.hold { until_ms } else { 0 };
-        if live.displaced.as_ref().is_none_or(|before| end(before) < end(&told)) {
-            live.displaced = Some(Box::new(told));
+        let Some(entry) = reader.attempts.get_mut(&dot) else { return };
+        entry.attempt = next.unwrap_or(entry.attempt);
+        let expiry = |it: &Attempt| {
+            if let LeaseState::Leased { until_ms } = it.state { until_ms } else { 0 }
+        };
+        if entry.displaced.as_ref().is_none_or(|previous| expiry(previous) < expiry(&remote)) {
+            entry.displaced = Some(Box::new(remote));
         }
-        let (attempt, has_row, grant) = (live.attempt, live.has_row, live.grant);
+        let (attempt, has_row, grant) = (entry.attempt, entry.has_row, entry.grant);
         if let Some(requester) = grant
-            && let Some(row) = reader.grant_row(requester, reader.granted(requester))
+            && let Some(row) = reader.grant_row(requester, reader.granted_attempts(requester))
         {
             changes.push(Change::PutGrant(id, requester, row));
         }
         if has_row {
             changes.push(Change::PutAttempt(id, dot, attempt));
         }
-        self.reseat(id, place, now_ms);
+        self.reindex(id, position, now_ms);
     }
 
     /// Sets messages aside that another replica has under lease, or paused, until they are due or
     /// `until_ms`: requests for them would fail, and never reach the messages behind them. Records no
     /// leases: a grant that only one replica has would seem to be held by two, and would not be dropped
     /// [F10].
-    pub fn leave_to_others(
+    pub fn defer_remote_leases(
         &mut self,
         id: SubscriptionId,
-        theirs: &Leases,
+        snapshot: &LeaseSnapshot,
         until_ms: u64,
         now_ms: u64,
     ) {
         let Some(rules) = self.readers.get(&id).map(|reader| reader.rules) else { return };
-        let waits = |told: &Attempt| told.due_ms(&rules).saturating_sub(theirs.now_ms);
-        let held = theirs.attempts.iter().filter(|told| waits(told) > 0);
-        let held: Vec<(Place, u64)> = held
-            .map(|told| {
-                (self.own_place(told.place), until_ms.min(now_ms.saturating_add(waits(told))))
+        let remaining_ms = |remote: &Attempt| remote.due_ms(&rules).saturating_sub(snapshot.now_ms);
+        let blocked = snapshot.attempts.iter().filter(|remote| remaining_ms(remote) > 0);
+        let blocked: Vec<(Position, u64)> = blocked
+            .map(|remote| {
+                (
+                    self.local_position(remote.position),
+                    until_ms.min(now_ms.saturating_add(remaining_ms(remote))),
+                )
             })
             .collect();
         let Some(reader) = self.readers.get_mut(&id) else { return };
-        reader.tidy_aside(now_ms);
-        for (place, until_ms) in held {
-            if let Some(payload) = reader.window.remove(place) {
-                reader.aside.insert(place.1, (until_ms, place));
-                reader.seat(place, payload, self.marks.get(&place.1), now_ms);
+        reader.prune_deferred(now_ms);
+        for (position, until_ms) in blocked {
+            if let Some(payload) = reader.window.remove(position) {
+                reader.deferred.insert(position.1, (until_ms, position));
+                reader.index(position, payload, self.delivery_meta.get(&position.1), now_ms);
             }
         }
     }
 }
 
-impl Leases {
+impl LeaseSnapshot {
     /// An attempt with its times on the clock of this replica.
-    fn here(&self, told: &Attempt, now_ms: u64) -> Attempt {
+    fn to_local_clock(&self, remote: &Attempt, now_ms: u64) -> Attempt {
         let shift = |at_ms: u64| match at_ms.checked_sub(self.now_ms) {
-            Some(left_ms) => now_ms.saturating_add(left_ms),
+            Some(remaining_ms) => now_ms.saturating_add(remaining_ms),
             None => now_ms.saturating_sub(self.now_ms - at_ms),
         };
-        let hold = match told.hold {
-            Hold::Leased { until_ms } => Hold::Leased { until_ms: shift(until_ms) },
-            Hold::Released { ready_ms } => Hold::Released { ready_ms: shift(ready_ms) },
-            Hold::Dead => Hold::Dead,
+        let hold = match remote.state {
+            LeaseState::Leased { until_ms } => LeaseState::Leased { until_ms: shift(until_ms) },
+            LeaseState::Released { ready_ms } => LeaseState::Released { ready_ms: shift(ready_ms) },
+            LeaseState::Dead => LeaseState::Dead,
         };
-        Attempt { hold, ..*told }
+        Attempt { state: hold, ..*remote }
     }
 }
 
@@ -226,18 +241,18 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use tertulia_base::hlc::Hlc;
-    use tertulia_base::ids::{Boot, NodeId, RequesterId};
+    use tertulia_base::ids::{Incarnation, NodeId, RequesterId};
 
-    fn attempt(requester: u8, counter: u64, hold: Hold) -> Attempt {
-        let dot = Dot::Minted { node: NodeId(1), boot: Boot(1), seq: 1 };
+    fn attempt(requester: u8, counter: u64, hold: LeaseState) -> Attempt {
+        let dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(1), seq: 1 };
         Attempt {
-            place: (Hlc { wall_ms: 1, logical: 0, node: NodeId(1) }, dot),
+            position: (Hlc { wall_ms: 1, logical: 0, node: NodeId(1) }, dot),
             counter,
             requester: RequesterId([requester; 16]),
             receive_count: 1,
             failure_count: 0,
-            hold,
-            death: None,
+            state: hold,
+            dead_letter: None,
             redrives: 0,
             redriven_ms: 0,
             schedule: None,
@@ -247,12 +262,16 @@ mod tests {
     }
 
     #[test]
-    fn r22_times_travel_as_what_is_left_of_them() {
-        let told = Leases { top: 0, moved: 0, now_ms: 1_000, attempts: Vec::new() };
-        let until = |until_ms| Hold::Leased { until_ms };
-        assert_eq!(told.here(&attempt(1, 1, until(1_500)), 7_000).hold, until(7_500));
-        assert_eq!(told.here(&attempt(1, 1, until(400)), 7_000).hold, until(6_400));
-        let never = Hold::Released { ready_ms: u64::MAX };
-        assert_eq!(told.here(&attempt(1, 1, never), 7_000).hold, never);
+    fn r22_lease_times_are_transferred_as_durations() {
+        let snapshot =
+            LeaseSnapshot { max_counter: 0, max_move: 0, now_ms: 1_000, attempts: Vec::new() };
+        let until = |until_ms| LeaseState::Leased { until_ms };
+        assert_eq!(
+            snapshot.to_local_clock(&attempt(1, 1, until(1_500)), 7_000).state,
+            until(7_500)
+        );
+        assert_eq!(snapshot.to_local_clock(&attempt(1, 1, until(400)), 7_000).state, until(6_400));
+        let never_ready = LeaseState::Released { ready_ms: u64::MAX };
+        assert_eq!(snapshot.to_local_clock(&attempt(1, 1, never_ready), 7_000).state, never_ready);
     }
 }

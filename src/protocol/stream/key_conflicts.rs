@@ -15,13 +15,13 @@
 //! A replica replaces a rival of equal content only in the commit that stores the other, and only if it has never
 //! leased it. Leases need a majority, so only one of the two is ever delivered [G8].
 
-use super::dedup::KeyedFact;
-use super::settle::Settling;
-use super::{Place, Stream};
+use super::dedup::KeyedSummary;
+use super::settle::SettleContext;
+use super::{Position, Stream};
 use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
 use crate::layout::view::View;
 use crate::op::Change;
-use crate::quorum::reached;
+use crate::quorum::is_quorum;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tertulia_base::ids::{NodeId, SubscriptionId};
@@ -31,9 +31,9 @@ use tertulia_base::rules::{Rule, rule_on};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conflict {
     /// The message here.
-    pub own: KeyedId,
+    pub local: KeyedId,
     /// The other replica's message.
-    pub theirs: KeyedId,
+    pub remote: KeyedId,
     /// The window of that message.
     pub window: DedupWindow,
     /// What to do if neither has a majority.
@@ -44,9 +44,9 @@ pub struct Conflict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Resolution {
     /// Nothing, for now.
-    KeepOwn,
+    KeepLocal,
     /// It drops its own message.
-    DropOwn,
+    DropLocal,
     /// It stores the other message beside its own.
     KeepBoth,
     /// It stores the other message in place of its own, if that is still undelivered.
@@ -55,39 +55,42 @@ pub enum Resolution {
 
 /// What a replica holds under the key of a [`Conflict`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Holding {
-    /// [`Conflict::own`] only.
-    Own,
-    /// [`Conflict::theirs`] only.
-    Theirs,
+pub enum KeyOccupant {
+    /// [`Conflict::local`] only.
+    Local,
+    /// [`Conflict::remote`] only.
+    Remote,
     /// Both of them.
     Both,
     /// A third message.
-    Another,
+    Other,
     /// No message.
-    Nothing,
+    Vacant,
 }
 
 /// The responses of the replicas.
-pub type Holders = BTreeMap<NodeId, Holding>;
+pub type KeyOccupants = BTreeMap<NodeId, KeyOccupant>;
 
 impl Conflict {
     /// Applies the table in the module's documentation.
     #[must_use]
-    pub fn resolve(&self, view: &View, holders: &Holders) -> Resolution {
-        let holding = |wanted| {
-            holders.iter().filter(move |(_, held)| **held == wanted).map(|(node, _)| *node)
+    pub fn resolve(&self, view: &View, occupants: &KeyOccupants) -> Resolution {
+        let nodes_with = |expected| {
+            occupants
+                .iter()
+                .filter(move |(_, occupant)| **occupant == expected)
+                .map(|(node, _)| *node)
         };
         // A new replica that is still copying holds nothing, whatever was acknowledged.
-        let has_vote = |node| view.deciding().iter().any(|set| set.contains(&node));
-        let is_majority = |wanted| reached(view, &holding(wanted).collect());
-        if self.fallback == Resolution::KeepBoth && holding(Holding::Both).next().is_some() {
+        let has_vote = |node| view.deciding_sets().iter().any(|set| set.contains(&node));
+        let is_majority = |expected| is_quorum(view, &nodes_with(expected).collect());
+        if self.fallback == Resolution::KeepBoth && nodes_with(KeyOccupant::Both).next().is_some() {
             // That replica will not drop either, so the others follow it.
             Resolution::KeepBoth
-        } else if is_majority(Holding::Theirs) {
-            Resolution::DropOwn
-        } else if is_majority(Holding::Own) || holding(Holding::Nothing).any(has_vote) {
-            Resolution::KeepOwn
+        } else if is_majority(KeyOccupant::Remote) {
+            Resolution::DropLocal
+        } else if is_majority(KeyOccupant::Local) || nodes_with(KeyOccupant::Vacant).any(has_vote) {
+            Resolution::KeepLocal
         } else {
             self.fallback
         }
@@ -96,51 +99,53 @@ impl Conflict {
 
 impl Stream {
     /// The message other than `id` that occupies the key during a window.
-    pub(super) fn rival(&self, id: KeyedId, window: DedupWindow) -> Option<KeyedId> {
-        let mut others = self.identities.overlapping(window).map(|(other, _)| other);
-        others.find(|other| *other != id).filter(|_| rule_on(Rule::KeysBindContent))
+    pub(super) fn conflicting_message(&self, id: KeyedId, window: DedupWindow) -> Option<KeyedId> {
+        let mut candidates = self.identities.overlapping(window).map(|(other, _)| other);
+        candidates.find(|other| *other != id).filter(|_| rule_on(Rule::RejectKeyConflicts))
     }
 
     /// Whether this replica has leased a keyed message to a consumer, or a reader is done with it.
     pub(super) fn is_delivered(&self, id: KeyedId) -> bool {
-        let (dot, matched) = (Dot::Keyed(id), self.identities.get(id).map_or(0, |it| it.matched));
+        let (dot, matched) =
+            (Dot::Keyed(id), self.identities.get(id).map_or(0, |it| it.matched_count));
         let mut attempts = self.readers.values().filter_map(|reader| reader.attempts.get(&dot));
-        self.open_for_whom(dot).len() < matched.max(1)
-            || attempts.any(|it| it.attempt.receive_count > 0 || it.attempt.may_live_on())
+        self.pending_readers(dot).len() < matched.max(1)
+            || attempts.any(|it| it.attempt.receive_count > 0 || it.attempt.may_be_moved())
     }
 
     /// What this replica holds of a conflict that any replica has found.
     #[must_use]
-    pub fn holding(&self, conflict: &Conflict) -> Holding {
-        match (self.identities.contains(conflict.own), self.identities.contains(conflict.theirs)) {
-            (true, true) => Holding::Both,
-            (true, false) => Holding::Own,
-            (false, true) => Holding::Theirs,
-            (false, false) if self.is_key_taken(conflict.window) => Holding::Another,
-            (false, false) => Holding::Nothing,
+    pub fn key_occupant(&self, conflict: &Conflict) -> KeyOccupant {
+        match (self.identities.contains(conflict.local), self.identities.contains(conflict.remote))
+        {
+            (true, true) => KeyOccupant::Both,
+            (true, false) => KeyOccupant::Local,
+            (false, true) => KeyOccupant::Remote,
+            (false, false) if self.is_key_taken(conflict.window) => KeyOccupant::Other,
+            (false, false) => KeyOccupant::Vacant,
         }
     }
 
     /// The conflicts between this replica's messages and those of another.
     #[must_use]
-    pub fn conflicts(&self, facts: &[KeyedFact]) -> Vec<Conflict> {
-        let conflict = |fact: &KeyedFact| {
-            let own = self.rival(fact.id, fact.identity.window)?;
-            let (identity, theirs) = (self.identities.get(own)?, &fact.identity);
-            let is_earlier = (theirs.window.from_ms, fact.id) < (identity.window.from_ms, own);
-            let fallback = match identity.content_mac == theirs.content_mac {
+    pub fn find_conflicts(&self, summaries: &[KeyedSummary]) -> Vec<Conflict> {
+        let find_conflict = |summary: &KeyedSummary| {
+            let local = self.conflicting_message(summary.id, summary.identity.window)?;
+            let (identity, remote) = (self.identities.get(local)?, &summary.identity);
+            let is_earlier = (remote.window.from_ms, summary.id) < (identity.window.from_ms, local);
+            let fallback = match identity.content_mac == remote.content_mac {
                 false => Resolution::KeepBoth,
-                true if !self.is_delivered(own) && (fact.is_delivered || is_earlier) => {
+                true if !self.is_delivered(local) && (summary.is_delivered || is_earlier) => {
                     Resolution::Replace
                 }
-                true => Resolution::KeepOwn,
+                true => Resolution::KeepLocal,
             };
-            Some(Conflict { own, theirs: fact.id, window: theirs.window, fallback })
+            Some(Conflict { local, remote: summary.id, window: remote.window, fallback })
         };
-        facts
+        summaries
             .iter()
-            .filter(|fact| !self.identities.contains(fact.id))
-            .filter_map(conflict)
+            .filter(|summary| !self.identities.contains(summary.id))
+            .filter_map(find_conflict)
             .collect()
     }
 
@@ -151,12 +156,12 @@ impl Stream {
         resolution: Resolution,
         now_ms: u64,
     ) -> Vec<Change> {
-        self.admitted.remove(&conflict.theirs);
+        self.admitted.remove(&conflict.remote);
         match resolution {
-            Resolution::KeepOwn => {}
-            Resolution::DropOwn => return self.discard(conflict.own, now_ms),
-            Resolution::KeepBoth => _ = self.admitted.insert(conflict.theirs, None),
-            Resolution::Replace => _ = self.admitted.insert(conflict.theirs, Some(conflict.own)),
+            Resolution::KeepLocal => {}
+            Resolution::DropLocal => return self.discard(conflict.local, now_ms),
+            Resolution::KeepBoth => _ = self.admitted.insert(conflict.remote, None),
+            Resolution::Replace => _ = self.admitted.insert(conflict.remote, Some(conflict.local)),
         }
         Vec::new()
     }
@@ -164,8 +169,9 @@ impl Stream {
     /// Whether repair may store a message: it has no rival here, or their conflict was resolved for it.
     pub(super) fn may_admit(&self, id: KeyedId, window: DedupWindow) -> bool {
         let is_allowed =
-            |replaced: &Option<KeyedId>| replaced.is_none_or(|own| !self.is_delivered(own));
-        self.rival(id, window).is_none() || self.admitted.get(&id).is_some_and(is_allowed)
+            |replaced: &Option<KeyedId>| replaced.is_none_or(|local| !self.is_delivered(local));
+        self.conflicting_message(id, window).is_none()
+            || self.admitted.get(&id).is_some_and(is_allowed)
     }
 
     /// Like [`Self::may_admit`], and drops the rival that the message replaces. The caller must then store it.
@@ -188,13 +194,16 @@ impl Stream {
     pub fn discard(&mut self, id: KeyedId, now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         let Some(identity) = self.identities.get(id) else { return changes };
-        let place = (identity.hlc, Dot::Keyed(id));
+        let position = (identity.hlc, Dot::Keyed(id));
         // The sweep of a purge needs the identity. The next comparison comes back to it.
-        if self.readers.values().any(|reader| reader.purged.contains(place.1)) {
+        if self.readers.values().any(|reader| reader.purged.contains(position.1)) {
             return changes;
         }
-        for reader in self.open_for_whom(place.1) {
-            self.finish(place, &mut Settling::of_repair(reader, now_ms, &mut changes));
+        for reader in self.pending_readers(position.1) {
+            self.settle_message(
+                position,
+                &mut SettleContext::for_repair(reader, now_ms, &mut changes),
+            );
         }
         self.identities.remove(id);
         changes.push(Change::DeleteIdentity(id));
@@ -203,11 +212,11 @@ impl Stream {
 
     /// Does not hand out a ready message until then: other replicas hold a rival, have leased it, or do not find it
     /// due, so a request for it would fail.
-    pub fn set_aside(&mut self, id: SubscriptionId, place: Place, until_ms: u64, now_ms: u64) {
-        let place = self.own_place(place);
+    pub fn defer(&mut self, id: SubscriptionId, position: Position, until_ms: u64, now_ms: u64) {
+        let position = self.local_position(position);
         if let Some(reader) = self.readers.get_mut(&id) {
-            reader.tidy_aside(now_ms);
-            reader.aside.insert(place.1, (until_ms, place));
+            reader.prune_deferred(now_ms);
+            reader.deferred.insert(position.1, (until_ms, position));
         }
     }
 }

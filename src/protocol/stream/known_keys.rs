@@ -10,7 +10,7 @@ use tertulia_base::hlc::Hlc;
 
 /// How long a copy is remembered at least, in ms. Repair compares only younger copies, as replicas forget
 /// the older ones at different times.
-const COPY_MS: u64 = 60_000;
+const COPY_WINDOW_MS: u64 = 60_000;
 
 /// What is remembered of a keyed message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,21 +24,21 @@ pub struct Identity {
     /// The original, if this is a copy: see [`super::link_copies`].
     pub original: Option<Arc<Original>>,
     /// How many subscriptions got the message; 0 in queues.
-    pub matched: usize,
+    pub matched_count: usize,
 }
 
 impl Identity {
     /// The identity of a message with this name.
     #[must_use]
-    pub fn of(id: KeyedId, envelope: &Envelope) -> Self {
+    pub fn from_envelope(id: KeyedId, envelope: &Envelope) -> Self {
         let header = &envelope.header;
-        let of_copy = || DedupWindow::new(DedupKey(id.0), header.entered_ms(), COPY_MS);
+        let copy_window = || DedupWindow::new(DedupKey(id.0), header.entered_ms(), COPY_WINDOW_MS);
         Self {
             content_mac: header.content_mac,
             hlc: header.hlc,
-            window: header.dedup.unwrap_or_else(of_copy),
+            window: header.dedup.unwrap_or_else(copy_window),
             original: envelope.original.clone(),
-            matched: header.matched.len(),
+            matched_count: header.matched.len(),
         }
     }
 
@@ -53,9 +53,9 @@ impl Identity {
 /// settled; a full table refuses, it never forgets [F1].
 #[derive(Debug, Default)]
 pub(super) struct Identities {
-    of: BTreeMap<KeyedId, Identity>,
+    by_id: BTreeMap<KeyedId, Identity>,
     /// All but the copies, by the end of the window.
-    by_end: BTreeSet<(u64, KeyedId)>,
+    by_expiry: BTreeSet<(u64, KeyedId)>,
     /// All but the copies, by the key and the end of the window.
     by_key: BTreeSet<(DedupKey, u64, KeyedId)>,
     /// Copies, and since when, in ms, the original of each is known to be settled; 0: it is not.
@@ -69,26 +69,26 @@ impl Identities {
             self.copies.insert(id, 0);
         } else {
             let DedupWindow { key, until_ms, .. } = identity.window;
-            self.by_end.insert((until_ms, id));
+            self.by_expiry.insert((until_ms, id));
             self.by_key.insert((key, until_ms, id));
         }
-        self.of.insert(id, identity);
+        self.by_id.insert(id, identity);
     }
 
     pub(super) fn get(&self, id: KeyedId) -> Option<&Identity> {
-        self.of.get(&id)
+        self.by_id.get(&id)
     }
 
     pub(super) fn contains(&self, id: KeyedId) -> bool {
-        self.of.contains_key(&id)
+        self.by_id.contains_key(&id)
     }
 
     pub(super) fn len(&self) -> usize {
-        self.of.len()
+        self.by_id.len()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (KeyedId, &Identity)> + '_ {
-        self.of.iter().map(|(id, identity)| (*id, identity))
+        self.by_id.iter().map(|(id, identity)| (*id, identity))
     }
 
     /// The messages whose windows overlap this one.
@@ -97,46 +97,46 @@ impl Identities {
         window: DedupWindow,
     ) -> impl Iterator<Item = (KeyedId, &Identity)> + '_ {
         let first = (window.key, window.from_ms, KeyedId([0; 16]));
-        let of_key = self.by_key.range(first..).take_while(move |(key, ..)| *key == window.key);
-        let identities = of_key.filter_map(|(.., id)| Some((*id, self.get(*id)?)));
+        let same_key = self.by_key.range(first..).take_while(move |(key, ..)| *key == window.key);
+        let identities = same_key.filter_map(|(.., id)| Some((*id, self.get(*id)?)));
         identities.filter(move |(_, identity)| identity.window.overlaps(&window))
     }
 
     /// Identities whose names begin with the byte `first`, after the given name.
     pub(super) fn bucket(
         &self,
-        first: u8,
+        prefix: u8,
         after: Option<KeyedId>,
     ) -> impl Iterator<Item = (KeyedId, &Identity)> + '_ {
         let mut low = [0; 16];
-        low[0] = first;
+        low[0] = prefix;
         let from = after.map_or(Bound::Included(KeyedId(low)), Bound::Excluded);
-        let rest = self.of.range((from, Bound::Unbounded));
-        rest.take_while(move |(id, _)| id.0[0] == first).map(|(id, identity)| (*id, identity))
+        let range = self.by_id.range((from, Bound::Unbounded));
+        range.take_while(move |(id, _)| id.0[0] == prefix).map(|(id, identity)| (*id, identity))
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = KeyedId> + '_ {
-        self.of.keys().copied()
+        self.by_id.keys().copied()
     }
 
     /// The messages whose windows have been over for `grace_ms` at this cluster time, without copies.
-    pub(super) fn over_at(
+    pub(super) fn expired_at(
         &self,
         wall_ms: u64,
         grace_ms: u64,
     ) -> impl Iterator<Item = KeyedId> + '_ {
-        let has_ended = move |until_ms: u64| until_ms.saturating_add(grace_ms) <= wall_ms;
-        let ended = self.by_end.iter().take_while(move |(until_ms, _)| has_ended(*until_ms));
+        let has_expired = move |until_ms: u64| until_ms.saturating_add(grace_ms) <= wall_ms;
+        let expired = self.by_expiry.iter().take_while(move |(until_ms, _)| has_expired(*until_ms));
         // There are such windows only after the clock was set back.
-        let far_ahead = self.by_end.iter().rev().take_while(move |(until_ms, id)| {
-            *until_ms > wall_ms && self.get(*id).is_some_and(|it| it.window.is_over(wall_ms))
+        let far_ahead = self.by_expiry.iter().rev().take_while(move |(until_ms, id)| {
+            *until_ms > wall_ms && self.get(*id).is_some_and(|it| it.window.is_expired(wall_ms))
         });
-        ended.chain(far_ahead).map(|(_, id)| *id)
+        expired.chain(far_ahead).map(|(_, id)| *id)
     }
 
     pub(super) fn remove(&mut self, id: KeyedId) -> bool {
-        let Some(Identity { window, .. }) = self.of.remove(&id) else { return false };
-        self.by_end.remove(&(window.until_ms, id));
+        let Some(Identity { window, .. }) = self.by_id.remove(&id) else { return false };
+        self.by_expiry.remove(&(window.until_ms, id));
         self.by_key.remove(&(window.key, window.until_ms, id));
         self.copies.remove(&id);
         true
@@ -144,33 +144,33 @@ impl Identities {
 }
 
 /// Longer than an answer takes to arrive, in ms.
-const ON_ITS_WAY_MS: u64 = 12_000;
+const MAX_IN_FLIGHT_MS: u64 = 12_000;
 
 /// Keyed messages that this replica has reported not to have, for at least
-/// [`ON_ITS_WAY_MS`]. One that was on its way at that time is over, and the other replicas may have
+/// [`MAX_IN_FLIGHT_MS`]. One that was on its way at that time is over, and the other replicas may have
 /// forgotten it by now [F1].
 #[derive(Clone, Debug, Default)]
-pub(super) struct Denied {
+pub(super) struct DenyList {
     since_ms: u64,
-    latest: BTreeSet<KeyedId>,
-    before: BTreeSet<KeyedId>,
+    current: BTreeSet<KeyedId>,
+    previous: BTreeSet<KeyedId>,
 }
 
-impl Denied {
+impl DenyList {
     pub(super) fn insert(&mut self, id: KeyedId, now_ms: u64) {
         let age_ms = now_ms.saturating_sub(self.since_ms);
-        if age_ms >= ON_ITS_WAY_MS {
-            self.before = std::mem::take(&mut self.latest);
+        if age_ms >= MAX_IN_FLIGHT_MS {
+            self.previous = std::mem::take(&mut self.current);
             self.since_ms = now_ms;
         }
-        if age_ms >= 2 * ON_ITS_WAY_MS {
-            self.before.clear();
+        if age_ms >= 2 * MAX_IN_FLIGHT_MS {
+            self.previous.clear();
         }
-        self.latest.insert(id);
+        self.current.insert(id);
     }
 
     pub(super) fn contains(&self, id: KeyedId, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.since_ms) < 2 * ON_ITS_WAY_MS
-            && (self.latest.contains(&id) || self.before.contains(&id))
+        now_ms.saturating_sub(self.since_ms) < 2 * MAX_IN_FLIGHT_MS
+            && (self.current.contains(&id) || self.previous.contains(&id))
     }
 }

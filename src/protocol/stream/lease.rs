@@ -1,11 +1,11 @@
 //! Leasing: picking at the head, granting by the rule, letting leases lapse.
 
-use super::reader::{Live, OpenGrant, Reader, Standing};
-use super::{Place, Stream};
+use super::reader::{AttemptEntry, GrantEntry, MessageState, Reader};
+use super::{Position, Stream};
 use crate::crdt::dot::Dot;
-use crate::lease::{Attempt, Death, Hold, judge_lease};
-use crate::message::envelope::{DeathReason, Envelope, Kept};
-use crate::op::{Change, Closes, Failures, LeaseOp, LeaseVote, Purpose, ReplicaRefusal};
+use crate::lease::{Attempt, DeadLetterRecord, LeaseState, decide_lease};
+use crate::message::envelope::{DeadLetterReason, Envelope, StoredMessage};
+use crate::op::{Change, Failures, LeaseOp, LeaseVote, Purpose, ReplicaError, SealScope};
 use std::sync::Arc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::invariant;
@@ -14,16 +14,12 @@ use tertulia_base::rules::{Rule, rule_on};
 /// How long a replica holds a lease of this duration: 2.5 % longer than its holder believes, so
 /// that two clocks each 1 % off never let a second holder in [R20, R22].
 #[must_use]
-pub fn held_ms(duration_ms: u64) -> u64 {
-    if rule_on(Rule::ReplicasCountLeasesLonger) {
-        duration_ms + duration_ms / 40
-    } else {
-        duration_ms
-    }
+pub fn replica_lease_ms(duration_ms: u64) -> u64 {
+    if rule_on(Rule::ReplicasAddLeaseMargin) { duration_ms + duration_ms / 40 } else { duration_ms }
 }
 
 /// A message taken from the head, and its payload while that is in memory.
-pub type PickedMessage = (Place, Option<Kept>);
+pub type PickedMessage = (Position, Option<StoredMessage>);
 
 impl Stream {
     /// Lets time pass for a reader: leases lapse, pauses end, messages expire. Returns how many messages
@@ -37,39 +33,43 @@ impl Stream {
             reader.leases.pop_first();
             due.push(dot);
         }
-        while let Some(dot) = reader.waits.pop_due(now_ms) {
+        while let Some(dot) = reader.delays.pop_due(now_ms) {
             due.push(dot);
         }
-        while let Some((ends_ms, dot)) = reader.ends.first().copied()
-            && ends_ms <= now_ms
+        while let Some((expires_at_ms, dot)) = reader.expiries.first().copied()
+            && expires_at_ms <= now_ms
         {
-            reader.ends.pop_first();
+            reader.expiries.pop_first();
             due.push(dot);
         }
         let mut ready = 0;
         for dot in due {
-            let mark = self.marks.get(&dot);
-            let attempted = reader.attempts.get(&dot).map(|live| live.attempt.place);
-            let keyed = match dot {
+            let meta = self.delivery_meta.get(&dot);
+            let from_attempt = reader.attempts.get(&dot).map(|entry| entry.attempt.position);
+            let from_identity = match dot {
                 Dot::Keyed(key) => self.identities.get(key).map(|identity| (identity.hlc, dot)),
-                Dot::Minted { .. } | Dot::Derived { .. } => None,
+                Dot::Sequenced { .. } | Dot::Derived { .. } => None,
             };
-            let marked = mark.map(|mark| (mark.hlc, dot));
-            let aside = reader.aside.get(&dot).map(|(_, place)| *place);
-            let Some(place) = attempted.or(marked).or(keyed).or(aside) else { continue };
-            let standing = reader.standing(place, mark, now_ms);
-            if standing == Standing::Leased {
+            let from_meta = meta.map(|meta| (meta.hlc, dot));
+            let from_deferral = reader.deferred.get(&dot).map(|(_, position)| *position);
+            let Some(position) = from_attempt.or(from_meta).or(from_identity).or(from_deferral)
+            else {
+                continue;
+            };
+            let state = reader.message_state(position, meta, now_ms);
+            if state == MessageState::Leased {
                 continue;
             }
-            let payload = reader.unseat(place);
-            ready += usize::from(reader.seat(place, payload, mark, now_ms));
+            let payload = reader.unindex(position);
+            ready += usize::from(reader.index(position, payload, meta, now_ms));
             // A new replica may have learnt of a death while a lease still ran [R49].
-            let head = match standing {
-                Standing::Dead => reader.leave_group(place, mark),
-                _ => reader.comes_back(place, mark),
+            let head = match state {
+                MessageState::Dead => reader.leave_group(position, meta),
+                _ => reader.unlock_group(position, meta),
             };
             if let Some(head) = head {
-                ready += usize::from(reader.seat(head, None, self.marks.get(&head.1), now_ms));
+                ready +=
+                    usize::from(reader.index(head, None, self.delivery_meta.get(&head.1), now_ms));
             }
         }
         ready
@@ -81,14 +81,14 @@ impl Stream {
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
         let mut picked = Vec::new();
         while picked.len() < max
-            && let Some((place, payload)) = reader.window.take()
+            && let Some((position, payload)) = reader.window.take()
         {
-            let mark = self.marks.get(&place.1);
-            if reader.standing(place, mark, now_ms) == Standing::Ready {
-                picked.push((place, payload));
+            let meta = self.delivery_meta.get(&position.1);
+            if reader.message_state(position, meta, now_ms) == MessageState::Ready {
+                picked.push((position, payload));
             } else {
                 // The settings have changed since it was put there.
-                reader.seat(place, payload, mark, now_ms);
+                reader.index(position, payload, meta, now_ms);
             }
         }
         picked
@@ -98,51 +98,57 @@ impl Stream {
     /// the dead, but no other request gets them until they are granted or put back.
     pub fn pick_dead(&mut self, id: SubscriptionId, max: usize) -> Vec<PickedMessage> {
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
-        let free = reader.dead.difference(&reader.picked_dead).take(max).copied();
-        let places: Vec<Place> = free.collect();
-        reader.picked_dead.extend(&places);
-        places.into_iter().map(|place| (place, None)).collect()
+        let available = reader.dead.difference(&reader.picked_dead).take(max).copied();
+        let positions: Vec<Position> = available.collect();
+        reader.picked_dead.extend(&positions);
+        positions.into_iter().map(|position| (position, None)).collect()
     }
 
     /// Puts a picked message back, unless it was settled or leased meanwhile.
-    pub fn unpick(&mut self, id: SubscriptionId, place: Place, payload: Option<Kept>, now_ms: u64) {
+    pub fn unpick(
+        &mut self,
+        id: SubscriptionId,
+        position: Position,
+        payload: Option<StoredMessage>,
+        now_ms: u64,
+    ) {
         if let Some(reader) = self.readers.get_mut(&id) {
-            reader.picked_dead.remove(&place);
-            reader.seat(place, payload, self.marks.get(&place.1), now_ms);
-            reader.window.hurry(place);
+            reader.picked_dead.remove(&position);
+            reader.index(position, payload, self.delivery_meta.get(&position.1), now_ms);
+            reader.window.move_to_front(position);
         }
     }
 
     /// Marks a picked message as expired: the broker drops it instead of handing it out.
-    pub fn doom(&mut self, id: SubscriptionId, place: Place, now_ms: u64) {
+    pub fn mark_expired(&mut self, id: SubscriptionId, position: Position, now_ms: u64) {
         if let Some(reader) = self.readers.get_mut(&id)
             && !matches!(
-                reader.standing(place, self.marks.get(&place.1), now_ms),
-                Standing::Settled | Standing::Leased
+                reader.message_state(position, self.delivery_meta.get(&position.1), now_ms),
+                MessageState::Settled | MessageState::Leased
             )
         {
-            reader.unseat(place);
-            reader.expired.insert(place);
+            reader.unindex(position);
+            reader.expired.insert(position);
         }
     }
 
     /// Messages that the broker has to drop or to bury, and which of the two.
     #[must_use]
-    pub fn doomed(&self, id: SubscriptionId, max: usize) -> Vec<(Place, Purpose)> {
+    pub fn due_for_maintenance(&self, id: SubscriptionId, max: usize) -> Vec<(Position, Purpose)> {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
-        let failed = reader.failed.iter().map(|place| (*place, Purpose::Bury));
-        let expired = reader.expired.iter().map(|place| (*place, Purpose::Expire));
+        let failed = reader.failed.iter().map(|position| (*position, Purpose::DeadLetter));
+        let expired = reader.expired.iter().map(|position| (*position, Purpose::Expire));
         failed.chain(expired).take(max).collect()
     }
 
     /// Judges messages anew that the broker could neither drop nor bury.
-    pub fn reconsider(&mut self, id: SubscriptionId, places: &[Place], now_ms: u64) {
-        for place in places {
-            let mark = self.marks.get(&place.1);
+    pub fn reevaluate(&mut self, id: SubscriptionId, positions: &[Position], now_ms: u64) {
+        for position in positions {
+            let meta = self.delivery_meta.get(&position.1);
             let Some(reader) = self.readers.get_mut(&id) else { return };
-            if reader.failed.contains(place) || reader.expired.contains(place) {
-                let payload = reader.unseat(*place);
-                reader.seat(*place, payload, mark, now_ms);
+            if reader.failed.contains(position) || reader.expired.contains(position) {
+                let payload = reader.unindex(*position);
+                reader.index(*position, payload, meta, now_ms);
             }
         }
     }
@@ -156,14 +162,19 @@ impl Stream {
 
     /// Whether the broker has something to drop or to bury.
     #[must_use]
-    pub fn has_doomed(&self, id: SubscriptionId) -> bool {
-        let is_doomed = |reader: &Reader| !reader.failed.is_empty() || !reader.expired.is_empty();
-        self.readers.get(&id).is_some_and(is_doomed)
+    pub fn has_maintenance_due(&self, id: SubscriptionId) -> bool {
+        let has_due = |reader: &Reader| !reader.failed.is_empty() || !reader.expired.is_empty();
+        self.readers.get(&id).is_some_and(has_due)
     }
 
     /// Up to `max` dead messages after a place, rising.
     #[must_use]
-    pub fn dead(&self, id: SubscriptionId, after: Option<Place>, max: usize) -> Vec<Place> {
+    pub fn dead_positions(
+        &self,
+        id: SubscriptionId,
+        after: Option<Position>,
+        max: usize,
+    ) -> Vec<Position> {
         use std::ops::Bound::{Excluded, Unbounded};
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
         let from = after.map_or(Unbounded, Excluded);
@@ -178,22 +189,22 @@ impl Stream {
         }
     }
 
-    /// Takes in what a scan of the disk found after [`Stream::unread_after`]. `to`: how far it
+    /// Takes in what a scan of the disk found after [`Stream::unread_after`]. `scanned_to`: how far it
     /// went, `None` when it met the end. Returns how many messages are ready.
     pub fn refill(
         &mut self,
         id: SubscriptionId,
-        places: &[Place],
-        to: Option<Place>,
+        positions: &[Position],
+        scanned_to: Option<Position>,
         now_ms: u64,
     ) -> usize {
         let Some(reader) = self.readers.get_mut(&id) else { return 0 };
-        let missed = reader.window.scanned_to(to);
+        let missed = reader.window.finish_scan(scanned_to);
         let mut ready = 0;
-        for place in places.iter().chain(&missed) {
-            let mark = self.marks.get(&place.1);
-            if reader.standing(*place, mark, now_ms) == Standing::Ready {
-                reader.window.put_back(*place, None);
+        for position in positions.iter().chain(&missed) {
+            let meta = self.delivery_meta.get(&position.1);
+            if reader.message_state(*position, meta, now_ms) == MessageState::Ready {
+                reader.window.insert(*position, None);
                 ready += 1;
             }
         }
@@ -201,9 +212,9 @@ impl Stream {
     }
 
     /// Notes that another replica refuses counters up to this one.
-    pub fn raise(&mut self, id: SubscriptionId, above: u64) {
+    pub fn raise_counter(&mut self, id: SubscriptionId, above: u64) {
         if let Some(reader) = self.readers.get_mut(&id) {
-            reader.top = reader.top.max(above);
+            reader.max_counter = reader.max_counter.max(above);
         }
     }
 
@@ -211,25 +222,25 @@ impl Stream {
     /// replica that counts as many asks to bury it. Failures from before the last redrive do not count.
     pub fn raise_failures(&mut self, id: SubscriptionId, dot: Dot, (redrives, count): Failures) {
         let reader = self.readers.get_mut(&id);
-        if let Some(live) = reader.and_then(|reader| reader.attempts.get_mut(&dot))
-            && live.attempt.redrives == redrives
+        if let Some(entry) = reader.and_then(|reader| reader.attempts.get_mut(&dot))
+            && entry.attempt.redrives == redrives
         {
-            live.attempt.failure_count = live.attempt.failure_count.max(count);
+            entry.attempt.failure_count = entry.attempt.failure_count.max(count);
         }
     }
 
     /// A counter above every one granted here [R24].
     #[must_use]
     pub fn next_counter(&self, id: SubscriptionId) -> u64 {
-        self.readers.get(&id).map_or(1, |reader| reader.top.max(reader.floor) + 1)
+        self.readers.get(&id).map_or(1, |reader| reader.max_counter.max(reader.floor) + 1)
     }
 
     /// Uses up a counter of `at_least` or more for a ballot of this node. Without that, a request whose ballot
     /// this replica refused would draw it again, and lose its new lease to the old ballot's withdrawal [R23].
-    pub fn draw_counter(&mut self, id: SubscriptionId, at_least: u64) -> u64 {
+    pub fn allocate_counter(&mut self, id: SubscriptionId, at_least: u64) -> u64 {
         let counter = self.next_counter(id).max(at_least);
-        if rule_on(Rule::FencesAreDrawnOnce) {
-            self.raise(id, counter);
+        if rule_on(Rule::FencingTokensAreUnique) {
+            self.raise_counter(id, counter);
         }
         counter
     }
@@ -237,137 +248,153 @@ impl Stream {
     /// Votes on a lease and remembers what it granted.
     ///
     /// # Errors
-    /// [`ReplicaRefusal::Sealed`] when the stream is being deleted; [`ReplicaRefusal::NoReader`].
+    /// [`ReplicaError::Sealed`] when the stream is being deleted; [`ReplicaError::NoReader`].
     pub fn lease(
         &mut self,
         op: &LeaseOp,
         now_ms: u64,
         wall_ms: u64,
-    ) -> Result<(Vec<LeaseVote>, Vec<Change>), ReplicaRefusal> {
-        self.open_for(Closes::All, op.header.record_version)?;
+    ) -> Result<(Vec<LeaseVote>, Vec<Change>), ReplicaError> {
+        self.check_seal(SealScope::All, op.header.record_version)?;
         if !self.has_reader(op.reader) {
-            return Err(ReplicaRefusal::NoReader);
+            return Err(ReplicaError::NoReader);
         }
         let mut changes = Vec::new();
         let mut votes = Vec::with_capacity(op.dots.len());
         let mut granted = Vec::with_capacity(op.dots.len());
-        for (i, wanted) in op.dots.iter().enumerate() {
-            if let Some(envelope) = &wanted.envelope {
-                self.keep_brought(
-                    (envelope, &wanted.open),
-                    wanted.retained_from_ms,
+        for (i, item) in op.dots.iter().enumerate() {
+            if let Some(envelope) = &item.envelope {
+                self.store_replicated(
+                    (envelope, &item.pending),
+                    item.retained_from_ms,
                     now_ms,
                     &mut changes,
                 );
             }
-            let place = self.own_place(wanted.place);
-            let told = op.failures.get(i).copied().unwrap_or_default();
-            let has_rival = |it: &Arc<Envelope>| {
-                !self.is_known(place.1) && self.key_taken(&it.header).is_some()
+            let position = self.local_position(item.position);
+            let reported = op.failures.get(i).copied().unwrap_or_default();
+            let has_conflict = |it: &Arc<Envelope>| {
+                !self.is_known(position.1) && self.key_conflict_vote(&it.header).is_some()
             };
-            let vote = match wanted.envelope.as_ref().is_some_and(has_rival) {
-                true => LeaseVote::OtherContent,
-                false => self.judge(place, op, told, now_ms),
+            let vote = match item.envelope.as_ref().is_some_and(has_conflict) {
+                true => LeaseVote::ContentConflict,
+                false => self.vote_on_lease(position, op, reported, now_ms),
             };
             if let LeaseVote::Granted { receive_count, failure_count } = vote {
                 let counts = (receive_count, failure_count);
-                granted.push(self.attempt_of(place, op, counts, now_ms, wall_ms));
+                granted.push(self.new_attempt(position, op, counts, now_ms, wall_ms));
             }
             votes.push(vote);
         }
         // A repeated ballot keeps the end of its first lease: asking twice does not lengthen it.
         granted.retain(|a| !self.is_same_ballot(op.reader, a));
         if !granted.is_empty() {
-            self.remember(op, granted, now_ms, &mut changes);
+            self.record_grant(op, granted, now_ms, &mut changes);
         }
         Ok((votes, changes))
     }
 
-    fn attempt_of(
+    fn new_attempt(
         &self,
-        place: Place,
+        position: Position,
         op: &LeaseOp,
         (receive_count, failure_count): (u32, u32),
         now_ms: u64,
         wall_ms: u64,
     ) -> Attempt {
-        let last = self.attempt(op.reader, place.1);
-        let died = |reason| Some(Death { reason, died_ms: wall_ms });
-        let (death, hold) = match op.purpose {
-            Purpose::Bury => (died(DeathReason::MaxFailures), Hold::Dead),
-            Purpose::BuryExpired => (died(DeathReason::Expired), Hold::Dead),
+        let last = self.attempt(op.reader, position.1);
+        let dead_letter = |reason| Some(DeadLetterRecord { reason, dead_lettered_ms: wall_ms });
+        let (record, hold) = match op.purpose {
+            Purpose::DeadLetter => (dead_letter(DeadLetterReason::MaxFailures), LeaseState::Dead),
+            Purpose::DeadLetterExpired => {
+                (dead_letter(DeadLetterReason::Expired), LeaseState::Dead)
+            }
             Purpose::Deliver | Purpose::DeliverDead | Purpose::Expire | Purpose::Move => {
-                let until_ms = now_ms.saturating_add(held_ms(op.duration_ms));
-                (last.and_then(|last| last.death), Hold::Leased { until_ms })
+                let until_ms = now_ms.saturating_add(replica_lease_ms(op.duration_ms));
+                (last.and_then(|last| last.dead_letter), LeaseState::Leased { until_ms })
             }
         };
         let next = Attempt {
             receive_count,
             failure_count,
-            death,
+            dead_letter: record,
             is_move: op.purpose == Purpose::Move,
-            ..Attempt::new(place, op.requester, op.counter, hold).following(last)
+            ..Attempt::new(position, op.requester, op.counter, hold).with_history(last)
         };
-        self.readers.get(&op.reader).map_or(next, |reader| reader.dated(next, now_ms))
+        self.readers.get(&op.reader).map_or(next, |reader| reader.with_change_time(next, now_ms))
     }
 
-    fn judge(&self, place: Place, op: &LeaseOp, told: Failures, now_ms: u64) -> LeaseVote {
-        let dot = place.1;
+    fn vote_on_lease(
+        &self,
+        position: Position,
+        op: &LeaseOp,
+        reported: Failures,
+        now_ms: u64,
+    ) -> LeaseVote {
+        let dot = position.1;
         // A grant implies the payload [R27]: a hole has none.
-        let lacks = !self.is_known(dot) || self.is_hole(place);
-        if lacks && rule_on(Rule::GrantsNeedPayload) {
+        let is_missing = !self.is_known(dot) || self.is_corrupt(position);
+        if is_missing && rule_on(Rule::GrantsRequirePayload) {
             return LeaseVote::NeedsPayload;
         }
         let last = self.attempt(op.reader, dot);
-        let told = if told.0 < last.map_or(0, |last| last.redrives) { 0 } else { told.1 };
+        let reported =
+            if reported.0 < last.map_or(0, |last| last.redrives) { 0 } else { reported.1 };
         let floor = self.readers.get(&op.reader).map_or(0, |reader| reader.floor);
         if self.is_withdrawn(op.reader, op.requester) {
             return LeaseVote::LowBallot { above: op.counter };
         }
-        let same = last.is_some_and(|a| {
+        let is_retry = last.is_some_and(|a| {
             a.requester == op.requester
-                && (a.counter == op.counter || !rule_on(Rule::NoGrantOverOwnLease))
+                && (a.counter == op.counter || !rule_on(Rule::NoDuplicateGrants))
         });
-        let standing = match self.standing(op.reader, place, now_ms) {
-            _ if lacks => Standing::Ready,
-            standing => standing,
+        let state = match self.message_state(op.reader, position, now_ms) {
+            _ if is_missing => MessageState::Ready,
+            state => state,
         };
-        let may_take = !rule_on(Rule::BrokerLeasesToo) && matches!(op.purpose, Purpose::Expire);
-        let fits = match (op.purpose, standing) {
-            (_, Standing::Settled) => return LeaseVote::Settled,
-            (_, Standing::Leased) if !same && !may_take => return LeaseVote::Held,
-            (Purpose::Deliver, Standing::Blocked) if !same => return LeaseVote::Blocked,
-            (Purpose::Deliver, Standing::Failed) if !same => {
+        let may_preempt =
+            !rule_on(Rule::MaintenanceRequiresLease) && matches!(op.purpose, Purpose::Expire);
+        let is_eligible = match (op.purpose, state) {
+            (_, MessageState::Settled) => return LeaseVote::Settled,
+            (_, MessageState::Leased) if !is_retry && !may_preempt => {
+                return LeaseVote::AlreadyLeased;
+            }
+            (Purpose::Deliver, MessageState::Blocked) if !is_retry => return LeaseVote::Blocked,
+            (Purpose::Deliver, MessageState::Failed) if !is_retry => {
                 return LeaseVote::Exhausted { failures: self.failures(op.reader, dot, now_ms) };
             }
             // The requester has read the message itself: its marks do not show that its retention is over.
             (Purpose::Expire, _) => true,
-            (Purpose::Move, standing) => same || standing != Standing::Expired,
-            (Purpose::BuryExpired, standing) => same || standing != Standing::Dead,
-            (Purpose::Deliver, Standing::Ready)
-            | (Purpose::DeliverDead, Standing::Dead)
-            | (Purpose::Bury, Standing::Failed) => true,
+            (Purpose::Move, state) => is_retry || state != MessageState::Expired,
+            (Purpose::DeadLetterExpired, state) => is_retry || state != MessageState::Dead,
+            (Purpose::Deliver, MessageState::Ready)
+            | (Purpose::DeliverDead, MessageState::Dead)
+            | (Purpose::DeadLetter, MessageState::Failed) => true,
             // The requester may know of failures that this replica missed.
-            (Purpose::Bury, Standing::Ready | Standing::Delayed | Standing::Blocked) => {
-                same || self.readers[&op.reader].rules.is_too_many(told)
-            }
-            (Purpose::Deliver, Standing::Delayed) if !rule_on(Rule::MajorityOfClocksDecides) => {
+            (
+                Purpose::DeadLetter,
+                MessageState::Ready | MessageState::Delayed | MessageState::Blocked,
+            ) => is_retry || self.readers[&op.reader].rules.is_exhausted(reported),
+            (Purpose::Deliver, MessageState::Delayed)
+                if !rule_on(Rule::DeadlinesRequireMajority) =>
+            {
                 true
             }
-            _ => same,
+            _ => is_retry,
         };
-        if !fits {
-            let reader = self.readers.get(&op.reader).filter(|_| standing == Standing::Delayed);
-            let due_ms = reader.map_or(0, |reader| reader.due_ms(dot, self.marks.get(&dot)));
-            return LeaseVote::NotFit { due_in_ms: due_ms.saturating_sub(now_ms) };
+        if !is_eligible {
+            let reader = self.readers.get(&op.reader).filter(|_| state == MessageState::Delayed);
+            let due_ms =
+                reader.map_or(0, |reader| reader.due_ms(dot, self.delivery_meta.get(&dot)));
+            return LeaseVote::Ineligible { due_in_ms: due_ms.saturating_sub(now_ms) };
         }
-        let last = last.filter(|_| !may_take);
-        match judge_lease(last, floor, op.requester, op.counter, now_ms) {
+        let last = last.filter(|_| !may_preempt);
+        match decide_lease(last, floor, op.requester, op.counter, now_ms) {
             // To bury or to drop a message is no delivery, and is not counted as one.
             LeaseVote::Granted { receive_count, failure_count }
-                if !same && !matches!(op.purpose, Purpose::Deliver | Purpose::DeliverDead) =>
+                if !is_retry && !matches!(op.purpose, Purpose::Deliver | Purpose::DeliverDead) =>
             {
-                let failure_count = failure_count.max(told);
+                let failure_count = failure_count.max(reported);
                 LeaseVote::Granted { receive_count: receive_count - 1, failure_count }
             }
             vote => vote,
@@ -375,45 +402,45 @@ impl Stream {
     }
 
     fn is_same_ballot(&self, reader: SubscriptionId, attempt: &Attempt) -> bool {
-        self.attempt(reader, attempt.place.1).is_some_and(|last| {
+        self.attempt(reader, attempt.position.1).is_some_and(|last| {
             last.counter == attempt.counter && last.requester == attempt.requester
         })
     }
 
     /// Writes one row per request. It replaces the row of the request's earlier ballots, with the messages
     /// that were granted by them and are still in it.
-    fn remember(
+    fn record_grant(
         &mut self,
         op: &LeaseOp,
         granted: Vec<Attempt>,
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
-        let open = granted.len();
+        let count = granted.len();
         for attempt in &granted {
-            self.begin(op.reader, *attempt, Some(op.requester), now_ms, changes);
+            self.start_attempt(op.reader, *attempt, Some(op.requester), now_ms, changes);
         }
         let Some(reader) = self.readers.get_mut(&op.reader) else { return };
-        reader.top = reader.top.max(op.counter);
+        reader.max_counter = reader.max_counter.max(op.counter);
         let is_repeated = reader.grants.contains_key(&op.requester);
-        let attempts = if is_repeated { reader.granted(op.requester) } else { granted };
+        let attempts = if is_repeated { reader.granted_attempts(op.requester) } else { granted };
         let counter = op.counter;
-        let new = || OpenGrant {
+        let new_grant = || GrantEntry {
             counter,
-            open: 0,
+            message_count: 0,
             holder: op.holder.as_str().into(),
             unchecked_since_ms: Some(now_ms),
         };
-        let grant = reader.grants.entry(op.requester).or_insert_with(new);
+        let grant = reader.grants.entry(op.requester).or_insert_with(new_grant);
         // A keyed receive asks again with higher counters.
         grant.counter = grant.counter.max(counter);
-        grant.open += open;
+        grant.message_count += count;
         let row = reader.grant_row(op.requester, attempts);
         changes.extend(row.map(|row| Change::PutGrant(op.reader, op.requester, row)));
     }
 
     /// A lease begins: the message leaves its place and whatever attempt it was in.
-    pub(super) fn begin(
+    pub(super) fn start_attempt(
         &mut self,
         id: SubscriptionId,
         attempt: Attempt,
@@ -421,19 +448,21 @@ impl Stream {
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
-        let (place, dot) = (attempt.place, attempt.place.1);
+        let (position, dot) = (attempt.position, attempt.position.1);
         let Some(reader) = self.readers.get_mut(&id) else { return };
-        let has_payload = reader.open.contains(dot) || !rule_on(Rule::GrantsNeedPayload);
+        let has_payload = reader.pending.contains(dot) || !rule_on(Rule::GrantsRequirePayload);
         invariant!(has_payload, "R27", "a grant of {dot} without its payload");
-        reader.unseat(place);
+        reader.unindex(position);
         let old = reader.attempts.get(&dot);
         let has_reason = old.is_some_and(|old| old.has_reason);
         let displaced = old.filter(|_| grant.is_some()).map(|old| Box::new(old.attempt));
         let has_row = grant.is_none();
-        let live = Live { attempt, has_row, is_extended: has_row, has_reason, grant, displaced };
-        if let Some(old) = reader.attempts.insert(dot, live) {
-            let rises = !rule_on(Rule::FencesRise) || old.attempt.counter < attempt.counter;
-            invariant!(rises, "R24", "the fence of {dot} falls");
+        let entry =
+            AttemptEntry { attempt, has_row, is_extended: has_row, has_reason, grant, displaced };
+        if let Some(old) = reader.attempts.insert(dot, entry) {
+            let is_increasing =
+                !rule_on(Rule::FencingTokensIncrease) || old.attempt.counter < attempt.counter;
+            invariant!(is_increasing, "R24", "the fence of {dot} falls");
             if old.has_row && grant.is_some() {
                 changes.push(Change::DeleteAttempt(id, dot));
             }
@@ -442,26 +471,26 @@ impl Stream {
         if grant.is_none() {
             changes.push(Change::PutAttempt(id, dot, attempt));
         }
-        reader.goes_out(&attempt, self.marks.get(&dot), now_ms);
-        self.reseat(id, place, now_ms);
+        reader.lock_group(&attempt, self.delivery_meta.get(&dot), now_ms);
+        self.reindex(id, position, now_ms);
     }
 
     /// Puts a message whose attempt has changed where it belongs now. If it died, the next message of its
     /// group becomes free.
-    pub(super) fn reseat(&mut self, id: SubscriptionId, place: Place, now_ms: u64) {
-        let mark = self.marks.get(&place.1);
+    pub(super) fn reindex(&mut self, id: SubscriptionId, position: Position, now_ms: u64) {
+        let meta = self.delivery_meta.get(&position.1);
         let Some(reader) = self.readers.get_mut(&id) else { return };
-        reader.seat(place, None, mark, now_ms);
-        let standing = reader.standing(place, mark, now_ms);
-        if standing != Standing::Leased
-            && let Some(head) = reader.comes_back(place, mark)
+        reader.index(position, None, meta, now_ms);
+        let state = reader.message_state(position, meta, now_ms);
+        if state != MessageState::Leased
+            && let Some(head) = reader.unlock_group(position, meta)
         {
-            reader.seat(head, None, self.marks.get(&head.1), now_ms);
+            reader.index(head, None, self.delivery_meta.get(&head.1), now_ms);
         }
-        if standing == Standing::Dead
-            && let Some(next) = reader.leave_group(place, mark)
+        if state == MessageState::Dead
+            && let Some(next) = reader.leave_group(position, meta)
         {
-            reader.seat(next, None, self.marks.get(&next.1), now_ms);
+            reader.index(next, None, self.delivery_meta.get(&next.1), now_ms);
         }
     }
 
@@ -474,7 +503,7 @@ impl Stream {
         now_ms: u64,
     ) -> Vec<Attempt> {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
-        let held = reader.attempts.values().map(|live| live.attempt);
-        held.filter(|a| a.requester.is_try_of(requester) && a.is_held(now_ms)).collect()
+        let attempts = reader.attempts.values().map(|entry| entry.attempt);
+        attempts.filter(|a| a.requester.is_attempt_of(requester) && a.is_leased(now_ms)).collect()
     }
 }

@@ -15,56 +15,61 @@ use tertulia_base::ids::SubscriptionId;
 
 /// How long after an original was found to be over it is asked about again, in ms: longer than an
 /// operation lives.
-const REST_MS: u64 = 15_000;
+const RECHECK_DELAY_MS: u64 = 15_000;
 
 /// Copies looked at in one go.
-const WALK: usize = 4_096;
+const SCAN_BATCH: usize = 4_096;
 
 impl Stream {
     /// Copies after the given one that are settled here and whose originals are to be asked about; and the
     /// copy to go on after, `None` at the end.
     #[must_use]
-    pub fn ended_copies(
+    pub fn copies_to_check(
         &self,
         after: Option<KeyedId>,
         now_ms: u64,
     ) -> (Vec<(KeyedId, Arc<Original>)>, Option<KeyedId>) {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let (mut ended, mut last, mut seen) = (Vec::new(), None, 0);
-        for (id, over_ms) in self.identities.copies.range((from, Bound::Unbounded)).take(WALK) {
-            (last, seen) = (Some(*id), seen + 1);
+        let (mut due, mut last, mut scanned) = (Vec::new(), None, 0);
+        for (id, settled_at_ms) in
+            self.identities.copies.range((from, Bound::Unbounded)).take(SCAN_BATCH)
+        {
+            (last, scanned) = (Some(*id), scanned + 1);
             let Some(identity) = self.identities.get(*id) else { continue };
-            let is_due = *over_ms == 0 || over_ms.saturating_add(REST_MS) <= now_ms;
+            let is_due =
+                *settled_at_ms == 0 || settled_at_ms.saturating_add(RECHECK_DELAY_MS) <= now_ms;
             if let Some(original) = identity.original.as_ref().filter(|_| is_due)
-                && self.is_ended(*id, identity, now_ms)
+                && self.is_finished(*id, identity, now_ms)
             {
-                ended.push((*id, original.clone()));
+                due.push((*id, original.clone()));
             }
         }
-        (ended, last.filter(|_| seen == WALK))
+        (due, last.filter(|_| scanned == SCAN_BATCH))
     }
 
     /// Takes in which originals are settled at all their replicas. Returns the copies that can be
     /// forgotten: those whose originals were also settled at an earlier check.
-    pub fn note_originals(&mut self, told: &[(KeyedId, bool)], now_ms: u64) -> Vec<KeyedId> {
-        let mut over = Vec::new();
-        for (id, is_over) in told {
-            let Some(over_ms) = self.identities.copies.get_mut(id) else { continue };
-            match (*is_over, *over_ms) {
-                (false, _) => *over_ms = 0,
-                (true, 0) => *over_ms = now_ms.max(1),
-                (true, since_ms) if since_ms.saturating_add(REST_MS) <= now_ms => over.push(*id),
+    pub fn record_originals(&mut self, reports: &[(KeyedId, bool)], now_ms: u64) -> Vec<KeyedId> {
+        let mut retirable = Vec::new();
+        for (id, is_settled) in reports {
+            let Some(settled_at_ms) = self.identities.copies.get_mut(id) else { continue };
+            match (*is_settled, *settled_at_ms) {
+                (false, _) => *settled_at_ms = 0,
+                (true, 0) => *settled_at_ms = now_ms.max(1),
+                (true, since_ms) if since_ms.saturating_add(RECHECK_DELAY_MS) <= now_ms => {
+                    retirable.push(*id)
+                }
                 (true, _) => {}
             }
         }
-        over
+        retirable
     }
 
     /// Whether a message may be a dead letter that a link has moved here. Reads no payload.
     #[must_use]
     pub fn may_be_dead_letter(&self, dot: Dot) -> bool {
         match dot {
-            Dot::Minted { .. } => false,
+            Dot::Sequenced { .. } => false,
             Dot::Derived { link, .. } => link.may_carry_dead_letters(),
             Dot::Keyed(id) => {
                 let original = self.identities.get(id).and_then(|it| it.original.as_ref());
@@ -76,16 +81,16 @@ impl Stream {
     /// Whether [`Self::may_be_dead_letter`] holds for any message that a reader has open.
     #[must_use]
     pub fn may_have_dead_letters(&self, id: SubscriptionId) -> bool {
-        let Some(Reader { open, .. }) = self.readers.get(&id) else { return false };
-        let mut links = open.origins().filter_map(|origin| origin.route);
+        let Some(Reader { pending, .. }) = self.readers.get(&id) else { return false };
+        let mut links = pending.origins().filter_map(|origin| origin.route);
         let mut copies = self.identities.copies.keys().map(|id| Dot::Keyed(*id));
         links.any(|(link, _)| link.may_carry_dead_letters())
-            || copies.any(|dot| open.contains(dot) && self.may_be_dead_letter(dot))
+            || copies.any(|dot| pending.contains(dot) && self.may_be_dead_letter(dot))
     }
 
     /// Whether each of some messages is not open for a reader here.
     #[must_use]
-    pub fn have_left(&self, reader: SubscriptionId, dots: &[Dot]) -> Vec<bool> {
-        dots.iter().map(|dot| !self.is_open(reader, *dot)).collect()
+    pub fn are_not_pending(&self, reader: SubscriptionId, dots: &[Dot]) -> Vec<bool> {
+        dots.iter().map(|dot| !self.is_pending(reader, *dot)).collect()
     }
 }

@@ -1,31 +1,31 @@
 //! Builds the state of a stream from what was read from the disk.
 
-use super::known_keys::{Denied, Identities, Identity};
-use super::reader::{Live, Mark, OpenGrant, Reader};
+use super::known_keys::{DenyList, Identities, Identity};
+use super::reader::{AttemptEntry, DeliveryMeta, GrantEntry, Reader};
 use super::sizes::Sizes;
-use super::{Place, ReaderMeta, Stream, StreamKind, StreamMeta, SubscriptionSet};
+use super::{Position, ReaderMeta, Stream, StreamKind, StreamMeta, SubscriptionSet};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::lease::{Attempt, GrantRow, Rules};
 use crate::time::ClockOffset;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tertulia_base::ids::{Boot, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::ids::{Incarnation, NodeId, RequesterId, SubscriptionId};
 use tertulia_base::invariant;
 
 /// What was read from the disk of a stream.
 #[derive(Debug, Default)]
-pub struct Loaded {
+pub struct LoadedStream {
     /// The replica's clocks now.
     pub offset: ClockOffset,
     /// Its meta row.
     pub meta: StreamMeta,
     /// Its subscription set.
-    pub set: SubscriptionSet,
+    pub subscriptions: SubscriptionSet,
     /// Which messages it has, with their bytes.
     pub sizes: Sizes,
     /// Times and groups.
-    pub marks: Vec<(Dot, Mark)>,
+    pub delivery_meta: Vec<(Dot, DeliveryMeta)>,
     /// Keyed messages that are remembered.
     pub identities: Vec<(KeyedId, Identity)>,
     /// Its readers, with removed ones whose rows are still here.
@@ -38,11 +38,11 @@ pub struct LoadedReader {
     /// Its meta row.
     pub meta: ReaderMeta,
     /// The messages that it has open; unused for a queue, where these are all that are stored.
-    pub open: DotSet,
+    pub pending: DotSet,
     /// The first places on its disk, rising.
-    pub head: Vec<Place>,
+    pub head: Vec<Position>,
     /// How far the disk was read for these; `None`: to its end.
-    pub read_to: Option<Place>,
+    pub read_to: Option<Position>,
     /// Its grants.
     pub grants: Vec<(RequesterId, GrantRow)>,
     /// Attempts with rows of their own.
@@ -58,29 +58,37 @@ impl Stream {
     /// When a message is present that the context does not know [R12].
     #[must_use]
     pub fn load(
-        (me, boot): (NodeId, Boot),
+        (node_id, incarnation): (NodeId, Incarnation),
         kind: StreamKind,
-        loaded: Loaded,
+        loaded: LoadedStream,
         now_ms: u64,
         rules: &dyn Fn(SubscriptionId) -> Rules,
     ) -> Self {
-        let Loaded { offset, meta, set, sizes, marks, identities, mut readers } = loaded;
+        let LoadedStream {
+            offset,
+            meta,
+            subscriptions,
+            sizes,
+            delivery_meta,
+            identities,
+            mut readers,
+        } = loaded;
         let mut stream = Self {
-            me,
-            boot,
+            node_id,
+            incarnation,
             kind,
             context: meta.context,
             identities: Identities::default(),
-            denied: Denied::default(),
+            deny_list: DenyList::default(),
             seal: meta.seal,
-            set: Arc::new(set),
+            subscriptions: Arc::new(subscriptions),
             readers: BTreeMap::new(),
-            marks: marks.into_iter().collect(),
-            holes: BTreeSet::new(),
+            delivery_meta: delivery_meta.into_iter().collect(),
+            corrupt: BTreeSet::new(),
             admitted: BTreeMap::new(),
             offset,
             timers_offset: offset,
-            drawn: 0,
+            max_allocated: 0,
             sizes,
         };
         for (id, identity) in identities {
@@ -94,11 +102,11 @@ impl Stream {
             invariant!(stream.is_known(dot), "R12", "{dot} is here and not in the context");
         }
         if kind == StreamKind::Queue {
-            readers.entry(SubscriptionId::QUEUE).or_default().open = present;
+            readers.entry(SubscriptionId::QUEUE).or_default().pending = present;
         }
-        let known: BTreeSet<SubscriptionId> =
-            readers.keys().chain(stream.set.filters.keys()).copied().collect();
-        for id in known {
+        let reader_ids: BTreeSet<SubscriptionId> =
+            readers.keys().chain(stream.subscriptions.filters.keys()).copied().collect();
+        for id in reader_ids {
             let loaded = readers.remove(&id).unwrap_or_default();
             let reader = stream.load_reader(id, loaded, now_ms, rules(id));
             stream.readers.insert(id, reader);
@@ -114,132 +122,141 @@ impl Stream {
         rules: Rules,
     ) -> Reader {
         let mut reader = Reader::new(id, rules, self.timers_offset);
-        let LoadedReader { meta, mut open, head, read_to, grants, attempts, reasons } = loaded;
-        (reader.floor, reader.top, reader.purged) = (meta.floor, meta.floor, meta.purged);
-        reader.moved.forgotten = meta.forgotten_moves;
-        open.subtract(&reader.purged);
-        reader.open_count = open.len();
-        let has_all = id == SubscriptionId::QUEUE && reader.open_count == self.sizes.len();
-        reader.bytes = if has_all { self.sizes.total() } else { self.sizes.of(&open) };
-        reader.open = open;
-        let marked = self.marked(&reader);
-        for (dot, mark) in &marked {
-            reader.join_group((mark.hlc, *dot), mark);
-            reader.watch_ttl(*dot, mark);
+        let LoadedReader { meta, mut pending, head, read_to, grants, attempts, reasons } = loaded;
+        (reader.floor, reader.max_counter, reader.purged) = (meta.floor, meta.floor, meta.purged);
+        reader.moves.max_forgotten = meta.max_forgotten_move;
+        pending.subtract(&reader.purged);
+        reader.pending_count = pending.len();
+        let has_all = id == SubscriptionId::QUEUE && reader.pending_count == self.sizes.len();
+        reader.bytes = if has_all { self.sizes.total() } else { self.sizes.total_of(&pending) };
+        reader.pending = pending;
+        let with_meta = self.pending_delivery_meta(&reader);
+        for (dot, delivery) in &with_meta {
+            reader.join_group((delivery.hlc, *dot), delivery);
+            reader.start_ttl_timer(*dot, delivery);
         }
         // A name can come again after the clock was set back. Rows of the earlier message must not count.
-        let is_here = |attempt: &Attempt| self.own_place(attempt.place) == attempt.place;
+        let is_current =
+            |attempt: &Attempt| self.local_position(attempt.position) == attempt.position;
         for (requester, mut row) in grants {
-            row.attempts.retain(is_here);
+            row.attempts.retain(is_current);
             load_grant(&mut reader, requester, &row, now_ms);
         }
-        for attempt in attempts.into_iter().filter(is_here) {
+        for attempt in attempts.into_iter().filter(is_current) {
             load_attempt(&mut reader, attempt, now_ms);
         }
-        reader.window.scanned_to(read_to);
-        let marked = marked.into_iter().map(|(dot, mark)| (mark.hlc, dot));
-        let held: Vec<Attempt> = reader.attempts.values().map(|live| live.attempt).collect();
-        for attempt in held.iter().filter(|attempt| attempt.is_held(now_ms)) {
-            reader.goes_out(attempt, self.marks.get(&attempt.place.1), now_ms);
+        reader.window.finish_scan(read_to);
+        let with_meta = with_meta.into_iter().map(|(dot, delivery)| (delivery.hlc, dot));
+        let restored: Vec<Attempt> = reader.attempts.values().map(|entry| entry.attempt).collect();
+        for attempt in restored.iter().filter(|attempt| attempt.is_leased(now_ms)) {
+            reader.lock_group(attempt, self.delivery_meta.get(&attempt.position.1), now_ms);
         }
         for dot in reasons {
-            if let Some(live) = reader.attempts.get_mut(&dot) {
-                live.has_reason = true;
+            if let Some(entry) = reader.attempts.get_mut(&dot) {
+                entry.has_reason = true;
             }
         }
-        self.seat_all(&mut reader, marked.chain(head), now_ms);
+        self.index_all(&mut reader, with_meta.chain(head), now_ms);
         reader
     }
 
     /// The open messages of a reader that have times or a group.
-    fn marked(&self, reader: &Reader) -> Vec<(Dot, Mark)> {
-        if reader.open_count < self.marks.len() as u64 {
-            let of = |dot| self.marks.get(&dot).map(|mark| (dot, *mark));
-            return reader.open.iter().filter_map(of).collect();
+    fn pending_delivery_meta(&self, reader: &Reader) -> Vec<(Dot, DeliveryMeta)> {
+        if reader.pending_count < self.delivery_meta.len() as u64 {
+            let lookup = |dot| self.delivery_meta.get(&dot).map(|meta| (dot, *meta));
+            return reader.pending.iter().filter_map(lookup).collect();
         }
-        let is_open = |(dot, _): &(&Dot, &Mark)| reader.open.contains(**dot);
-        self.marks.iter().filter(is_open).map(|(dot, mark)| (*dot, *mark)).collect()
+        let is_pending = |(dot, _): &(&Dot, &DeliveryMeta)| reader.pending.contains(**dot);
+        self.delivery_meta.iter().filter(is_pending).map(|(dot, meta)| (*dot, *meta)).collect()
     }
 
-    fn seat_all(&self, reader: &mut Reader, places: impl Iterator<Item = Place>, now_ms: u64) {
+    fn index_all(
+        &self,
+        reader: &mut Reader,
+        positions: impl Iterator<Item = Position>,
+        now_ms: u64,
+    ) {
         // Dead messages leave their groups first: they do not block others, even while they are leased.
-        let dead: Vec<Place> = reader
+        let dead: Vec<Position> = reader
             .attempts
             .values()
-            .filter(|live| live.attempt.death.is_some())
-            .map(|live| live.attempt.place)
+            .filter(|entry| entry.attempt.dead_letter.is_some())
+            .map(|entry| entry.attempt.position)
             .collect();
-        for place in dead {
-            reader.leave_group(place, self.marks.get(&place.1));
+        for position in dead {
+            reader.leave_group(position, self.delivery_meta.get(&position.1));
         }
         // Every message that is not ready has a mark or an attempt. Ready ones behind the head are read
         // from the disk later.
-        let attempted = reader.attempts.values().map(|live| live.attempt.place);
-        let attempted: Vec<Place> = attempted.collect();
-        for place in attempted.into_iter().chain(places) {
-            reader.seat(place, None, self.marks.get(&place.1), now_ms);
+        let attempt_positions = reader.attempts.values().map(|entry| entry.attempt.position);
+        let attempt_positions: Vec<Position> = attempt_positions.collect();
+        for position in attempt_positions.into_iter().chain(positions) {
+            reader.index(position, None, self.delivery_meta.get(&position.1), now_ms);
         }
     }
 }
 
 fn load_grant(reader: &mut Reader, requester: RequesterId, row: &GrantRow, now_ms: u64) {
-    reader.top = reader.top.max(row.counter);
-    let mut open = 0;
+    reader.max_counter = reader.max_counter.max(row.counter);
+    let mut message_count = 0;
     let displaced: BTreeMap<Dot, Attempt> =
-        row.displaced.iter().map(|before| (before.place.1, *before)).collect();
+        row.previous.iter().map(|previous| (previous.position.1, *previous)).collect();
     for attempt in &row.attempts {
-        let dot = attempt.place.1;
+        let dot = attempt.position.1;
         // The row's own counter may be from a later ballot, about other messages.
-        let newer = reader.attempts.get(&dot).is_none_or(|l| l.attempt.counter < attempt.counter);
-        if reader.open.contains(dot) && newer {
-            let live = Live {
+        let is_newer =
+            reader.attempts.get(&dot).is_none_or(|entry| entry.attempt.counter < attempt.counter);
+        if reader.pending.contains(dot) && is_newer {
+            let entry = AttemptEntry {
                 attempt: *attempt,
                 has_row: false,
                 is_extended: false,
                 has_reason: false,
                 grant: Some(requester),
-                displaced: displaced.get(&dot).map(|before| Box::new(*before)),
+                displaced: displaced.get(&dot).map(|previous| Box::new(*previous)),
             };
-            let old = reader.attempts.insert(dot, live).and_then(|old| old.grant);
-            if let Some(old) = old.and_then(|r| reader.grants.get_mut(&r)) {
-                old.open = old.open.saturating_sub(1);
+            let old = reader.attempts.insert(dot, entry).and_then(|old| old.grant);
+            if let Some(old) = old.and_then(|grant_id| reader.grants.get_mut(&grant_id)) {
+                old.message_count = old.message_count.saturating_sub(1);
             }
-            open += 1;
+            message_count += 1;
         }
     }
     // A row whose messages have all gone on is left for the next settle to overwrite: it
     // governs nothing, and its counter is remembered.
     let holder = row.holder.as_str().into();
     let unchecked_since_ms = Some(now_ms);
-    reader
-        .grants
-        .insert(requester, OpenGrant { counter: row.counter, open, holder, unchecked_since_ms });
+    reader.grants.insert(
+        requester,
+        GrantEntry { counter: row.counter, message_count, holder, unchecked_since_ms },
+    );
 }
 
 fn load_attempt(reader: &mut Reader, attempt: Attempt, now_ms: u64) {
-    let dot = attempt.place.1;
-    reader.top = reader.top.max(attempt.counter);
-    if !reader.open.contains(dot) {
-        if attempt.may_live_on() {
-            reader.moved.insert(&attempt, now_ms);
+    let dot = attempt.position.1;
+    reader.max_counter = reader.max_counter.max(attempt.counter);
+    if !reader.pending.contains(dot) {
+        if attempt.may_be_moved() {
+            reader.moves.insert(&attempt, now_ms);
         }
         return;
     }
     match reader.attempts.get_mut(&dot) {
         // A grant deletes the row that was there, so this row is later than the grant. Its counter may
         // still be lower, if a grant was withdrawn.
-        Some(live) => {
-            if live.attempt.counter != attempt.counter {
-                live.displaced = None;
+        Some(entry) => {
+            if entry.attempt.counter != attempt.counter {
+                entry.displaced = None;
             }
-            live.attempt = attempt;
-            (live.has_row, live.is_extended) = (true, true);
+            entry.attempt = attempt;
+            (entry.has_row, entry.is_extended) = (true, true);
         }
         None => {
             let (has_row, is_extended, has_reason) = (true, true, false);
             let (grant, displaced) = (None, None);
-            let live = Live { attempt, has_row, is_extended, has_reason, grant, displaced };
-            reader.attempts.insert(dot, live);
+            let entry =
+                AttemptEntry { attempt, has_row, is_extended, has_reason, grant, displaced };
+            reader.attempts.insert(dot, entry);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The names that clients know messages by.
 
-use super::Place;
+use super::Position;
 use crate::crdt::dot::Dot;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,14 +18,18 @@ pub enum MessageId {
     /// By dot.
     Keyed(Dot),
     /// By place.
-    At(Place),
+    At(Position),
 }
 
 impl MessageId {
     /// The name of the message at a place.
     #[must_use]
-    pub fn of(place: Place) -> Self {
-        if matches!(place.1, Dot::Keyed(_)) { Self::Keyed(place.1) } else { Self::At(place) }
+    pub fn from_position(position: Position) -> Self {
+        if matches!(position.1, Dot::Keyed(_)) {
+            Self::Keyed(position.1)
+        } else {
+            Self::At(position)
+        }
     }
 
     /// Its dot.
@@ -40,45 +44,45 @@ impl MessageId {
     /// know. Dots count anew in each stream: the id of one queue's message must not name a message of another queue.
     /// An altered stamp must not name the message either: its payload would seem lost.
     #[must_use]
-    pub fn text(self, stream: Generation) -> String {
-        let mut bytes = self.name();
+    pub fn to_text(self, stream: Generation) -> String {
+        let mut bytes = self.to_bytes();
         let hash = Sha256::new().chain_update(stream.0).chain_update(&bytes).finalize();
         bytes.extend(&hash[..CHECKSUM_BYTES]);
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    fn name(self) -> Vec<u8> {
+    fn to_bytes(self) -> Vec<u8> {
         match self {
             Self::Keyed(dot) => dot.to_bytes(),
-            Self::At((hlc, dot)) => encode(&(dot, hlc), PLACE_BYTES),
+            Self::At((hlc, dot)) => encode(&(dot, hlc), POSITION_BYTES),
         }
     }
 
-    /// Parses what [`MessageId::text`] wrote for the same stream.
+    /// Parses what [`MessageId::to_text`] wrote for the same stream.
     #[must_use]
     pub fn parse(text: &str, stream: Generation) -> Option<Self> {
-        Self::read(text).filter(|id| id.text(stream) == text)
+        Self::decode_unchecked(text).filter(|id| id.to_text(stream) == text)
     }
 
-    /// Whether a text may be what [`MessageId::text`] writes for another stream.
+    /// Whether a text may be what [`MessageId::to_text`] writes for another stream.
     #[must_use]
-    pub fn is_of_another(text: &str, stream: Generation) -> bool {
-        Self::read(text).is_some_and(|id| id.text(stream) != text)
+    pub fn is_foreign(text: &str, stream: Generation) -> bool {
+        Self::decode_unchecked(text).is_some_and(|id| id.to_text(stream) != text)
     }
 
     /// The name in a text, whatever its checksum.
-    fn read(text: &str) -> Option<Self> {
+    fn decode_unchecked(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-        let (name, _) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
-        let id = match postcard::take_from_bytes::<Dot>(name).ok()? {
+        let (id_bytes, _) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
+        let id = match postcard::take_from_bytes::<Dot>(id_bytes).ok()? {
             (dot @ Dot::Keyed(_), _) => Self::Keyed(dot),
             (dot, rest) => Self::At((postcard::from_bytes::<Hlc>(rest).ok()?, dot)),
         };
         // One text per name: padding bytes or longer encodings name nothing.
-        (id.name() == name).then_some(id)
+        (id.to_bytes() == id_bytes).then_some(id)
     }
 }
 
 const CHECKSUM_BYTES: usize = 4;
 /// Bytes of a place, at most.
-const PLACE_BYTES: usize = 80;
+const POSITION_BYTES: usize = 80;

@@ -8,13 +8,14 @@
 //! subscription. A reader is done with a dot when it is in the context and not in its `open` set;
 //! a message goes when no reader has it open.
 
-mod damage;
+mod corruption;
 mod deadlines;
 mod dedup;
-mod ended_boots;
+mod delay_queue;
 mod gaps;
 mod groups;
 mod handoff;
+mod incarnations;
 mod key_conflicts;
 mod known_keys;
 mod lease;
@@ -22,7 +23,6 @@ mod link_copies;
 mod load;
 mod message_id;
 mod orphan_leases;
-mod outlived;
 mod purge;
 mod reader;
 mod repair;
@@ -31,43 +31,46 @@ mod sizes;
 mod store;
 #[cfg(test)]
 mod tests;
-mod waits;
+mod tombstones;
 mod window;
 
-pub use dedup::KeyedFact;
-pub use ended_boots::{CopyPath, Lives, ended, ended_copies, farewell};
-pub use gaps::{Journey, LinkProgress, done_below};
-pub use handoff::{Idle, Leases};
-pub use key_conflicts::{Conflict, Holders, Holding, Resolution};
+pub use dedup::KeyedSummary;
+pub use gaps::{LinkProgress, ReaderProgress, settled_watermarks};
+pub use handoff::{IdleSnapshot, LeaseSnapshot};
+pub use incarnations::{
+    CopyPath, IncarnationRanges, incarnations_to_forget, retirable_copy_incarnations,
+    retirable_incarnations,
+};
+pub use key_conflicts::{Conflict, KeyOccupant, KeyOccupants, Resolution};
 pub use known_keys::Identity;
-pub use lease::{PickedMessage, held_ms};
-pub use load::{Loaded, LoadedReader};
+pub use lease::{PickedMessage, replica_lease_ms};
+pub use load::{LoadedReader, LoadedStream};
 pub use message_id::MessageId;
 
-pub use reader::{Mark, Standing};
-pub use repair::{Repaired, Summary};
+pub use reader::{DeliveryMeta, MessageState};
+pub use repair::{RepairMessage, Summary};
 pub use sizes::Sizes;
-pub use store::Bounds;
+pub use store::StoreLimits;
 
 use super::lease::{Attempt, Rules};
-use super::op::{Change, Closes, ReplicaRefusal, Seal};
+use super::op::{Change, ReplicaError, Seal, SealScope};
 use super::record::Filter;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::time::ClockOffset;
-use known_keys::{Denied, Identities};
+use known_keys::{DenyList, Identities};
 use reader::Reader;
 use repair::fnv;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::{Boot, NodeId, SubscriptionId};
-use tertulia_base::limits::LIVES_KEPT;
+use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
+use tertulia_base::limits::PAST_INCARNATIONS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 
 /// Where a message stands in the dispatch order: by stamp, then by name.
-pub type Place = (Hlc, Dot);
+pub type Position = (Hlc, Dot);
 
 /// What a stream is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,17 +90,17 @@ pub struct SubscriptionSet {
     pub filters: BTreeMap<SubscriptionId, Filter>,
     /// Subscriptions that are still being given the messages that are older than they are. That a replica
     /// does not have a message open for one of them is no evidence that it is done with the message.
-    pub beginning: BTreeSet<SubscriptionId>,
+    pub backfilling: BTreeSet<SubscriptionId>,
 }
 
 /// Shows whether two replicas have the same subscription set: its version, and a hash of all of it.
-pub type SetMark = (u64, u64);
+pub type SetFingerprint = (u64, u64);
 
 impl SubscriptionSet {
     /// Its version and its hash. Equal versions with different hashes: two sets were decided under
     /// one version, which must never be [R36].
     #[must_use]
-    pub fn mark(&self) -> SetMark {
+    pub fn fingerprint(&self) -> SetFingerprint {
         (self.version, fnv(&postcard::to_stdvec(self).expect("a set always encodes")))
     }
 }
@@ -119,14 +122,14 @@ pub struct ReaderMeta {
     /// Messages that a purge has settled, and whose rows are still being removed.
     pub purged: DotSet,
     /// The greatest fence of a move whose tombstone is not here [R58].
-    pub forgotten_moves: u64,
+    pub max_forgotten_move: u64,
 }
 
 /// A replica's state of a stream.
 #[derive(Debug)]
 pub struct Stream {
-    me: NodeId,
-    boot: Boot,
+    node_id: NodeId,
+    incarnation: Incarnation,
     kind: StreamKind,
     /// Every minted and derived dot seen. Grows only in the batch that stores the payload or
     /// settles it [R12].
@@ -134,24 +137,24 @@ pub struct Stream {
     /// Every keyed dot that is remembered.
     identities: Identities,
     /// Keyed dots that neither repair nor a lease request may bring for now.
-    denied: Denied,
+    deny_list: DenyList,
     /// Messages that repair may store although they have a rival here, each with the rival that it replaces, if any.
     admitted: BTreeMap<KeyedId, Option<KeyedId>>,
     seal: Option<Seal>,
-    set: Arc<SubscriptionSet>,
+    subscriptions: Arc<SubscriptionSet>,
     readers: BTreeMap<SubscriptionId, Reader>,
     /// Times and groups of the messages that have some.
-    marks: BTreeMap<Dot, Mark>,
+    delivery_meta: BTreeMap<Dot, DeliveryMeta>,
     /// Bytes of every message here.
     sizes: Sizes,
     /// Holes: messages here whose payload cannot be read. They are not settled, and left to repair [R13].
-    holes: BTreeSet<Place>,
+    corrupt: BTreeSet<Position>,
     /// As last set.
     offset: ClockOffset,
     /// The offset with which the readers' timers were computed.
     timers_offset: ClockOffset,
     /// The greatest number drawn under this boot for a message of which nothing is known here any more.
-    drawn: u64,
+    max_allocated: u64,
 }
 
 /// How many messages of a reader are in which state.
@@ -182,18 +185,18 @@ impl Stream {
     /// What is to be persisted of a reader.
     #[must_use]
     pub fn reader_meta(&self, id: SubscriptionId) -> ReaderMeta {
-        let meta = |r: &Reader| ReaderMeta {
-            floor: r.floor,
-            purged: r.purged.clone(),
-            forgotten_moves: r.moved.forgotten,
+        let to_meta = |reader: &Reader| ReaderMeta {
+            floor: reader.floor,
+            purged: reader.purged.clone(),
+            max_forgotten_move: reader.moves.max_forgotten,
         };
-        self.readers.get(&id).map(meta).unwrap_or_default()
+        self.readers.get(&id).map(to_meta).unwrap_or_default()
     }
 
     /// The readers and their filters.
     #[must_use]
-    pub fn set(&self) -> &Arc<SubscriptionSet> {
-        &self.set
+    pub fn subscriptions(&self) -> &Arc<SubscriptionSet> {
+        &self.subscriptions
     }
 
     /// Whether it is a topic.
@@ -218,7 +221,7 @@ impl Stream {
     #[must_use]
     pub fn count(&self) -> u64 {
         match self.kind {
-            StreamKind::Queue => self.readers.values().map(|r| r.open_count).sum(),
+            StreamKind::Queue => self.readers.values().map(|r| r.pending_count).sum(),
             StreamKind::Topic => self.sizes.len(),
         }
     }
@@ -237,8 +240,8 @@ impl Stream {
 
     /// How many messages have a time or a group.
     #[must_use]
-    pub fn marks(&self) -> usize {
-        self.marks.len()
+    pub fn delivery_meta_count(&self) -> usize {
+        self.delivery_meta.len()
     }
 
     /// How many messages of a reader are in which state, as of the last [`Stream::wake`].
@@ -267,13 +270,16 @@ impl Stream {
         let reader = self.readers.get(&id)?;
         let leased =
             reader.leases.iter().take(1_000).filter_map(|(_, dot)| reader.attempts.get(dot));
-        let leased =
-            leased.filter(|live| live.attempt.death.is_none()).map(|live| live.attempt.place);
+        let leased = leased
+            .filter(|entry| entry.attempt.dead_letter.is_none())
+            .map(|entry| entry.attempt.position);
         let unread = reader.window.unread_after().filter(|_| is_dispatcher);
         let ready = reader.window.oldest().or(unread).filter(|_| reader.counts().ready > 0);
         // After the wall clock was set back, the stamp of a grouped message lies ahead of its send [G23].
-        let sent_ms = |(hlc, dot): Place| {
-            self.marks.get(&dot).map_or(hlc.wall_ms, |mark| mark.entered.wall_ms.min(hlc.wall_ms))
+        let sent_ms = |(hlc, dot): Position| {
+            self.delivery_meta
+                .get(&dot)
+                .map_or(hlc.wall_ms, |meta| meta.enqueued_at.wall_ms.min(hlc.wall_ms))
         };
         leased.chain(ready).map(sent_ms).min()
     }
@@ -286,8 +292,8 @@ impl Stream {
 
     /// Whether a message is unsettled for a reader.
     #[must_use]
-    pub fn is_open(&self, id: SubscriptionId, dot: Dot) -> bool {
-        self.readers.get(&id).is_some_and(|reader| reader.open.contains(dot))
+    pub fn is_pending(&self, id: SubscriptionId, dot: Dot) -> bool {
+        self.readers.get(&id).is_some_and(|reader| reader.pending.contains(dot))
     }
 
     /// Whether a dot was ever seen, as far as it is remembered.
@@ -295,25 +301,25 @@ impl Stream {
     pub fn is_known(&self, dot: Dot) -> bool {
         match dot {
             Dot::Keyed(id) => self.identities.contains(id),
-            Dot::Minted { .. } | Dot::Derived { .. } => self.context.contains(dot),
+            Dot::Sequenced { .. } | Dot::Derived { .. } => self.context.contains(dot),
         }
     }
 
     /// Every dot seen, but of keyed messages only those that are stored here: what a purge settles.
     #[must_use]
-    pub fn seen(&self) -> DotSet {
-        let mut seen = self.context.clone();
+    pub fn seen_dots(&self) -> DotSet {
+        let mut seen_dots = self.context.clone();
         for id in self.identities.ids().filter(|id| self.sizes.contains(Dot::Keyed(*id))) {
-            seen.insert(Dot::Keyed(id));
+            seen_dots.insert(Dot::Keyed(id));
         }
-        seen
+        seen_dots
     }
 
     /// The place of a message; `None` for a keyed one that is not known here.
     #[must_use]
-    pub fn place_of(&self, id: MessageId) -> Option<Place> {
+    pub fn position_of(&self, id: MessageId) -> Option<Position> {
         match id {
-            MessageId::At(place) => Some(place),
+            MessageId::At(position) => Some(position),
             MessageId::Keyed(dot @ Dot::Keyed(key)) => {
                 self.identities.get(key).map(|identity| (identity.hlc, dot))
             }
@@ -324,10 +330,10 @@ impl Stream {
     /// A message's place here. Two coordinators may have stamped a keyed message: each replica
     /// keeps it under the stamp it saw first.
     #[must_use]
-    pub fn own_place(&self, place: Place) -> Place {
-        match place.1 {
-            Dot::Keyed(key) => self.identities.get(key).map_or(place, |it| (it.hlc, place.1)),
-            Dot::Minted { .. } | Dot::Derived { .. } => place,
+    pub fn local_position(&self, position: Position) -> Position {
+        match position.1 {
+            Dot::Keyed(key) => self.identities.get(key).map_or(position, |it| (it.hlc, position.1)),
+            Dot::Sequenced { .. } | Dot::Derived { .. } => position,
         }
     }
 
@@ -357,21 +363,21 @@ impl Stream {
 
     /// The place after which a reader's messages are still to be read from the disk; `None`: all were read.
     #[must_use]
-    pub fn unread_after(&self, id: SubscriptionId) -> Option<Place> {
+    pub fn unread_after(&self, id: SubscriptionId) -> Option<Position> {
         self.readers.get(&id).and_then(|reader| reader.window.unread_after())
     }
 
     /// Whether background work may find something to do here, now or later, without another change: messages to drop
     /// or bury, leases or grants to check, keys or boots to forget, damage to resolve.
     #[must_use]
-    pub fn needs_upkeep(&self) -> bool {
+    pub fn needs_maintenance(&self) -> bool {
         let is_busy = |(id, reader): (&SubscriptionId, &Reader)| {
-            self.has_doomed(*id) || !reader.leases.is_empty() || !reader.grants.is_empty()
+            self.has_maintenance_due(*id) || !reader.leases.is_empty() || !reader.grants.is_empty()
         };
         self.readers.iter().any(is_busy)
-            || self.remembered_keys() > 0
-            || !self.holes.is_empty()
-            || self.count_ended_lives() >= LIVES_KEPT
+            || self.dedup_key_count() > 0
+            || !self.corrupt.is_empty()
+            || self.count_retirable_incarnations() >= PAST_INCARNATIONS_MAX
     }
 
     /// Bytes of payloads held in memory.
@@ -383,35 +389,35 @@ impl Stream {
     /// Applies a reader's current settings. A message keeps its state until it is judged the next time.
     /// Only those that had failed too often are judged at once, as the broker would make them dead letters
     /// next.
-    pub fn govern(&mut self, id: SubscriptionId, rules: Rules, now_ms: u64) {
+    pub fn apply_rules(&mut self, id: SubscriptionId, rules: Rules, now_ms: u64) {
         let Some(reader) = self.readers.get_mut(&id) else { return };
-        let old = std::mem::replace(&mut reader.rules, rules);
-        if old.max_failures != rules.max_failures {
-            for place in std::mem::take(&mut reader.failed) {
-                reader.seat(place, None, self.marks.get(&place.1), now_ms);
+        let previous = std::mem::replace(&mut reader.rules, rules);
+        if previous.max_failures != rules.max_failures {
+            for position in std::mem::take(&mut reader.failed) {
+                reader.index(position, None, self.delivery_meta.get(&position.1), now_ms);
             }
         }
-        if old.is_grouped != rules.is_grouped {
-            self.regroup(id, now_ms);
+        if previous.is_grouped != rules.is_grouped {
+            self.rebuild_groups(id, now_ms);
         }
     }
 
     /// The attempt a replica remembers of a message.
     #[must_use]
     pub fn attempt(&self, id: SubscriptionId, dot: Dot) -> Option<&Attempt> {
-        self.readers.get(&id)?.attempts.get(&dot).map(|live| &live.attempt)
+        self.readers.get(&id)?.attempts.get(&dot).map(|entry| &entry.attempt)
     }
 
     /// Whether a reason is stored for a message's last failure.
     #[must_use]
     pub fn has_reason(&self, id: SubscriptionId, dot: Dot) -> bool {
-        let live = self.readers.get(&id).and_then(|reader| reader.attempts.get(&dot));
-        live.is_some_and(|live| live.has_reason)
+        let entry = self.readers.get(&id).and_then(|reader| reader.attempts.get(&dot));
+        entry.is_some_and(|entry| entry.has_reason)
     }
 
     /// The name of the user to whom a message is leased.
     #[must_use]
-    pub fn holder(&self, id: SubscriptionId, dot: Dot) -> Option<&str> {
+    pub fn lease_holder(&self, id: SubscriptionId, dot: Dot) -> Option<&str> {
         let reader = self.readers.get(&id)?;
         let grant = reader.attempts.get(&dot)?.grant?;
         reader.grants.get(&grant).map(|grant| &*grant.holder)
@@ -419,33 +425,38 @@ impl Stream {
 
     /// A message's times and group.
     #[must_use]
-    pub fn mark(&self, dot: Dot) -> Option<&Mark> {
-        self.marks.get(&dot)
+    pub fn delivery_meta(&self, dot: Dot) -> Option<&DeliveryMeta> {
+        self.delivery_meta.get(&dot)
     }
 
     /// From when on a reader's message is due, on the service clock, in ms.
     #[must_use]
     pub fn due_ms(&self, id: SubscriptionId, dot: Dot) -> u64 {
-        self.readers.get(&id).map_or(0, |reader| reader.due_ms(dot, self.marks.get(&dot)))
+        self.readers.get(&id).map_or(0, |reader| reader.due_ms(dot, self.delivery_meta.get(&dot)))
     }
 
     /// The state of a reader's message now.
     #[must_use]
-    pub fn standing(&self, id: SubscriptionId, place: Place, now_ms: u64) -> Standing {
-        let mark = self.marks.get(&place.1);
+    pub fn message_state(
+        &self,
+        id: SubscriptionId,
+        position: Position,
+        now_ms: u64,
+    ) -> MessageState {
+        let meta = self.delivery_meta.get(&position.1);
         self.readers
             .get(&id)
-            .map_or(Standing::Settled, |reader| reader.standing(place, mark, now_ms))
+            .map_or(MessageState::Settled, |reader| reader.message_state(position, meta, now_ms))
     }
 
     /// Closes the stream. A seal holds for record versions up to its own: one with an older version than
     /// the present seal has no effect, and of two with the same version the wider one stays [F5].
     pub fn close(&mut self, seal: Seal) -> Vec<Change> {
-        let stays = self.seal.as_ref().is_some_and(|old| {
+        let is_superseded = self.seal.as_ref().is_some_and(|old| {
             old.record_version > seal.record_version
-                || (old.record_version == seal.record_version && old.closes >= seal.closes)
+                || (old.record_version == seal.record_version && old.scope >= seal.scope)
         });
-        if stays {
+        if is_superseded {
             return Vec::new();
         }
         self.seal = Some(seal);
@@ -453,14 +464,14 @@ impl Stream {
     }
 
     /// Whether an operation that acts on this record version may do what `closes` would close.
-    fn open_for(&self, closes: Closes, record_version: u64) -> Result<(), ReplicaRefusal> {
+    fn check_seal(&self, closes: SealScope, record_version: u64) -> Result<(), ReplicaError> {
         match &self.seal {
             Some(seal)
-                if rule_on(Rule::SealedTakesNoSends)
-                    && seal.closes >= closes
+                if rule_on(Rule::SealedQueuesRejectSends)
+                    && seal.scope >= closes
                     && record_version <= seal.record_version =>
             {
-                Err(ReplicaRefusal::Sealed)
+                Err(ReplicaError::Sealed)
             }
             _ => Ok(()),
         }
@@ -468,7 +479,7 @@ impl Stream {
 }
 
 /// A row is written once per decision, however many reasons there are.
-fn push_once(changes: &mut Vec<Change>, change: Change) {
+fn push_unique(changes: &mut Vec<Change>, change: Change) {
     if !changes.contains(&change) {
         changes.push(change);
     }

@@ -3,24 +3,24 @@
 //! replicas: each that has no lease of the request first durably refuses its ballot, and then reports that.
 //! When so many refuse it that no majority can have it, the grant is dropped [F10].
 
-use super::reader::{Live, OpenGrant, Reader};
-use super::settle::Settling;
-use super::{Place, Stream};
+use super::reader::{AttemptEntry, GrantEntry, Reader};
+use super::settle::SettleContext;
+use super::{Position, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
-use crate::lease::{Attempt, Hold};
-use crate::op::{Change, ReplicaRefusal, SettleAction, SettleItem};
+use crate::lease::{Attempt, LeaseState};
+use crate::op::{Change, ReplicaError, SettleAction, SettleItem};
 use std::collections::BTreeSet;
 use std::ops::Bound;
-use tertulia_base::ids::{Boot, NodeId, RequesterId, SubscriptionId};
-use tertulia_base::limits::{OPERATION_TIME, WITHDRAWN_MAX};
+use tertulia_base::ids::{Incarnation, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::limits::{OPERATION_TIMEOUT, WITHDRAWN_REQUESTS_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 
 /// How long a withdrawn request is remembered: longer than any part of it can be under way [R54].
-const REMEMBERED_MS: u64 = 2 * OPERATION_TIME.as_secs() * 1_000;
+const WITHDRAWN_TTL_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
 
 /// No dot is before it.
-const FIRST: Dot = Dot::Minted { node: NodeId(0), boot: Boot(0), seq: 0 };
+const MIN_DOT: Dot = Dot::Sequenced { node: NodeId(0), incarnation: Incarnation(0), seq: 0 };
 
 impl Stream {
     /// Grants from before a time that were not checked yet.
@@ -31,49 +31,54 @@ impl Stream {
         now_ms: u64,
         max: usize,
     ) -> Vec<(SubscriptionId, RequesterId, u64)> {
-        let of_reader = |(id, reader): (&SubscriptionId, &Reader)| {
-            let is_old = |grant: &OpenGrant| {
+        let reader_grants = |(id, reader): (&SubscriptionId, &Reader)| {
+            let is_old = |grant: &GrantEntry| {
                 grant.unchecked_since_ms.is_some_and(|since| since <= before_ms)
             };
             let mut old: Vec<_> = reader.grants.iter().filter(|(_, grant)| is_old(grant)).collect();
             if !old.is_empty() {
                 // One walk over the attempts for all grants.
-                let holders = reader.holders(now_ms);
+                let holders = reader.lease_holders(now_ms);
                 old.retain(|(requester, _)| holders.contains(requester));
             }
             let ballot =
-                |(requester, grant): (&RequesterId, &OpenGrant)| (*id, *requester, grant.counter);
+                |(requester, grant): (&RequesterId, &GrantEntry)| (*id, *requester, grant.counter);
             old.into_iter().map(ballot).collect::<Vec<_>>()
         };
-        self.readers.iter().flat_map(of_reader).take(max).collect()
+        self.readers.iter().flat_map(reader_grants).take(max).collect()
     }
 
     /// Refuses a ballot for ever, unless a lease of that request runs here. Returns whether it is refused.
-    pub fn disown(
+    pub fn reject_ballot(
         &mut self,
         id: SubscriptionId,
         (requester, counter): (RequesterId, u64),
         now_ms: u64,
     ) -> (bool, Vec<Change>) {
         let Some(reader) = self.readers.get_mut(&id) else { return (false, Vec::new()) };
-        if reader.holds(requester, now_ms) {
+        if reader.has_lease(requester, now_ms) {
             return (false, Vec::new());
         }
         if reader.floor >= counter {
             return (true, Vec::new());
         }
-        if rule_on(Rule::DisownedBallotsAreRefused) {
+        if rule_on(Rule::RejectAbandonedBallots) {
             reader.floor = counter;
         }
         (true, vec![Change::PutReader(id)])
     }
 
-    /// Notes that a grant was checked. `again_ms`: it counts as unchecked since then, as some replica did
+    /// Notes that a grant was checked. `unchecked_since_ms`: it counts as unchecked since then, as some replica did
     /// not answer.
-    pub fn checked(&mut self, id: SubscriptionId, requester: RequesterId, again_ms: Option<u64>) {
+    pub fn mark_grant_checked(
+        &mut self,
+        id: SubscriptionId,
+        requester: RequesterId,
+        unchecked_since_ms: Option<u64>,
+    ) {
         let reader = self.readers.get_mut(&id);
         if let Some(grant) = reader.and_then(|reader| reader.grants.get_mut(&requester)) {
-            grant.unchecked_since_ms = again_ms;
+            grant.unchecked_since_ms = unchecked_since_ms;
         }
     }
 
@@ -85,50 +90,55 @@ impl Stream {
         (requester, counter): (RequesterId, u64),
         now_ms: u64,
     ) -> Vec<Change> {
-        self.undo_grants(id, now_ms, |live| {
-            let attempt = &live.attempt;
-            attempt.requester == requester && attempt.counter <= counter && !live.has_row
+        self.undo_grants(id, now_ms, |entry| {
+            let attempt = &entry.attempt;
+            attempt.requester == requester && attempt.counter <= counter && !entry.has_row
         })
     }
 
     /// Up to `max` messages under leases that end after a given time. Each call returns the next ones, and
     /// begins anew after the last.
-    pub fn long_leases(&mut self, id: SubscriptionId, beyond_ms: u64, max: usize) -> DotSet {
+    pub fn next_long_leases(&mut self, id: SubscriptionId, beyond_ms: u64, max: usize) -> DotSet {
         let Some(reader) = self.readers.get_mut(&id) else { return DotSet::new() };
-        let last = reader.asked.filter(|last| last.0 > beyond_ms);
-        let from = last.map_or(Bound::Included((beyond_ms, FIRST)), Bound::Excluded);
+        let last = reader.lease_check_cursor.filter(|last| last.0 > beyond_ms);
+        let from = last.map_or(Bound::Included((beyond_ms, MIN_DOT)), Bound::Excluded);
         let next = reader.leases.range((from, Bound::Unbounded)).take(max);
         let next: Vec<(u64, Dot)> = next.copied().collect();
-        reader.asked = next.last().filter(|_| next.len() == max).copied();
+        reader.lease_check_cursor = next.last().filter(|_| next.len() == max).copied();
         next.into_iter().map(|(_, dot)| dot).collect()
     }
 
     /// Ends leases that were released at another replica, or by which their messages died there. Their
     /// holders have given them up, whether or not a majority knows it [R29].
-    pub fn merge_ends(&mut self, id: SubscriptionId, told: &[Attempt], now_ms: u64) -> Vec<Change> {
+    pub fn merge_releases(
+        &mut self,
+        id: SubscriptionId,
+        remote: &[Attempt],
+        now_ms: u64,
+    ) -> Vec<Change> {
         let mut changes = Vec::new();
-        for told in told {
-            let place = self.own_place(told.place);
-            let is_its = |own: &&Attempt| {
-                (own.requester, own.counter) == (told.requester, told.counter)
-                    && own.is_held(now_ms)
+        for remote in remote {
+            let position = self.local_position(remote.position);
+            let is_same_lease = |local: &&Attempt| {
+                (local.requester, local.counter) == (remote.requester, remote.counter)
+                    && local.is_leased(now_ms)
             };
-            if self.attempt(id, place.1).filter(is_its).is_none() {
+            if self.attempt(id, position.1).filter(is_same_lease).is_none() {
                 continue;
             }
             // Other replicas may have it paused: their votes on the next lease say for how long [F11].
-            let hold = match told.hold {
-                Hold::Leased { .. } => continue,
-                Hold::Released { .. } => Hold::Released { ready_ms: now_ms },
-                Hold::Dead => Hold::Dead,
+            let hold = match remote.state {
+                LeaseState::Leased { .. } => continue,
+                LeaseState::Released { .. } => LeaseState::Released { ready_ms: now_ms },
+                LeaseState::Dead => LeaseState::Dead,
             };
-            let Attempt { requester, counter, receive_count, failure_count, .. } = *told;
+            let Attempt { requester, counter, receive_count, failure_count, .. } = *remote;
             let action = SettleAction::Withdraw;
             let item =
-                SettleItem { place, requester, counter, receive_count, failure_count, action };
+                SettleItem { position, requester, counter, receive_count, failure_count, action };
             let counts = (receive_count, failure_count);
-            let mut settling = Settling::of_repair(id, now_ms, &mut changes);
-            self.overwrite(&item, hold, counts, told.death, &mut settling);
+            let mut ctx = SettleContext::for_repair(id, now_ms, &mut changes);
+            self.update_attempt(&item, hold, counts, remote.dead_letter, &mut ctx);
         }
         changes
     }
@@ -137,15 +147,15 @@ impl Stream {
         &mut self,
         id: SubscriptionId,
         now_ms: u64,
-        is_undone: impl Fn(&Live) -> bool,
+        should_undo: impl Fn(&AttemptEntry) -> bool,
     ) -> Vec<Change> {
         let mut changes = Vec::new();
         let Some(reader) = self.readers.get(&id) else { return changes };
-        let held = reader.attempts.values().filter(|live| live.attempt.is_held(now_ms));
-        let undone: Vec<Place> =
-            held.filter(|live| is_undone(live)).map(|live| live.attempt.place).collect();
-        for place in undone {
-            self.undo_grant(id, place, now_ms, &mut changes);
+        let leased = reader.attempts.values().filter(|entry| entry.attempt.is_leased(now_ms));
+        let undone: Vec<Position> =
+            leased.filter(|entry| should_undo(entry)).map(|entry| entry.attempt.position).collect();
+        for position in undone {
+            self.undo_grant(id, position, now_ms, &mut changes);
         }
         changes
     }
@@ -154,20 +164,20 @@ impl Stream {
     /// nothing more [R25].
     ///
     /// # Errors
-    /// [`ReplicaRefusal::Overloaded`] when too many are remembered.
+    /// [`ReplicaError::Overloaded`] when too many are remembered.
     pub fn withdraw_request(
         &mut self,
         id: SubscriptionId,
         requester: RequesterId,
         now_ms: u64,
-    ) -> Result<Vec<Change>, ReplicaRefusal> {
+    ) -> Result<Vec<Change>, ReplicaError> {
         let Some(reader) = self.readers.get_mut(&id) else { return Ok(Vec::new()) };
         reader.withdrawn.retain(|_, until_ms| *until_ms > now_ms);
-        if reader.withdrawn.len() >= WITHDRAWN_MAX {
-            return Err(ReplicaRefusal::Overloaded);
+        if reader.withdrawn.len() >= WITHDRAWN_REQUESTS_MAX {
+            return Err(ReplicaError::Overloaded);
         }
-        reader.withdrawn.insert(requester, now_ms.saturating_add(REMEMBERED_MS));
-        Ok(self.undo_grants(id, now_ms, |live| live.attempt.requester == requester))
+        reader.withdrawn.insert(requester, now_ms.saturating_add(WITHDRAWN_TTL_MS));
+        Ok(self.undo_grants(id, now_ms, |entry| entry.attempt.requester == requester))
     }
 
     pub(super) fn is_withdrawn(&self, id: SubscriptionId, requester: RequesterId) -> bool {
@@ -180,40 +190,40 @@ impl Stream {
     pub(super) fn undo_grant(
         &mut self,
         id: SubscriptionId,
-        place: Place,
+        position: Position,
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
         let Some(reader) = self.readers.get_mut(&id) else { return };
-        reader.unseat(place);
-        let Some(live) = reader.attempts.get_mut(&place.1) else { return };
-        let undone = live.attempt;
-        live.attempt = stands_again(undone, live.displaced.take(), now_ms);
-        live.attempt.failure_count += u32::from(!rule_on(Rule::OnlyWonLeasesCount));
-        (live.has_row, live.is_extended) = (true, false);
-        changes.push(Change::PutAttempt(id, place.1, live.attempt));
-        let grant = live.grant.take();
+        reader.unindex(position);
+        let Some(entry) = reader.attempts.get_mut(&position.1) else { return };
+        let undone = entry.attempt;
+        entry.attempt = restore_attempt(undone, entry.displaced.take(), now_ms);
+        entry.attempt.failure_count += u32::from(!rule_on(Rule::OnlyQuorumLeasesCount));
+        (entry.has_row, entry.is_extended) = (true, false);
+        changes.push(Change::PutAttempt(id, position.1, entry.attempt));
+        let grant = entry.grant.take();
         reader.leave_grant(grant, changes);
-        reader.refuse_up_to(undone.counter, changes);
-        self.reseat(id, place, now_ms);
+        reader.raise_floor(undone.counter, changes);
+        self.reindex(id, position, now_ms);
     }
 }
 
 /// The attempt that is left of a message when its last grant is undone. It keeps failures that were counted
 /// meanwhile.
-fn stands_again(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64) -> Attempt {
+fn restore_attempt(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64) -> Attempt {
     match displaced {
-        Some(before) => {
+        Some(previous) => {
             // A lapse was counted when the undone grant began; from now on `Attempt::failures` adds it
             // again [F19].
-            let lapse = u32::from(before.is_lapsed(now_ms));
-            Attempt { failure_count: undone.failure_count.saturating_sub(lapse), ..*before }
+            let lapse = u32::from(previous.is_lease_expired(now_ms));
+            Attempt { failure_count: undone.failure_count.saturating_sub(lapse), ..*previous }
         }
         None => Attempt {
             counter: 0,
             requester: RequesterId([0; 16]),
             receive_count: 0,
-            hold: Hold::Released { ready_ms: 0 },
+            state: LeaseState::Released { ready_ms: 0 },
             is_move: false,
             ..undone
         },
@@ -221,14 +231,14 @@ fn stands_again(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64) -
 }
 
 impl Reader {
-    fn holders(&self, now_ms: u64) -> BTreeSet<RequesterId> {
-        let held = self.attempts.values().filter(|live| live.attempt.is_held(now_ms));
-        held.map(|live| live.attempt.requester).collect()
+    fn lease_holders(&self, now_ms: u64) -> BTreeSet<RequesterId> {
+        let leased = self.attempts.values().filter(|entry| entry.attempt.is_leased(now_ms));
+        leased.map(|entry| entry.attempt.requester).collect()
     }
 
-    fn holds(&self, requester: RequesterId, now_ms: u64) -> bool {
-        let of_request =
-            |attempt: &Attempt| attempt.requester == requester && attempt.is_held(now_ms);
-        self.attempts.values().any(|live| of_request(&live.attempt))
+    fn has_lease(&self, requester: RequesterId, now_ms: u64) -> bool {
+        let is_match =
+            |attempt: &Attempt| attempt.requester == requester && attempt.is_leased(now_ms);
+        self.attempts.values().any(|entry| is_match(&entry.attempt))
     }
 }

@@ -1,13 +1,13 @@
 //! A reader: the messages that it is not done with, and the state of each.
 
-use super::outlived::{Moved, Outlived};
-use super::waits::Waits;
+use super::delay_queue::DelayQueue;
+use super::tombstones::{MoveTombstones, SettledLeases};
 use super::window::Window;
-use super::{Counts, Place, push_once};
+use super::{Counts, Position, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
-use crate::lease::{Attempt, GrantRow, Hold, Rules};
-use crate::message::envelope::{GroupHash, Kept};
+use crate::lease::{Attempt, GrantRow, LeaseState, Rules};
+use crate::message::envelope::{GroupHash, StoredMessage};
 use crate::op::Change;
 use crate::time::{ClockOffset, Moment};
 use serde::{Deserialize, Serialize};
@@ -19,11 +19,11 @@ use tertulia_base::rules::{Rule, rule_on};
 
 /// A message's times and group, for those that have some.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mark {
+pub struct DeliveryMeta {
     /// Its stamp: with the dot, its place.
     pub hlc: Hlc,
     /// When it entered the stream [F11].
-    pub entered: Moment,
+    pub enqueued_at: Moment,
     /// It is due this long after that, in ms.
     pub delay_ms: u64,
     /// It expires this long after that, in ms; 0: by retention only.
@@ -32,15 +32,15 @@ pub struct Mark {
     pub group: Option<GroupHash>,
 }
 
-impl Mark {
+impl DeliveryMeta {
     /// The mark of a stored message; `None`: it has no delay, TTL or group.
     #[must_use]
-    pub fn of(kept: &Kept) -> Option<Self> {
-        let header = &kept.envelope.header;
+    pub fn from_message(message: &StoredMessage) -> Option<Self> {
+        let header = &message.envelope.header;
         let is_plain = header.delay_ms == 0 && header.ttl_ms == 0 && header.group.is_none();
         (!is_plain).then(|| Self {
             hlc: header.hlc,
-            entered: kept.entered(),
+            enqueued_at: message.entered_at(),
             delay_ms: header.delay_ms,
             ttl_ms: header.ttl_ms,
             group: header.group,
@@ -48,14 +48,14 @@ impl Mark {
     }
 
     /// When its TTL ends, on the service clock, in ms.
-    pub(super) fn ends_ms(&self, offset: ClockOffset) -> Option<u64> {
-        (self.ttl_ms > 0).then(|| self.entered.deadline_ms(self.ttl_ms, offset))
+    pub(super) fn expires_at_ms(&self, offset: ClockOffset) -> Option<u64> {
+        (self.ttl_ms > 0).then(|| self.enqueued_at.deadline_ms(self.ttl_ms, offset))
     }
 }
 
 /// The state of a message for a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum MessageState {
     /// The reader is done with it, or never got it.
     Settled,
     /// Under a running lease.
@@ -76,7 +76,7 @@ pub enum Standing {
 
 /// What a replica remembers of one leased, unsettled message.
 #[derive(Debug)]
-pub(super) struct Live {
+pub(super) struct AttemptEntry {
     pub(super) attempt: Attempt,
     /// It has a row of its own, which overrides the grant's row.
     pub(super) has_row: bool,
@@ -92,9 +92,9 @@ pub(super) struct Live {
 
 /// A grant row on disk and how many messages still need it.
 #[derive(Clone, Debug)]
-pub(super) struct OpenGrant {
+pub(super) struct GrantEntry {
     pub(super) counter: u64,
-    pub(super) open: usize,
+    pub(super) message_count: usize,
     pub(super) holder: Arc<str>,
     /// Since when it is to be checked whether other replicas have the grant, too, on the service clock in
     /// ms; `None`: they do [F10].
@@ -102,52 +102,52 @@ pub(super) struct OpenGrant {
 }
 
 /// A reader's state. Every open message whose place the window has come to is in exactly one of
-/// `leases`, `waits`, `dead`, `failed`, `expired`, `window` or picked, or behind the head of its
+/// `leases`, `delays`, `dead`, `failed`, `expired`, `window` or picked, or behind the head of its
 /// group.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) id: SubscriptionId,
     pub(super) rules: Rules,
-    /// The offset with which `waits` and `ends` were computed.
+    /// The offset with which `delays` and `ends` were computed.
     pub(super) offset: ClockOffset,
     /// What it is not done with. For a queue these are the messages that are here [F29].
-    pub(super) open: DotSet,
+    pub(super) pending: DotSet,
     /// How many these are: to count the set itself takes a walk over its intervals.
-    pub(super) open_count: u64,
+    pub(super) pending_count: u64,
     pub(super) bytes: u64,
     /// Messages that were stored for it, for rates. In memory only; see [`super::Stream::arrivals`].
     pub(super) arrivals: u64,
     pub(super) floor: u64,
     /// The highest counter ever granted or refused here.
-    pub(super) top: u64,
-    pub(super) attempts: BTreeMap<Dot, Live>,
-    pub(super) grants: BTreeMap<RequesterId, OpenGrant>,
-    pub(super) outlived: Outlived,
-    pub(super) moved: Moved,
+    pub(super) max_counter: u64,
+    pub(super) attempts: BTreeMap<Dot, AttemptEntry>,
+    pub(super) grants: BTreeMap<RequesterId, GrantEntry>,
+    pub(super) settled_leases: SettledLeases,
+    pub(super) moves: MoveTombstones,
     /// Running leases by their end on the service clock.
     pub(super) leases: BTreeSet<(u64, Dot)>,
     /// The last lease of which other replicas were asked whether it is over.
-    pub(super) asked: Option<(u64, Dot)>,
-    pub(super) waits: Waits,
+    pub(super) lease_check_cursor: Option<(u64, Dot)>,
+    pub(super) delays: DelayQueue,
     /// Ends of messages with a time to live.
-    pub(super) ends: BTreeSet<(u64, Dot)>,
-    pub(super) dead: BTreeSet<Place>,
+    pub(super) expiries: BTreeSet<(u64, Dot)>,
+    pub(super) dead: BTreeSet<Position>,
     /// Dead messages that a request has picked: no other one gets them until they are granted or put back.
-    pub(super) picked_dead: BTreeSet<Place>,
+    pub(super) picked_dead: BTreeSet<Position>,
     /// Failed too often: never handed out, left to the broker to bury.
-    pub(super) failed: BTreeSet<Place>,
+    pub(super) failed: BTreeSet<Position>,
     /// Their time is over: never handed out, left to the broker to drop.
-    pub(super) expired: BTreeSet<Place>,
+    pub(super) expired: BTreeSet<Position>,
     /// The places of each group's messages, without the dead ones, for a reader that keeps groups in order.
-    pub(super) groups: BTreeMap<GroupHash, BTreeSet<Place>>,
+    pub(super) groups: BTreeMap<GroupHash, BTreeSet<Position>>,
     /// The message of each group that was leased last, unless it is dead: while its lease runs, no other
     /// one of the group is handed out, not even an older one that was redriven [F25].
-    pub(super) out: BTreeMap<GroupHash, Dot>,
+    pub(super) group_locks: BTreeMap<GroupHash, Dot>,
     pub(super) window: Window,
     /// Ready messages that are not handed out until then, on the service clock in ms: requests for them
     /// fail until the replicas agree on their content, or while other replicas have them under lease. In
     /// memory only.
-    pub(super) aside: BTreeMap<Dot, (u64, Place)>,
+    pub(super) deferred: BTreeMap<Dot, (u64, Position)>,
     /// Messages that a purge has settled, and whose rows are still being removed.
     pub(super) purged: DotSet,
     /// Requests that are granted nothing more, until then on the service clock in ms: all that is still
@@ -162,28 +162,28 @@ impl Reader {
             id,
             rules,
             offset,
-            moved: Moved::default(),
-            open: DotSet::new(),
-            open_count: 0,
+            moves: MoveTombstones::default(),
+            pending: DotSet::new(),
+            pending_count: 0,
             bytes: 0,
             arrivals: 0,
             floor: 0,
-            top: 0,
+            max_counter: 0,
             attempts: BTreeMap::new(),
             grants: BTreeMap::new(),
-            outlived: Outlived::default(),
+            settled_leases: SettledLeases::default(),
             leases: BTreeSet::new(),
-            asked: None,
-            waits: Waits::default(),
-            ends: BTreeSet::new(),
+            lease_check_cursor: None,
+            delays: DelayQueue::default(),
+            expiries: BTreeSet::new(),
             dead: BTreeSet::new(),
             picked_dead: BTreeSet::new(),
             failed: BTreeSet::new(),
             expired: BTreeSet::new(),
             groups: BTreeMap::new(),
-            out: BTreeMap::new(),
+            group_locks: BTreeMap::new(),
             window: Window::default(),
-            aside: BTreeMap::new(),
+            deferred: BTreeMap::new(),
             purged: DotSet::new(),
 
             withdrawn: BTreeMap::new(),
@@ -191,171 +191,202 @@ impl Reader {
     }
 
     /// Opens a message for the reader; returns whether it was not open before.
-    pub(super) fn open(&mut self, dot: Dot, bytes: u64) -> bool {
-        let is_new = self.open.insert(dot);
+    pub(super) fn add_pending(&mut self, dot: Dot, bytes: u64) -> bool {
+        let is_new = self.pending.insert(dot);
         if is_new {
-            self.open_count += 1;
+            self.pending_count += 1;
             self.bytes += bytes;
         }
         is_new
     }
 
     /// Closes a message for the reader; returns whether it was open.
-    pub(super) fn close(&mut self, dot: Dot, bytes: u64) -> bool {
-        let was = self.open.remove(dot);
-        if was {
-            self.open_count -= 1;
+    pub(super) fn remove_pending(&mut self, dot: Dot, bytes: u64) -> bool {
+        let was_pending = self.pending.remove(dot);
+        if was_pending {
+            self.pending_count -= 1;
             self.bytes -= bytes;
         }
-        was
+        was_pending
     }
 
     pub(super) fn counts(&self) -> Counts {
-        let (leased, delayed) = (self.leases.len() as u64, self.waits.len() as u64);
+        let (leased, delayed) = (self.leases.len() as u64, self.delays.len() as u64);
         let (dead, failed) = (self.dead.len() as u64, self.failed.len() as u64);
-        let elsewhere = leased + delayed + dead + failed + self.expired.len() as u64;
-        let ready = self.open_count.saturating_sub(elsewhere);
+        let not_ready = leased + delayed + dead + failed + self.expired.len() as u64;
+        let ready = self.pending_count.saturating_sub(not_ready);
         Counts { ready, leased, delayed, dead, failed, bytes: self.bytes }
     }
 
     pub(super) fn next_wake_ms(&self) -> Option<u64> {
-        let lease = self.leases.first().map(|(at, _)| *at);
-        let end = self.ends.first().map(|(at, _)| *at);
-        [lease, end, self.waits.first_ms()].into_iter().flatten().min()
+        let lease_expiry = self.leases.first().map(|(at, _)| *at);
+        let ttl_expiry = self.expiries.first().map(|(at, _)| *at);
+        [lease_expiry, ttl_expiry, self.delays.next_due_ms()].into_iter().flatten().min()
     }
 
     /// The state of a message at this time, whether or not [`super::Stream::wake`] has run since it
     /// changed.
-    pub(super) fn standing(&self, place: Place, mark: Option<&Mark>, now_ms: u64) -> Standing {
-        let dot = place.1;
-        if !self.open.contains(dot) {
-            return Standing::Settled;
+    pub(super) fn message_state(
+        &self,
+        position: Position,
+        meta: Option<&DeliveryMeta>,
+        now_ms: u64,
+    ) -> MessageState {
+        let dot = position.1;
+        if !self.pending.contains(dot) {
+            return MessageState::Settled;
         }
-        let attempt = self.attempts.get(&dot).map(|live| &live.attempt);
-        if attempt.is_some_and(|it| it.is_held(now_ms)) {
-            return Standing::Leased;
+        let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
+        if attempt.is_some_and(|it| it.is_leased(now_ms)) {
+            return MessageState::Leased;
         }
-        let ends_ms = mark.and_then(|mark| mark.ends_ms(self.offset));
-        if ends_ms.is_some_and(|ends_ms| ends_ms <= now_ms)
-            && !attempt.is_some_and(Attempt::has_died)
+        let expires_at_ms = meta.and_then(|meta| meta.expires_at_ms(self.offset));
+        if expires_at_ms.is_some_and(|expires_at_ms| expires_at_ms <= now_ms)
+            && !attempt.is_some_and(Attempt::was_dead_lettered)
         {
-            return Standing::Expired;
+            return MessageState::Expired;
         }
         if attempt.is_some_and(|it| it.is_dead(now_ms)) {
-            return Standing::Dead;
+            return MessageState::Dead;
         }
-        if attempt.is_some_and(|it| self.rules.is_too_many(it.failures(now_ms))) {
-            return Standing::Failed;
+        if attempt.is_some_and(|it| self.rules.is_exhausted(it.failures(now_ms))) {
+            return MessageState::Failed;
         }
-        if self.due_ms(dot, mark) > now_ms {
-            return Standing::Delayed;
+        if self.due_ms(dot, meta) > now_ms {
+            return MessageState::Delayed;
         }
-        if self.is_blocked(place, mark, now_ms) { Standing::Blocked } else { Standing::Ready }
+        if self.is_blocked(position, meta, now_ms) {
+            MessageState::Blocked
+        } else {
+            MessageState::Ready
+        }
     }
 
     /// From when on a message is due, on the service clock; 0: from the beginning.
-    pub(super) fn due_ms(&self, dot: Dot, mark: Option<&Mark>) -> u64 {
-        let attempt = self.attempts.get(&dot).map(|live| &live.attempt);
-        let delay = match attempt.and_then(|it| Some((it, it.changed()?, it.schedule?))) {
-            Some((attempt, ..)) if attempt.has_died() => None,
+    pub(super) fn due_ms(&self, dot: Dot, meta: Option<&DeliveryMeta>) -> u64 {
+        let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
+        let delay = match attempt.and_then(|it| Some((it, it.last_change()?, it.schedule?))) {
+            Some((attempt, ..)) if attempt.was_dead_lettered() => None,
             Some((_, rescheduled, schedule)) => Some((rescheduled, schedule.delay_ms)),
-            None => mark.map(|mark| (mark.entered, mark.delay_ms)),
+            None => meta.map(|meta| (meta.enqueued_at, meta.delay_ms)),
         };
         let delay = delay.filter(|(_, delay_ms)| *delay_ms > 0);
-        let delayed = delay.map_or(0, |(from, delay_ms)| from.deadline_ms(delay_ms, self.offset));
-        delayed.max(attempt.map_or(0, |it| it.due_ms(&self.rules)))
+        let delayed_until_ms =
+            delay.map_or(0, |(start, delay_ms)| start.deadline_ms(delay_ms, self.offset));
+        delayed_until_ms.max(attempt.map_or(0, |it| it.due_ms(&self.rules)))
     }
 
     /// Starts the timer of a message's TTL, if it has one.
-    pub(super) fn watch_ttl(&mut self, dot: Dot, mark: &Mark) {
-        self.ends.extend(mark.ends_ms(self.offset).map(|ends_ms| (ends_ms, dot)));
+    pub(super) fn start_ttl_timer(&mut self, dot: Dot, meta: &DeliveryMeta) {
+        self.expiries
+            .extend(meta.expires_at_ms(self.offset).map(|expires_at_ms| (expires_at_ms, dot)));
     }
 
     /// Whether an older message of its group goes first, or another one of it is under lease.
-    pub(super) fn is_blocked(&self, place: Place, mark: Option<&Mark>, now_ms: u64) -> bool {
-        let is_grouped = self.rules.is_grouped && rule_on(Rule::OldestOfGroupFirst);
-        let Some(group) = mark.and_then(|mark| mark.group).filter(|_| is_grouped) else {
+    pub(super) fn is_blocked(
+        &self,
+        position: Position,
+        meta: Option<&DeliveryMeta>,
+        now_ms: u64,
+    ) -> bool {
+        let is_grouped = self.rules.is_grouped && rule_on(Rule::OldestInGroupFirst);
+        let Some(group) = meta.and_then(|meta| meta.group).filter(|_| is_grouped) else {
             return false;
         };
         let head = self.groups.get(&group).and_then(BTreeSet::first);
-        let out = self.out.get(&group).filter(|out| **out != place.1);
-        let held = |out: &Dot| self.attempts.get(out).is_some_and(|it| it.attempt.is_held(now_ms));
-        head.is_some_and(|head| *head < place) || out.is_some_and(held)
+        let lock_holder =
+            self.group_locks.get(&group).filter(|lock_holder| **lock_holder != position.1);
+        let is_leased = |lock_holder: &Dot| {
+            self.attempts.get(lock_holder).is_some_and(|it| it.attempt.is_leased(now_ms))
+        };
+        head.is_some_and(|head| *head < position) || lock_holder.is_some_and(is_leased)
     }
 
     /// Notes that a message is leased and blocks its group. Dead messages have no group. A lease by which
     /// the broker drops a message does not take the place of another one that runs.
-    pub(super) fn goes_out(&mut self, attempt: &Attempt, mark: Option<&Mark>, now_ms: u64) {
-        let group = mark.and_then(|mark| mark.group).filter(|_| self.rules.is_grouped);
-        if let (Some(group), Hold::Leased { .. }, None) = (group, attempt.hold, attempt.death) {
-            let out = self.out.get(&group).and_then(|out| self.attempts.get(out));
-            if out.is_some_and(|it| it.attempt.is_held(now_ms)) {
+    pub(super) fn lock_group(
+        &mut self,
+        attempt: &Attempt,
+        meta: Option<&DeliveryMeta>,
+        now_ms: u64,
+    ) {
+        let group = meta.and_then(|meta| meta.group).filter(|_| self.rules.is_grouped);
+        if let (Some(group), LeaseState::Leased { .. }, None) =
+            (group, attempt.state, attempt.dead_letter)
+        {
+            let lock_holder =
+                self.group_locks.get(&group).and_then(|lock_holder| self.attempts.get(lock_holder));
+            if lock_holder.is_some_and(|it| it.attempt.is_leased(now_ms)) {
                 return;
             }
-            self.out.insert(group, attempt.place.1);
+            self.group_locks.insert(group, attempt.position.1);
         }
     }
 
     /// Notes that a message is not under lease any more. Returns the head of its group if it waited for
     /// this: the caller seats it.
-    pub(super) fn comes_back(&mut self, place: Place, mark: Option<&Mark>) -> Option<Place> {
-        let group = mark?.group?;
-        if self.out.get(&group) != Some(&place.1) {
+    pub(super) fn unlock_group(
+        &mut self,
+        position: Position,
+        meta: Option<&DeliveryMeta>,
+    ) -> Option<Position> {
+        let group = meta?.group?;
+        if self.group_locks.get(&group) != Some(&position.1) {
             return None;
         }
-        self.out.remove(&group);
+        self.group_locks.remove(&group);
         let head = self.groups.get(&group)?.first().copied();
-        head.filter(|head| *head != place)
+        head.filter(|head| *head != position)
     }
 
     /// Puts a message into the collection for its state; returns whether that is the window.
-    pub(super) fn seat(
+    pub(super) fn index(
         &mut self,
-        place: Place,
-        payload: Option<Kept>,
-        mark: Option<&Mark>,
+        position: Position,
+        payload: Option<StoredMessage>,
+        meta: Option<&DeliveryMeta>,
         now_ms: u64,
     ) -> bool {
-        let dot = place.1;
-        match self.standing(place, mark, now_ms) {
-            Standing::Settled | Standing::Blocked => false,
-            Standing::Leased => {
-                if let Some(Hold::Leased { until_ms }) =
-                    self.attempts.get(&dot).map(|live| live.attempt.hold)
+        let dot = position.1;
+        match self.message_state(position, meta, now_ms) {
+            MessageState::Settled | MessageState::Blocked => false,
+            MessageState::Leased => {
+                if let Some(LeaseState::Leased { until_ms }) =
+                    self.attempts.get(&dot).map(|entry| entry.attempt.state)
                 {
                     self.leases.insert((until_ms, dot));
                 }
                 false
             }
-            Standing::Delayed => {
-                let due_ms = self.due_ms(dot, mark);
-                self.waits.set(dot, due_ms);
+            MessageState::Delayed => {
+                let due_ms = self.due_ms(dot, meta);
+                self.delays.set(dot, due_ms);
                 false
             }
-            Standing::Dead => {
-                self.dead.insert(place);
+            MessageState::Dead => {
+                self.dead.insert(position);
                 false
             }
-            Standing::Failed => {
-                self.failed.insert(place);
+            MessageState::Failed => {
+                self.failed.insert(position);
                 false
             }
-            Standing::Expired => {
-                self.expired.insert(place);
+            MessageState::Expired => {
+                self.expired.insert(position);
                 false
             }
-            Standing::Ready => {
-                if let Some((until_ms, _)) = self.aside.get(&dot).filter(|it| it.0 > now_ms) {
-                    self.waits.set(dot, *until_ms);
+            MessageState::Ready => {
+                if let Some((until_ms, _)) = self.deferred.get(&dot).filter(|it| it.0 > now_ms) {
+                    self.delays.set(dot, *until_ms);
                     return false;
                 }
                 // In a group a message keeps its place: the others of the group wait for it.
-                let is_grouped = self.rules.is_grouped && mark.is_some_and(|it| it.group.is_some());
+                let is_grouped = self.rules.is_grouped && meta.is_some_and(|it| it.group.is_some());
                 match self.attempts.get(&dot).is_some_and(|it| it.attempt.receive_count > 0)
                     && !is_grouped
                 {
-                    true => self.window.put_behind(place, self.counts().ready.saturating_sub(1)),
-                    false => self.window.put_back(place, payload),
+                    true => self.window.requeue(position, self.counts().ready.saturating_sub(1)),
+                    false => self.window.insert(position, payload),
                 }
                 true
             }
@@ -363,66 +394,70 @@ impl Reader {
     }
 
     /// Removes a message from the collection that holds it, before its state changes.
-    pub(super) fn unseat(&mut self, place: Place) -> Option<Kept> {
-        let dot = place.1;
-        if let Some(live) = self.attempts.get(&dot)
-            && let Hold::Leased { until_ms } = live.attempt.hold
+    pub(super) fn unindex(&mut self, position: Position) -> Option<StoredMessage> {
+        let dot = position.1;
+        if let Some(entry) = self.attempts.get(&dot)
+            && let LeaseState::Leased { until_ms } = entry.attempt.state
         {
             self.leases.remove(&(until_ms, dot));
         }
-        self.waits.remove(dot);
-        self.dead.remove(&place);
-        self.picked_dead.remove(&place);
-        self.failed.remove(&place);
-        self.expired.remove(&place);
-        self.window.remove(place).flatten()
+        self.delays.remove(dot);
+        self.dead.remove(&position);
+        self.picked_dead.remove(&position);
+        self.failed.remove(&position);
+        self.expired.remove(&position);
+        self.window.remove(position).flatten()
     }
 
-    /// Forgets messages that are not set aside any more, but for those in `waits`, whose places are needed.
-    pub(super) fn tidy_aside(&mut self, now_ms: u64) {
-        let waits = &self.waits;
-        self.aside.retain(|dot, (until_ms, _)| *until_ms > now_ms || waits.has(*dot));
+    /// Forgets messages that are not set aside any more, but for those in `delays`, whose places are needed.
+    pub(super) fn prune_deferred(&mut self, now_ms: u64) {
+        let delays = &self.delays;
+        self.deferred.retain(|dot, (until_ms, _)| *until_ms > now_ms || delays.contains(*dot));
     }
 
-    pub(super) fn join_group(&mut self, place: Place, mark: &Mark) {
-        if let Some(group) = mark.group.filter(|_| self.rules.is_grouped) {
-            self.groups.entry(group).or_default().insert(place);
+    pub(super) fn join_group(&mut self, position: Position, meta: &DeliveryMeta) {
+        if let Some(group) = meta.group.filter(|_| self.rules.is_grouped) {
+            self.groups.entry(group).or_default().insert(position);
         }
     }
 
     /// Removes a message that is settled or dead from its group. Returns the place of the next one if it
     /// waited for this: the caller seats it.
-    pub(super) fn leave_group(&mut self, place: Place, mark: Option<&Mark>) -> Option<Place> {
-        let back = self.comes_back(place, mark);
-        let group = mark?.group?;
-        let places = self.groups.get_mut(&group)?;
-        let was_head = places.first() == Some(&place);
-        places.remove(&place);
-        let next = places.first().copied();
+    pub(super) fn leave_group(
+        &mut self,
+        position: Position,
+        meta: Option<&DeliveryMeta>,
+    ) -> Option<Position> {
+        let unblocked = self.unlock_group(position, meta);
+        let group = meta?.group?;
+        let positions = self.groups.get_mut(&group)?;
+        let was_head = positions.first() == Some(&position);
+        positions.remove(&position);
+        let next = positions.first().copied();
         if next.is_none() {
             self.groups.remove(&group);
         }
-        next.filter(|_| was_head || back.is_some())
+        next.filter(|_| was_head || unblocked.is_some())
     }
 
     /// Removes a message from its grant's row. A row without messages is deleted, and its counter stays as
     /// the floor [R24].
     pub(super) fn leave_grant(&mut self, grant: Option<RequesterId>, changes: &mut Vec<Change>) {
         let Some(requester) = grant else { return };
-        let Some(open) = self.grants.get_mut(&requester) else { return };
-        open.open = open.open.saturating_sub(1);
-        if open.open == 0 {
-            let counter = open.counter;
+        let Some(entry) = self.grants.get_mut(&requester) else { return };
+        entry.message_count = entry.message_count.saturating_sub(1);
+        if entry.message_count == 0 {
+            let counter = entry.counter;
             self.grants.remove(&requester);
             changes.push(Change::DeleteGrant(self.id, requester));
-            self.refuse_up_to(counter, changes);
+            self.raise_floor(counter, changes);
         }
     }
 
     /// The messages that a grant's row carries.
-    pub(super) fn granted(&self, requester: RequesterId) -> Vec<Attempt> {
-        let of_request = |live: &&Live| live.grant == Some(requester);
-        self.attempts.values().filter(of_request).map(|live| live.attempt).collect()
+    pub(super) fn granted_attempts(&self, requester: RequesterId) -> Vec<Attempt> {
+        let is_in_grant = |entry: &&AttemptEntry| entry.grant == Some(requester);
+        self.attempts.values().filter(is_in_grant).map(|entry| entry.attempt).collect()
     }
 
     /// A grant's row with these attempts, and with those that they displaced.
@@ -432,18 +467,19 @@ impl Reader {
         attempts: Vec<Attempt>,
     ) -> Option<GrantRow> {
         let grant = self.grants.get(&requester)?;
-        let displaced =
-            |attempt: &Attempt| self.attempts.get(&attempt.place.1)?.displaced.as_deref().copied();
+        let displaced = |attempt: &Attempt| {
+            self.attempts.get(&attempt.position.1)?.displaced.as_deref().copied()
+        };
         let displaced = attempts.iter().filter_map(displaced).collect();
         let (counter, holder) = (grant.counter, grant.holder.to_string());
-        Some(GrantRow { counter, holder, attempts, displaced })
+        Some(GrantRow { counter, holder, attempts, previous: displaced })
     }
 
     /// No counter up to this one is granted any more [R24].
-    pub(super) fn refuse_up_to(&mut self, counter: u64, changes: &mut Vec<Change>) {
+    pub(super) fn raise_floor(&mut self, counter: u64, changes: &mut Vec<Change>) {
         if counter > self.floor {
             self.floor = counter;
-            push_once(changes, Change::PutReader(self.id));
+            push_unique(changes, Change::PutReader(self.id));
         }
     }
 }

@@ -8,14 +8,14 @@
 //! is open at some replica enters a context only together with its payload. A replica that has lost rows
 //! first resets its context to the messages that it still has [R13].
 
-use super::deadlines::dated_like;
-use super::reader::{Live, Reader};
-use super::settle::Settling;
-use super::{Place, SetMark, Stream, StreamKind, push_once};
+use super::deadlines::inherit_change_time;
+use super::reader::{AttemptEntry, Reader};
+use super::settle::SettleContext;
+use super::{Position, SetFingerprint, Stream, StreamKind, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
-use crate::lease::{Attempt, Fate, Hold};
-use crate::message::envelope::{Envelope, Kept};
+use crate::lease::{Attempt, DeadLetterState, LeaseState};
+use crate::message::envelope::{Envelope, StoredMessage};
 use crate::op::{Change, Seal};
 use crate::time::Moment;
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
 /// Dead, redriven and rescheduled dots.
-pub type Fates = BTreeMap<Fate, DotSet>;
+pub type DeadLetterStates = BTreeMap<DeadLetterState, DotSet>;
 
 /// What a replica knows of a stream, without its keyed messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,26 +33,26 @@ pub struct Summary {
     /// Every minted and derived dot seen.
     pub context: DotSet,
     /// What each reader is not done with, holes included.
-    pub open: BTreeMap<SubscriptionId, DotSet>,
+    pub pending: BTreeMap<SubscriptionId, DotSet>,
     /// Open messages whose payload cannot be read here: asked for, never given [R13].
-    pub holes: DotSet,
+    pub corrupt: DotSet,
     /// Dead, redriven and rescheduled messages of each reader.
-    pub fates: BTreeMap<SubscriptionId, Fates>,
+    pub dead_letter_states: BTreeMap<SubscriptionId, DeadLetterStates>,
     /// One digest per bucket of keyed messages ([`KeyedId`]'s first byte) that is not empty.
     pub keyed: BTreeMap<u8, u64>,
     /// The subscription set, by version and hash.
-    pub set: SetMark,
+    pub subscriptions: SetFingerprint,
     /// The seal.
     pub seal: Option<Seal>,
 }
 
 /// A message on its way to a replica that lacks it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Repaired {
+pub struct RepairMessage {
     /// The message.
     pub envelope: Arc<Envelope>,
     /// The readers that have it open at the sending replica.
-    pub open: Vec<SubscriptionId>,
+    pub pending: Vec<SubscriptionId>,
     /// See [`Moment::retained_from_ms`].
     pub retained_from_ms: u64,
 }
@@ -60,25 +60,25 @@ pub struct Repaired {
 impl Summary {
     /// Whether a dot is open for any reader.
     #[must_use]
-    pub fn is_open(&self, dot: Dot) -> bool {
-        self.open.values().any(|open| open.contains(dot))
+    pub fn is_pending(&self, dot: Dot) -> bool {
+        self.pending.values().any(|pending| pending.contains(dot))
     }
 
     /// All dots that are open for any reader.
     #[must_use]
-    pub fn open_for_anybody(&self) -> DotSet {
-        let mut all = DotSet::new();
-        self.open.values().for_each(|open| all.merge(open));
-        all
+    pub fn all_pending(&self) -> DotSet {
+        let mut dots = DotSet::new();
+        self.pending.values().for_each(|pending| dots.merge(pending));
+        dots
     }
 
     /// A digest of everything but holes. It is equal at two replicas if neither lacks anything.
     #[must_use]
     pub fn digest(mut self) -> u64 {
-        self.holes = DotSet::new();
+        self.corrupt = DotSet::new();
         // A reader without open messages counts like one that is not known.
-        self.open.retain(|_, open| !open.is_empty());
-        self.fates.retain(|_, fates| !fates.is_empty());
+        self.pending.retain(|_, pending| !pending.is_empty());
+        self.dead_letter_states.retain(|_, states| !states.is_empty());
         fnv(&postcard::to_stdvec(&self).expect("a summary always encodes"))
     }
 }
@@ -93,79 +93,81 @@ impl Stream {
     /// What this replica knows.
     #[must_use]
     pub fn summary(&self, now_ms: u64) -> Summary {
-        let open = |(id, reader): (&SubscriptionId, &Reader)| (*id, reader.open.numbered());
-        let fates = |(id, reader): (&SubscriptionId, &Reader)| (*id, reader.fates());
+        let reader_pending =
+            |(id, reader): (&SubscriptionId, &Reader)| (*id, reader.pending.numbered());
+        let reader_states =
+            |(id, reader): (&SubscriptionId, &Reader)| (*id, reader.dead_letter_states());
         Summary {
             context: self.context.clone(),
-            open: self.readers.iter().map(open).collect(),
-            holes: self.holes.iter().map(|(_, dot)| *dot).collect(),
-            fates: self.readers.iter().map(fates).collect(),
+            pending: self.readers.iter().map(reader_pending).collect(),
+            corrupt: self.corrupt.iter().map(|(_, dot)| *dot).collect(),
+            dead_letter_states: self.readers.iter().map(reader_states).collect(),
             keyed: self.keyed_digests(now_ms),
-            set: self.set.mark(),
+            subscriptions: self.subscriptions.fingerprint(),
             seal: self.seal.clone(),
         }
     }
 
     /// The readers that have a message open.
     #[must_use]
-    pub fn open_for_whom(&self, dot: Dot) -> Vec<SubscriptionId> {
-        let open =
-            |(id, reader): (&SubscriptionId, &Reader)| reader.open.contains(dot).then_some(*id);
-        self.readers.iter().filter_map(open).collect()
+    pub fn pending_readers(&self, dot: Dot) -> Vec<SubscriptionId> {
+        let id_if_pending =
+            |(id, reader): (&SubscriptionId, &Reader)| reader.pending.contains(dot).then_some(*id);
+        self.readers.iter().filter_map(id_if_pending).collect()
     }
 
     /// The messages whose payloads this replica has to ask another one for: those that it lacks, and those
     /// of its holes that the other one can fill.
     #[must_use]
-    pub fn lacks(&self, theirs: &Summary) -> DotSet {
-        let mut lacking = theirs.open_for_anybody();
-        lacking.subtract(&self.context);
-        for (_, dot) in &self.holes {
+    pub fn missing_messages(&self, remote: &Summary) -> DotSet {
+        let mut missing = remote.all_pending();
+        missing.subtract(&self.context);
+        for (_, dot) in &self.corrupt {
             // The summary does not list keyed messages: the other replica sends those that it has.
-            if matches!(dot, Dot::Keyed(_)) || theirs.is_open(*dot) {
-                lacking.insert(*dot);
+            if matches!(dot, Dot::Keyed(_)) || remote.is_pending(*dot) {
+                missing.insert(*dot);
             }
         }
-        lacking.subtract(&theirs.holes);
-        lacking
+        missing.subtract(&remote.corrupt);
+        missing
     }
 
     /// Takes over what another replica has settled, and its seal, whatever leases run here: what is settled
     /// at one replica is settled [F4].
-    pub fn merge_settled(&mut self, theirs: &Summary, now_ms: u64) -> Vec<Change> {
+    pub fn merge_settled(&mut self, remote: &Summary, now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
-        if let Some(seal) = &theirs.seal {
+        if let Some(seal) = &remote.seal {
             changes.extend(self.close(seal.clone()));
         }
         // Replicas with different sets of readers cannot compare what is settled [R36].
-        if theirs.set != self.set.mark() {
+        if remote.subscriptions != self.subscriptions.fingerprint() {
             return changes;
         }
-        for id in self.begun() {
-            let mut settled = self.readers[&id].open.intersection(&theirs.context);
-            if let Some(open) = theirs.open.get(&id) {
-                settled.subtract(open);
+        for id in self.backfilled_readers() {
+            let mut settled = self.readers[&id].pending.intersection(&remote.context);
+            if let Some(pending) = remote.pending.get(&id) {
+                settled.subtract(pending);
             }
             self.settle_dots(id, &settled, now_ms, &mut changes);
         }
-        let mut news = theirs.context.clone();
-        if rule_on(Rule::ContextNeedsPayload) {
-            news.subtract(&theirs.open_for_anybody());
+        let mut new_dots = remote.context.clone();
+        if rule_on(Rule::ContextRequiresPayload) {
+            new_dots.subtract(&remote.all_pending());
         }
-        news.subtract(&self.context);
-        if !news.is_empty() {
-            self.context.merge(&news);
-            push_once(&mut changes, Change::PutMeta);
+        new_dots.subtract(&self.context);
+        if !new_dots.is_empty() {
+            self.context.merge(&new_dots);
+            push_unique(&mut changes, Change::PutMeta);
         }
         changes
     }
 
     /// Readers for which another replica with the same set gives evidence of what is settled.
-    pub(super) fn begun(&self) -> Vec<SubscriptionId> {
-        let begins = |id: &&SubscriptionId| {
-            rule_on(Rule::KeyedPublishSeesAllReaders) && self.set.beginning.contains(id)
+    pub(super) fn backfilled_readers(&self) -> Vec<SubscriptionId> {
+        let is_backfilling = |id: &&SubscriptionId| {
+            rule_on(Rule::KeyedPublishSeesAllReaders) && self.subscriptions.backfilling.contains(id)
         };
-        self.readers.keys().filter(|id| !begins(id)).copied().collect()
+        self.readers.keys().filter(|id| !is_backfilling(id)).copied().collect()
     }
 
     pub(super) fn settle_dots(
@@ -181,25 +183,27 @@ impl Stream {
         let Some(reader) = self.readers.get(&id) else { return };
         // Messages whose places are in memory are settled one by one; the rows of the others are removed by
         // a sweep, as after a purge.
-        let mut open = reader.open.intersection(dots);
-        let waiting = reader.window.places().filter(|place| open.contains(place.1));
-        let mut places: BTreeMap<Dot, Place> = waiting.map(|place| (place.1, place)).collect();
-        places.extend(open.iter().filter_map(|dot| Some((dot, self.known_place(id, dot)?))));
-        for (dot, place) in places {
-            open.remove(dot);
-            self.finish(place, &mut Settling::of_repair(id, now_ms, changes));
+        let mut pending = reader.pending.intersection(dots);
+        let waiting = reader.window.positions().filter(|position| pending.contains(position.1));
+        let mut positions: BTreeMap<Dot, Position> =
+            waiting.map(|position| (position.1, position)).collect();
+        positions
+            .extend(pending.iter().filter_map(|dot| Some((dot, self.cached_position(id, dot)?))));
+        for (dot, position) in positions {
+            pending.remove(dot);
+            self.settle_message(position, &mut SettleContext::for_repair(id, now_ms, changes));
         }
-        self.purge_open(id, &open, now_ms, changes);
+        self.purge_pending(id, &pending, now_ms, changes);
     }
 
     /// The place of a message, if memory has it: from an attempt, a mark or an identity.
-    fn known_place(&self, id: SubscriptionId, dot: Dot) -> Option<Place> {
+    fn cached_position(&self, id: SubscriptionId, dot: Dot) -> Option<Position> {
         let reader = self.readers.get(&id)?;
-        if let Some(live) = reader.attempts.get(&dot) {
-            return Some(live.attempt.place);
+        if let Some(entry) = reader.attempts.get(&dot) {
+            return Some(entry.attempt.position);
         }
-        if let Some(mark) = self.marks.get(&dot) {
-            return Some((mark.hlc, dot));
+        if let Some(meta) = self.delivery_meta.get(&dot) {
+            return Some((meta.hlc, dot));
         }
         match dot {
             Dot::Keyed(key) => self.identities.get(key).map(|identity| (identity.hlc, dot)),
@@ -208,22 +212,26 @@ impl Stream {
     }
 
     /// Stores messages that this replica lacks, each in one batch with its context [R12].
-    pub fn merge_messages(&mut self, repaired: &[Repaired], now_ms: u64) -> Vec<Change> {
+    pub fn merge_messages(&mut self, messages: &[RepairMessage], now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
-        for Repaired { envelope, open, retained_from_ms } in repaired {
+        for RepairMessage { envelope, pending, retained_from_ms } in messages {
             let header = &envelope.header;
-            let place: Place = (header.hlc, header.dot);
-            if !self.keep_brought((envelope, open), *retained_from_ms, now_ms, &mut changes) {
+            let position: Position = (header.hlc, header.dot);
+            if !self.store_replicated((envelope, pending), *retained_from_ms, now_ms, &mut changes)
+            {
                 continue;
             }
             // A reader that is done with it at the sending replica is done with it here.
-            let done: Vec<SubscriptionId> = self
-                .open_for_whom(header.dot)
+            let settled_readers: Vec<SubscriptionId> = self
+                .pending_readers(header.dot)
                 .into_iter()
-                .filter(|id| self.kind == StreamKind::Topic && !open.contains(id))
+                .filter(|id| self.kind == StreamKind::Topic && !pending.contains(id))
                 .collect();
-            for id in done {
-                self.finish(place, &mut Settling::of_repair(id, now_ms, &mut changes));
+            for id in settled_readers {
+                self.settle_message(
+                    position,
+                    &mut SettleContext::for_repair(id, now_ms, &mut changes),
+                );
             }
         }
         changes
@@ -231,104 +239,116 @@ impl Stream {
 
     /// Gives a hole its payload back, under the place that the message has here. Its age goes on. Returns
     /// whether there was such a hole.
-    pub(super) fn fill_hole(
+    pub(super) fn restore_corrupt(
         &mut self,
         envelope: &Arc<Envelope>,
-        entered: Moment,
+        enqueued_at: Moment,
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) -> bool {
         let dot = envelope.header.dot;
-        let Some(hole) = self.holes.iter().find(|(_, hole)| *hole == dot).copied() else {
+        let Some(corrupt) = self.corrupt.iter().find(|(_, corrupt)| *corrupt == dot).copied()
+        else {
             return false;
         };
-        self.holes.remove(&hole);
-        let row = Kept { received_ms: entered.service_ms, envelope: envelope.clone() }.to_bytes();
-        let old = u64::from(self.sizes.get(dot));
+        self.corrupt.remove(&corrupt);
+        let row = StoredMessage { received_ms: enqueued_at.service_ms, envelope: envelope.clone() }
+            .to_bytes();
+        let old_size = u64::from(self.sizes.get(dot));
         self.sizes.insert(dot, row.len());
-        for reader in self.readers.values_mut().filter(|reader| reader.open.contains(dot)) {
-            reader.bytes = reader.bytes - old + row.len() as u64;
+        for reader in self.readers.values_mut().filter(|reader| reader.pending.contains(dot)) {
+            reader.bytes = reader.bytes - old_size + row.len() as u64;
         }
-        changes.push(Change::PutMessage(hole, row));
+        changes.push(Change::PutMessage(corrupt, row));
         // The request that found the hole has picked the message: it goes back to its place.
-        for id in self.open_for_whom(dot) {
+        for id in self.pending_readers(dot) {
             if let Some(reader) = self.readers.get_mut(&id) {
-                reader.picked_dead.remove(&hole);
+                reader.picked_dead.remove(&corrupt);
             }
-            self.reseat(id, hole, now_ms);
+            self.reindex(id, corrupt, now_ms);
         }
         true
     }
 
     /// Notes that the payload of a message here cannot be read; returns whether that is new.
-    pub fn note_hole(&mut self, place: Place) -> bool {
-        self.is_present(place.1) && self.holes.insert(place)
+    pub fn mark_corrupt(&mut self, position: Position) -> bool {
+        self.is_present(position.1) && self.corrupt.insert(position)
     }
 
     /// The number of messages here whose payload cannot be read.
     #[must_use]
-    pub fn count_holes(&self) -> usize {
-        self.holes.len()
+    pub fn corrupt_count(&self) -> usize {
+        self.corrupt.len()
     }
 
     /// Whether the payload of a message here cannot be read.
     #[must_use]
-    pub fn is_hole(&self, place: Place) -> bool {
-        !self.holes.is_empty() && self.holes.contains(&place)
+    pub fn is_corrupt(&self, position: Position) -> bool {
+        !self.corrupt.is_empty() && self.corrupt.contains(&position)
     }
 
     /// Messages of which another replica knows a later death, redrive or schedule.
     #[must_use]
-    pub fn lacks_fates(&self, theirs: &Summary) -> BTreeMap<SubscriptionId, DotSet> {
-        let mut lacking: BTreeMap<SubscriptionId, DotSet> = BTreeMap::new();
-        for (id, fates) in &theirs.fates {
+    pub fn outdated_dead_letter_states(
+        &self,
+        remote: &Summary,
+    ) -> BTreeMap<SubscriptionId, DotSet> {
+        let mut missing: BTreeMap<SubscriptionId, DotSet> = BTreeMap::new();
+        for (id, states) in &remote.dead_letter_states {
             let Some(reader) = self.readers.get(id) else { continue };
-            for (fate, dots) in fates {
-                for dot in dots.iter().filter(|dot| reader.open.contains(*dot)) {
-                    if reader.fate(dot) < *fate {
-                        lacking.entry(*id).or_default().insert(dot);
+            for (state, dots) in states {
+                for dot in dots.iter().filter(|dot| reader.pending.contains(*dot)) {
+                    if reader.dead_letter_state(dot) < *state {
+                        missing.entry(*id).or_default().insert(dot);
                     }
                 }
             }
         }
-        lacking
+        missing
     }
 
     /// What is remembered of the attempts at some messages.
     #[must_use]
-    pub fn attempts_at(&self, id: SubscriptionId, dots: &DotSet, max: usize) -> Vec<Attempt> {
+    pub fn export_attempts(&self, id: SubscriptionId, dots: &DotSet, max: usize) -> Vec<Attempt> {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
-        let of = |dot| reader.attempts.get(&dot).map(|live| reader.exported(live.attempt));
-        dots.iter().filter_map(of).take(max).collect()
+        let export =
+            |dot| reader.attempts.get(&dot).map(|entry| reader.export_attempt(entry.attempt));
+        dots.iter().filter_map(export).take(max).collect()
     }
 
     /// Takes over that messages died, were redriven or were rescheduled. A lease that runs here stays.
-    pub fn merge_fates(
+    pub fn merge_dead_letter_states(
         &mut self,
         id: SubscriptionId,
         attempts: &[Attempt],
         now_ms: u64,
     ) -> Vec<Change> {
         let mut changes = Vec::new();
-        for theirs in attempts {
+        for remote in attempts {
             // This replica may have a keyed message under another stamp.
-            let theirs = Attempt { place: self.own_place(theirs.place), ..*theirs };
-            let dot = theirs.place.1;
+            let remote = Attempt { position: self.local_position(remote.position), ..*remote };
+            let dot = remote.position.1;
             let Some(reader) = self.readers.get_mut(&id) else { break };
-            let (fate, theirs) = (theirs.fate(), reader.imported(theirs, now_ms));
-            let own = reader.attempts.get(&dot).map(|live| live.attempt);
-            let is_held = own.is_some_and(|own| own.is_held(now_ms));
-            if !reader.open.contains(dot) || is_held || reader.fate(dot) >= fate {
+            let (state, remote) =
+                (remote.dead_letter_state(), reader.import_attempt(remote, now_ms));
+            let local = reader.attempts.get(&dot).map(|entry| entry.attempt);
+            let is_leased = local.is_some_and(|local| local.is_leased(now_ms));
+            if !reader.pending.contains(dot) || is_leased || reader.dead_letter_state(dot) >= state
+            {
                 continue;
             }
-            let schedule = theirs.schedule.max(own.and_then(|own| own.schedule));
-            let attempt = match own {
-                Some(own) if (own.redrives, own.death.is_some()) == (fate.0, fate.1) => own,
-                _ => copied_fate(theirs, own.map_or(0, |own| own.counter), now_ms),
+            let schedule = remote.schedule.max(local.and_then(|local| local.schedule));
+            let attempt = match local {
+                Some(local)
+                    if (local.redrives, local.dead_letter.is_some()) == (state.0, state.1) =>
+                {
+                    local
+                }
+                _ => copy_dead_letter_state(remote, local.map_or(0, |local| local.counter), now_ms),
             };
-            self.put_fate(
+            self.put_attempt(
                 id,
-                dated_like(Attempt { schedule, ..attempt }, [Some(theirs), own]),
+                inherit_change_time(Attempt { schedule, ..attempt }, [Some(remote), local]),
                 now_ms,
                 &mut changes,
             );
@@ -336,66 +356,69 @@ impl Stream {
         changes
     }
 
-    pub(super) fn put_fate(
+    pub(super) fn put_attempt(
         &mut self,
         id: SubscriptionId,
         attempt: Attempt,
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
-        let place = attempt.place;
-        let mark = self.marks.get(&place.1).copied();
+        let position = attempt.position;
+        let meta = self.delivery_meta.get(&position.1).copied();
         let Some(reader) = self.readers.get_mut(&id) else { return };
 
-        reader.unseat(place);
-        reader.top = reader.top.max(attempt.counter);
-        let has_reason = reader.attempts.get(&place.1).is_some_and(|old| old.has_reason);
+        reader.unindex(position);
+        reader.max_counter = reader.max_counter.max(attempt.counter);
+        let has_reason = reader.attempts.get(&position.1).is_some_and(|old| old.has_reason);
         let (has_row, is_extended) = (true, false);
         let (grant, displaced) = (None, None);
-        let live = Live { attempt, has_row, is_extended, has_reason, grant, displaced };
-        if let Some(old) = reader.attempts.insert(place.1, live) {
+        let entry = AttemptEntry { attempt, has_row, is_extended, has_reason, grant, displaced };
+        if let Some(old) = reader.attempts.insert(position.1, entry) {
             reader.leave_grant(old.grant, changes);
         }
-        changes.push(Change::PutAttempt(id, place.1, attempt));
-        if attempt.death.is_none()
-            && let Some(mark) = &mark
+        changes.push(Change::PutAttempt(id, position.1, attempt));
+        if attempt.dead_letter.is_none()
+            && let Some(meta) = &meta
         {
-            reader.join_group(place, mark);
+            reader.join_group(position, meta);
         }
-        self.reseat(id, place, now_ms);
+        self.reindex(id, position, now_ms);
     }
 }
 
 /// The attempt by which a replica records the death or redrive in another replica's attempt. A lease is not
 /// copied, and is not recorded as given back either: it may still run [R29].
-fn copied_fate(theirs: Attempt, own_counter: u64, now_ms: u64) -> Attempt {
-    let hold =
-        if theirs.death.is_some() { Hold::Dead } else { Hold::Released { ready_ms: now_ms } };
-    let mut copy = Attempt { hold, is_move: false, ..theirs };
-    if matches!(theirs.hold, Hold::Leased { .. }) && rule_on(Rule::OnlyHoldersEndLeases) {
+fn copy_dead_letter_state(remote: Attempt, local_counter: u64, now_ms: u64) -> Attempt {
+    let hold = if remote.dead_letter.is_some() {
+        LeaseState::Dead
+    } else {
+        LeaseState::Released { ready_ms: now_ms }
+    };
+    let mut copy = Attempt { state: hold, is_move: false, ..remote };
+    if matches!(remote.state, LeaseState::Leased { .. }) && rule_on(Rule::OnlyHoldersRelease) {
         // The counter stays below the lease's, so that the holder can settle here as at any replica that
         // missed the grant.
-        copy = Attempt { counter: theirs.counter.saturating_sub(1), ..copy.without_holder() };
+        copy = Attempt { counter: remote.counter.saturating_sub(1), ..copy.without_holder() };
     }
-    if own_counter > copy.counter {
-        copy = Attempt { counter: own_counter, ..copy.without_holder() };
+    if local_counter > copy.counter {
+        copy = Attempt { counter: local_counter, ..copy.without_holder() };
     }
     copy
 }
 
 impl Reader {
-    fn fate(&self, dot: Dot) -> Fate {
-        self.attempts.get(&dot).map(|live| live.attempt.fate()).unwrap_or_default()
+    fn dead_letter_state(&self, dot: Dot) -> DeadLetterState {
+        self.attempts.get(&dot).map(|entry| entry.attempt.dead_letter_state()).unwrap_or_default()
     }
 
-    fn fates(&self) -> Fates {
-        let mut fates = Fates::new();
-        for (dot, live) in &self.attempts {
-            let fate = live.attempt.fate();
-            if fate != Fate::default() {
-                fates.entry(fate).or_default().insert(*dot);
+    fn dead_letter_states(&self) -> DeadLetterStates {
+        let mut states = DeadLetterStates::new();
+        for (dot, entry) in &self.attempts {
+            let state = entry.attempt.dead_letter_state();
+            if state != DeadLetterState::default() {
+                states.entry(state).or_default().insert(*dot);
             }
         }
-        fates
+        states
     }
 }

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 const SIZE_BYTES: usize = size_of::<u32>();
 
 /// Numbers of an origin that share a block.
-const BLOCK: u64 = 256;
+const BLOCK_LEN: u64 = 256;
 
 /// A block of sizes; 0: no message.
 #[derive(Debug)]
 struct Block {
     used: usize,
-    sizes: Box<[u32; BLOCK as usize]>,
+    sizes: Box<[u32; BLOCK_LEN as usize]>,
 }
 
 /// Sizes by dot.
@@ -40,8 +40,8 @@ impl Sizes {
 
     fn slot(dot: Dot) -> Option<((Origin, u64), usize)> {
         let (origin, seq) = dot.origin()?;
-        let index = usize::try_from(seq % BLOCK).unwrap_or(0);
-        Some(((origin, seq / BLOCK), index))
+        let index = usize::try_from(seq % BLOCK_LEN).unwrap_or(0);
+        Some(((origin, seq / BLOCK_LEN), index))
     }
 
     /// Bytes of a message; 0 when it is not here.
@@ -64,8 +64,8 @@ impl Sizes {
         let size = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         match (Self::slot(dot), dot) {
             (Some((block, index)), _) => {
-                let new = || Block { used: 0, sizes: Box::new([0; BLOCK as usize]) };
-                let block = self.blocks.entry(block).or_insert_with(new);
+                let new_block = || Block { used: 0, sizes: Box::new([0; BLOCK_LEN as usize]) };
+                let block = self.blocks.entry(block).or_insert_with(new_block);
                 block.sizes[index] = size;
                 block.used += 1;
             }
@@ -85,12 +85,12 @@ impl Sizes {
             return 0;
         }
         match (Self::slot(dot), dot) {
-            (Some((name, index)), _) => {
-                if let Some(block) = self.blocks.get_mut(&name) {
+            (Some((key, index)), _) => {
+                if let Some(block) = self.blocks.get_mut(&key) {
                     block.sizes[index] = 0;
                     block.used -= 1;
                     if block.used == 0 {
-                        self.blocks.remove(&name);
+                        self.blocks.remove(&key);
                     }
                 }
             }
@@ -111,11 +111,11 @@ impl Sizes {
         for ((origin, number), block) in &self.blocks {
             let mut first = None;
             for (index, size) in (0..).zip(block.sizes.iter().chain([&0])) {
-                let seq = (number * BLOCK).wrapping_add(index);
+                let seq = (number * BLOCK_LEN).wrapping_add(index);
                 match (*size > 0, first) {
                     (true, None) => first = Some(seq),
-                    (false, Some(begin)) => {
-                        dots.insert_range(*origin, begin, seq.wrapping_sub(1));
+                    (false, Some(start)) => {
+                        dots.insert_range(*origin, start, seq.wrapping_sub(1));
                         first = None;
                     }
                     _ => {}
@@ -131,11 +131,13 @@ impl Sizes {
     /// The name of the row that has a message's size: for a numbered message a dot of the same origin with
     /// the block's number, for a keyed one its own dot.
     #[must_use]
-    pub fn row_of(dot: Dot) -> Dot {
+    pub fn row_key(dot: Dot) -> Dot {
         match dot {
-            Dot::Minted { node, boot, seq } => Dot::Minted { node, boot, seq: seq / BLOCK },
-            Dot::Derived { link, hop, node, boot, seq } => {
-                Dot::Derived { link, hop, node, boot, seq: seq / BLOCK }
+            Dot::Sequenced { node, incarnation, seq } => {
+                Dot::Sequenced { node, incarnation, seq: seq / BLOCK_LEN }
+            }
+            Dot::Derived { link, hop, node, incarnation, seq } => {
+                Dot::Derived { link, hop, node, incarnation, seq: seq / BLOCK_LEN }
             }
             Dot::Keyed(_) => dot,
         }
@@ -144,8 +146,8 @@ impl Sizes {
     /// A row for the disk; `None`: none of its messages is here. It begins with the index in the block of
     /// the first message that is here, followed by one size each from there to the last one (0: not here).
     #[must_use]
-    pub fn row(&self, name: Dot) -> Option<Vec<u8>> {
-        let sizes = match (name.origin(), name) {
+    pub fn encode_row(&self, key: Dot) -> Option<Vec<u8>> {
+        let sizes = match (key.origin(), key) {
             (Some(block), _) => &self.blocks.get(&block)?.sizes[..],
             (None, Dot::Keyed(id)) => std::slice::from_ref(self.keyed.get(&id)?),
             (None, _) => return None,
@@ -160,35 +162,35 @@ impl Sizes {
 
     /// Reads a row; `false`: it is malformed.
     #[must_use]
-    pub fn read_row(&mut self, name: Dot, bytes: &[u8]) -> bool {
+    pub fn decode_row(&mut self, key: Dot, bytes: &[u8]) -> bool {
         let Some((first, sizes)) = bytes.split_first() else { return false };
         let (sizes, rest) = sizes.as_chunks::<SIZE_BYTES>();
-        let room = if name.origin().is_some() { BLOCK } else { 1 };
-        if !rest.is_empty() || u64::from(*first) + sizes.len() as u64 > room {
+        let capacity = if key.origin().is_some() { BLOCK_LEN } else { 1 };
+        if !rest.is_empty() || u64::from(*first) + sizes.len() as u64 > capacity {
             return false;
         }
         let sizes = sizes.iter().map(|size| u32::from_le_bytes(*size));
-        let Some(name) = name.origin() else {
-            sizes.filter(|size| *size > 0).for_each(|size| self.insert(name, size as usize));
+        let Some(key) = key.origin() else {
+            sizes.filter(|size| *size > 0).for_each(|size| self.insert(key, size as usize));
             return true;
         };
-        if name.1.checked_mul(BLOCK).is_none() || self.blocks.contains_key(&name) {
+        if key.1.checked_mul(BLOCK_LEN).is_none() || self.blocks.contains_key(&key) {
             return false;
         }
         // As a whole: a queue may have millions of messages.
-        let mut block = Block { used: 0, sizes: Box::new([0; BLOCK as usize]) };
+        let mut block = Block { used: 0, sizes: Box::new([0; BLOCK_LEN as usize]) };
         for (slot, size) in block.sizes[usize::from(*first)..].iter_mut().zip(sizes) {
             *slot = size;
             block.used += usize::from(size > 0);
             self.total += u64::from(size);
         }
         self.count += block.used as u64;
-        self.blocks.extend((block.used > 0).then_some((name, block)));
+        self.blocks.extend((block.used > 0).then_some((key, block)));
         true
     }
 
     /// Bytes of those of some dots that are here.
-    pub(super) fn of(&self, dots: &DotSet) -> u64 {
+    pub(super) fn total_of(&self, dots: &DotSet) -> u64 {
         dots.iter().map(|dot| u64::from(self.get(dot))).sum()
     }
 }
@@ -197,21 +199,21 @@ impl Sizes {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use tertulia_base::ids::{Boot, NodeId};
+    use tertulia_base::ids::{Incarnation, NodeId};
 
     proptest! {
         #[test]
-        fn it_is_a_map_of_sizes(ops in prop::collection::vec((0..2_000u64, 0..9usize), 0..300)) {
+        fn behaves_like_a_map_of_sizes(ops in prop::collection::vec((0..2_000u64, 0..9usize), 0..300)) {
             let (mut sizes, mut map) = (Sizes::default(), BTreeMap::new());
             for (n, bytes) in ops {
                 let dot = if n % 7 == 0 {
                     Dot::Keyed(KeyedId([u8::try_from(n % 251).unwrap_or(0); 16]))
                 } else {
-                    Dot::Minted { node: NodeId(n % 2), boot: Boot(1), seq: n }
+                    Dot::Sequenced { node: NodeId(n % 2), incarnation: Incarnation(1), seq: n }
                 };
                 if bytes == 0 {
-                    let was = map.remove(&dot).unwrap_or(0);
-                    prop_assert_eq!(u64::from(sizes.remove(dot)), was);
+                    let expected = map.remove(&dot).unwrap_or(0);
+                    prop_assert_eq!(u64::from(sizes.remove(dot)), expected);
                 } else {
                     sizes.insert(dot, bytes);
                     map.insert(dot, bytes as u64);
@@ -219,24 +221,24 @@ mod tests {
             }
             prop_assert_eq!(sizes.len(), map.len() as u64);
             prop_assert_eq!(sizes.total(), map.values().sum::<u64>());
-            let mut all = DotSet::new();
+            let mut dots = DotSet::new();
             for (dot, size) in &map {
                 prop_assert_eq!(u64::from(sizes.get(*dot)), *size);
-                all.insert(*dot);
+                dots.insert(*dot);
             }
-            prop_assert_eq!(sizes.of(&all), sizes.total());
-            prop_assert_eq!(&sizes.dots(), &all);
+            prop_assert_eq!(sizes.total_of(&dots), sizes.total());
+            prop_assert_eq!(&sizes.dots(), &dots);
             // Writing and reading the rows gives the same sizes.
-            let mut again = Sizes::default();
-            let names: std::collections::BTreeSet<Dot> =
-                map.keys().map(|dot| Sizes::row_of(*dot)).collect();
-            for name in names {
-                let row = sizes.row(name).expect("one of its messages is here");
-                prop_assert!(again.read_row(name, &row));
-                prop_assert!(!Sizes::default().read_row(name, &row[..row.len() - 1]));
+            let mut decoded = Sizes::default();
+            let keys: std::collections::BTreeSet<Dot> =
+                map.keys().map(|dot| Sizes::row_key(*dot)).collect();
+            for key in keys {
+                let encode_row = sizes.encode_row(key).expect("one of its messages is here");
+                prop_assert!(decoded.decode_row(key, &encode_row));
+                prop_assert!(!Sizes::default().decode_row(key, &encode_row[..encode_row.len() - 1]));
             }
-            prop_assert_eq!(again.dots(), all);
-            prop_assert_eq!((again.len(), again.total()), (sizes.len(), sizes.total()));
+            prop_assert_eq!(decoded.dots(), dots);
+            prop_assert_eq!((decoded.len(), decoded.total()), (sizes.len(), sizes.total()));
             prop_assert_eq!(sizes.blocks.is_empty(), map.keys().all(|d| d.origin().is_none()));
         }
     }

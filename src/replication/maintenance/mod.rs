@@ -3,7 +3,7 @@
 
 pub(super) mod close_gaps;
 pub mod expiry;
-pub(super) mod forget_keys;
+pub(super) mod key_gc;
 pub mod links;
 pub(super) mod orphan_leases;
 
@@ -12,10 +12,10 @@ use super::quorum::coordinator::Coordinator;
 use super::repair::Repairer;
 use super::replica::Replica;
 use std::sync::Arc;
-use tertulia_base::roster::Roster;
+use tertulia_base::tasks::TaskRegistry;
 
 /// Streams in which ended boots are forgotten in one round.
-const TIDY_MAX: usize = 16;
+const PRUNE_MAX: usize = 16;
 
 /// Runs the background work on messages.
 pub struct Maintenance {
@@ -37,15 +37,15 @@ impl Maintenance {
 
     /// Workers: compare streams with their other replicas. Run for ever, and do nothing as long as this node
     /// has no vote.
-    pub async fn run_repair(self: Arc<Self>, roster: Arc<Roster>) {
+    pub async fn run_repair(self: Arc<Self>, tasks: Arc<TaskRegistry>) {
         let layouts = self.coordinator.layouts().clone();
-        while !layouts.votes() {
-            layouts.after(layouts.now().seats.version).await;
+        while !layouts.is_voter() {
+            layouts.wait_for_newer(layouts.current().layout.version).await;
         }
         let repairer = &self.repairer;
         tokio::join!(
-            repairer.run_all_comparisons(&roster),
-            repairer.run_refills(),
+            repairer.run_all_comparisons(&tasks),
+            repairer.run_resync(),
             self.run_rounds()
         );
     }
@@ -54,25 +54,27 @@ impl Maintenance {
     async fn run_rounds(&self) {
         let replica = &self.replica;
         loop {
-            self.repairer.rest().await;
-            self.repairer.check_holes().await;
-            let mut tidied = 0;
+            self.repairer.sleep_with_jitter().await;
+            self.repairer.check_corrupt_messages().await;
+            let mut pruned = 0;
             // A new dispatcher finds here what the last one has left to drop or to bury.
-            for cell in replica.in_need_of_upkeep() {
-                if cell.decide(|stream| stream.readers().iter().any(|id| stream.has_doomed(*id))) {
-                    cell.note_left_over();
+            for cell in replica.cells_needing_maintenance() {
+                if cell.decide(|stream| {
+                    stream.readers().iter().any(|id| stream.has_maintenance_due(*id))
+                }) {
+                    cell.schedule_maintenance();
                 }
-                cell.remind();
+                cell.renotify();
                 // A step of the cluster clock may have made delayed messages due.
-                if let Some(at_ms) = replica.look(&cell, |stream, _| stream.next_wake_ms()) {
-                    replica.lapses().watch(&cell, at_ms);
+                if let Some(at_ms) = replica.with_state(&cell, |stream, _| stream.next_wake_ms()) {
+                    replica.timers().set(&cell, at_ms);
                 }
-                if tidied < TIDY_MAX && self.tidy_lives(&cell).await {
-                    tidied += 1;
+                if pruned < PRUNE_MAX && self.prune_if_due(&cell).await {
+                    pruned += 1;
                 }
             }
             #[allow(clippy::cast_precision_loss, reason = "a gauge")]
-            metrics::gauge!("tertulia_comparisons_due").set(replica.unrepaired().len() as f64);
+            metrics::gauge!("tertulia_comparisons_due").set(replica.repair_queue().len() as f64);
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use super::Maintenance;
 use crate::quorum::coordinator::StreamRef;
-use crate::repair::{ATTEMPTS_MAX, RepairAnswer, RepairRequest};
+use crate::repair::{ATTEMPTS_MAX, RepairRequest, RepairResponse};
 use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
@@ -12,18 +12,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
-use tertulia_base::limits::GRANT_CHECK_TIME;
-use tertulia_base::roster::Worker;
-use tertulia_protocol::lease::Hold;
-use tertulia_protocol::op::{Answer, OpHeader, ReplicaRefusal, Request};
-use tertulia_protocol::quorum::covers;
+use tertulia_base::limits::ORPHAN_CHECK_AGE;
+use tertulia_base::tasks::Task;
+use tertulia_protocol::lease::LeaseState;
+use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response};
+use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::stream::Stream;
 use tertulia_store::{Ticket, WriteClass};
 
 /// Grants checked in one go.
 const CHUNK: usize = 256;
 /// How long the other replicas have to answer.
-const ANSWER_TIME: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Replica {
     /// Promises durably to refuse these ballots, except those whose lease runs here.
@@ -32,19 +32,19 @@ impl Replica {
         header: &OpHeader,
         reader: SubscriptionId,
         ballots: &[(RequesterId, u64)],
-    ) -> Result<(Ticket, Answer), ReplicaRefusal> {
-        let cell = self.cell_of(header).await?;
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
         let admission = self.admit(WriteClass::Reserve, ballots.len() * ROW_BYTES)?;
         let (ticket, disowned) = self.decide(&cell, reader, |stream, now_ms| {
             let (mut disowned, mut changes) = (Vec::with_capacity(ballots.len()), Vec::new());
             for ballot in ballots {
-                let (is_refused, change) = stream.disown(reader, *ballot, now_ms);
-                disowned.push(is_refused);
+                let (is_rejected, change) = stream.reject_ballot(reader, *ballot, now_ms);
+                disowned.push(is_rejected);
                 changes.extend(change);
             }
             (self.submit(admission, cell.generation, stream, changes), disowned)
         });
-        Ok((ticket, Answer::Disowned(disowned)))
+        Ok((ticket, Response::BallotsRejected(disowned)))
     }
 
     /// Undoes what a request was granted here, and grants it nothing more [R25].
@@ -53,89 +53,93 @@ impl Replica {
         header: &OpHeader,
         reader: SubscriptionId,
         requester: RequesterId,
-    ) -> Result<(Ticket, Answer), ReplicaRefusal> {
-        let cell = self.cell_of(header).await?;
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
         let admission = self.admit(WriteClass::Reserve, CHUNK * ROW_BYTES)?;
         let ticket = self.decide(&cell, reader, |stream, now_ms| {
             let changes = stream.withdraw_request(reader, requester, now_ms)?;
             Ok(self.submit(admission, cell.generation, stream, changes))
         })?;
-        Ok((ticket, Answer::Disowned(vec![true])))
+        Ok((ticket, Response::BallotsRejected(vec![true])))
     }
 }
 
 impl Maintenance {
     /// Worker: checks old grants now and then. Runs for ever.
-    pub async fn run_grant_checks(self: Arc<Self>, worker: Worker) {
+    pub async fn run_grant_checks(self: Arc<Self>, task: Task) {
         loop {
-            tokio::time::sleep(GRANT_CHECK_TIME / 2).await;
-            if !self.coordinator.layouts().votes() {
+            tokio::time::sleep(ORPHAN_CHECK_AGE / 2).await;
+            if !self.coordinator.layouts().is_voter() {
                 continue;
             }
-            worker.begins();
-            self.check_grants(GRANT_CHECK_TIME).await;
-            worker.rests(0, None);
+            task.start_run();
+            self.check_grants(ORPHAN_CHECK_AGE).await;
+            task.finish_run(0, None);
         }
     }
 
     /// Checks the grants of that age at this node's replica that were not checked yet.
     pub async fn check_grants(&self, age: Duration) {
-        for cell in self.replica.in_need_of_upkeep() {
-            if let Some(stream) = self.coordinator.stream_of(cell.generation) {
-                self.check_grants_of(&stream, &cell, age).await;
-                self.check_long_leases_of(&stream, &cell, 3 * age).await;
+        for cell in self.replica.cells_needing_maintenance() {
+            if let Some(stream) = self.coordinator.find_stream(cell.generation) {
+                self.check_stream_grants(&stream, &cell, age).await;
+                self.check_long_leases(&stream, &cell, 3 * age).await;
             }
         }
     }
 
-    async fn check_grants_of(&self, stream: &StreamRef, cell: &Arc<StreamCell>, age: Duration) {
+    async fn check_stream_grants(&self, stream: &StreamRef, cell: &Arc<StreamCell>, age: Duration) {
         let replica = &self.replica;
-        let now_ms = replica.service().now_ms();
+        let now_ms = replica.service_clock().now_ms();
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let before_ms = now_ms.saturating_sub(age_ms);
-        let old = cell.decide(|state| state.unchecked_grants(before_ms, now_ms, CHUNK));
-        let readers: BTreeSet<SubscriptionId> = old.iter().map(|(reader, ..)| *reader).collect();
+        let old_grants = cell.decide(|state| state.unchecked_grants(before_ms, now_ms, CHUNK));
+        let readers: BTreeSet<SubscriptionId> =
+            old_grants.iter().map(|(reader, ..)| *reader).collect();
         for reader in readers {
-            let of_reader = old.iter().filter(|(id, ..)| *id == reader);
+            let reader_grants = old_grants.iter().filter(|(id, ..)| *id == reader);
             let ballots: Vec<(RequesterId, u64)> =
-                of_reader.map(|(_, requester, counter)| (*requester, *counter)).collect();
+                reader_grants.map(|(_, requester, counter)| (*requester, *counter)).collect();
             self.check_ballots(stream, cell, reader, ballots).await;
         }
     }
 
-    /// Asks the other replicas which leases that run for longer than `than` are over. If this one missed the
+    /// Asks the other replicas which leases that run for longer than `threshold` are over. If this one missed the
     /// settlement, it would hide the messages until the leases run out.
-    async fn check_long_leases_of(
+    async fn check_long_leases(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
-        than: Duration,
+        threshold: Duration,
     ) {
         let replica = &self.replica;
-        let me = replica.node();
-        let than_ms = u64::try_from(than.as_millis()).unwrap_or(u64::MAX);
+        let local_node = replica.node();
+        let threshold_ms = u64::try_from(threshold.as_millis()).unwrap_or(u64::MAX);
         for reader in cell.decide(|state| state.readers()) {
-            let beyond_ms = replica.service().now_ms().saturating_add(than_ms);
-            let long = cell.decide(|state| state.long_leases(reader, beyond_ms, ATTEMPTS_MAX));
-            if long.is_empty() {
+            let beyond_ms = replica.service_clock().now_ms().saturating_add(threshold_ms);
+            let long_leases =
+                cell.decide(|state| state.next_long_leases(reader, beyond_ms, ATTEMPTS_MAX));
+            if long_leases.is_empty() {
                 continue;
             }
-            let others = stream.view.replicas().into_iter().filter(|node| *node != me);
-            let ask = |node| {
-                let request = RepairRequest::Attempts(stream.generation, reader, long.clone());
-                self.repairer.ask_repair(node, request)
+            let peers = stream.view.replicas().into_iter().filter(|node| *node != local_node);
+            let query = |node| {
+                let request =
+                    RepairRequest::Attempts(stream.generation, reader, long_leases.clone());
+                self.repairer.call_peer(node, request)
             };
-            for answer in join_all(others.map(ask)).await {
+            for response in join_all(peers.map(query)).await {
                 // A replica that does not answer now is asked again before long.
-                let Ok(RepairAnswer::Attempts(mut told)) = answer else { continue };
-                told.retain(|attempt| !matches!(attempt.hold, Hold::Leased { .. }));
-                if told.is_empty() {
+                let Ok(RepairResponse::Attempts(mut attempts)) = response else { continue };
+                attempts.retain(|attempt| !matches!(attempt.state, LeaseState::Leased { .. }));
+                if attempts.is_empty() {
                     continue;
                 }
-                let size = (WriteClass::Reserve, told.len() * ROW_BYTES);
-                let merge =
-                    |state: &mut Stream, now_ms| ((), state.merge_ends(reader, &told, now_ms));
-                if let Err(error) = replica.take_in(cell, size, merge).await {
+                let size = (WriteClass::Reserve, attempts.len() * ROW_BYTES);
+                let merge = |state: &mut Stream, now_ms| {
+                    ((), state.merge_releases(reader, &attempts, now_ms))
+                };
+                if let Err(error) = replica.apply_repair(cell, size, merge).await {
                     tracing::debug!(%error, "that leases are over is not taken in");
                 }
             }
@@ -150,36 +154,36 @@ impl Maintenance {
         ballots: Vec<(RequesterId, u64)>,
     ) {
         let replica = &self.replica;
-        let me = replica.node();
-        let request = Arc::new(Request::Disown(stream.header(), reader, ballots.clone()));
-        let others: Vec<NodeId> =
-            stream.view.replicas().into_iter().filter(|node| *node != me).collect();
-        let ask = |node: NodeId| {
+        let local_node = replica.node();
+        let request = Arc::new(Request::RejectBallots(stream.header(), reader, ballots.clone()));
+        let peers: Vec<NodeId> =
+            stream.view.replicas().into_iter().filter(|node| *node != local_node).collect();
+        let query = |node: NodeId| {
             let (peer, request) = (self.coordinator.peers().get(node), request.clone());
-            async move { Some((node, peer?.call(request, ANSWER_TIME).await.ok()?.answer)) }
+            async move { Some((node, peer?.call(request, RESPONSE_TIMEOUT).await.ok()?.response)) }
         };
-        let told = |answer: Option<(NodeId, Answer)>| match answer {
-            Some((node, Answer::Disowned(words))) => Some((node, words)),
+        let parse = |response: Option<(NodeId, Response)>| match response {
+            Some((node, Response::BallotsRejected(flags))) => Some((node, flags)),
             _ => None,
         };
-        let answers: Vec<(NodeId, Vec<bool>)> = join_all(others.iter().map(|node| ask(*node)))
+        let responses: Vec<(NodeId, Vec<bool>)> = join_all(peers.iter().map(|node| query(*node)))
             .await
             .into_iter()
-            .filter_map(told)
+            .filter_map(parse)
             .collect();
         for (i, ballot) in ballots.iter().enumerate() {
-            let disowns = |(node, words): &(NodeId, Vec<bool>)| {
-                (words.get(i) == Some(&true)).then_some(*node)
+            let if_disowned = |(node, flags): &(NodeId, Vec<bool>)| {
+                (flags.get(i) == Some(&true)).then_some(*node)
             };
-            let disowned_by: BTreeSet<NodeId> = answers.iter().filter_map(disowns).collect();
-            if covers(&stream.view, &disowned_by) {
+            let disowned_by: BTreeSet<NodeId> = responses.iter().filter_map(if_disowned).collect();
+            if is_read_quorum(&stream.view, &disowned_by) {
                 self.drop_orphan(cell, reader, *ballot);
             } else {
                 // Another replica has the lease too, so it stands. If one did not answer, it is checked
                 // again.
-                let is_sure = answers.len() == others.len();
-                let again = (!is_sure).then(|| replica.service().now_ms());
-                cell.decide(|state| state.checked(reader, ballot.0, again));
+                let is_conclusive = responses.len() == peers.len();
+                let recheck_ms = (!is_conclusive).then(|| replica.service_clock().now_ms());
+                cell.decide(|state| state.mark_grant_checked(reader, ballot.0, recheck_ms));
             }
         }
     }

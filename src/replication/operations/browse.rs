@@ -2,24 +2,24 @@
 
 use super::Operations;
 use super::payloads::Payload;
-use super::wire::{Forwarded, Forwardee};
+use super::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::scan;
 use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, SubscriptionId};
-use tertulia_base::seams::blocking;
-use tertulia_protocol::lease::{Attempt, Death, Hold};
-use tertulia_protocol::message::envelope::{Content, Header, Kept, Reason};
-use tertulia_protocol::op::{ReplicaRefusal, SettleItem};
-use tertulia_protocol::stream::{MessageId, Place, Standing};
+use tertulia_protocol::lease::{Attempt, DeadLetterRecord, LeaseState};
+use tertulia_protocol::message::envelope::{Content, Header, Reason, StoredMessage};
+use tertulia_protocol::op::{ReplicaError, SettleItem};
+use tertulia_protocol::stream::{MessageId, MessageState, Position};
 
 /// Places looked at in one go.
-const STRIDE: usize = 512;
+const SCAN_SIZE: usize = 512;
 /// Strides per request. A search for rare messages in a long queue ends there, with a cursor to go on.
-const STRIDES_MAX: usize = 64;
+const SCANS_MAX: usize = 64;
 
 /// How many messages of a reader are in which state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,13 +53,13 @@ pub struct Totals {
 
 /// Which messages to look at.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Browse {
+pub struct BrowseOptions {
     /// Only those in this state.
-    pub state: Option<Standing>,
+    pub state: Option<MessageState>,
     /// Only those that may be dead letters of other queues.
     pub only_dead_letters: bool,
     /// Only those behind this place.
-    pub after: Option<Place>,
+    pub after: Option<Position>,
     /// Messages at most.
     pub limit: usize,
     /// Bytes of payloads at most, but one message always fits.
@@ -68,11 +68,11 @@ pub struct Browse {
 
 /// A message that was looked at.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Seen {
+pub struct MessageSnapshot {
     /// Where it is in the order.
-    pub place: Place,
+    pub position: Position,
     /// Its state.
-    pub standing: Standing,
+    pub state: MessageState,
     /// The clear part.
     pub header: Header,
     /// What was sent.
@@ -82,106 +82,118 @@ pub struct Seen {
     /// Failures so far.
     pub failure_count: u32,
     /// When its lease ends, in ms from now.
-    pub lease_ends_in_ms: Option<u64>,
+    pub lease_expires_in_ms: Option<u64>,
     /// When it is due, in ms from now.
     pub due_in_ms: Option<u64>,
     /// The name of the user who has it.
-    pub held_by: Option<String>,
+    pub holder: Option<String>,
     /// When and why it died.
-    pub death: Option<Death>,
+    pub dead_letter: Option<DeadLetterRecord>,
     /// It is dead, or was redriven in place: its time to live holds no more [R35].
-    pub has_died: bool,
+    pub was_dead_lettered: bool,
     /// Why it failed last, if it is dead and its consumer gave a reason.
-    pub detail: Option<Reason>,
+    pub failure_reason: Option<Reason>,
     /// When it is dropped, in ms from now.
     pub expires_in_ms: u64,
 }
 
 /// Messages that were looked at.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Browsed {
+pub struct BrowsePage {
     /// In dispatch order.
-    pub items: Vec<Seen>,
+    pub items: Vec<MessageSnapshot>,
     /// Where to go on; none: there are no more.
-    pub next: Option<Place>,
+    pub next: Option<Position>,
 }
 
 /// What is known of a message without its payload.
-struct Facts {
-    place: Place,
-    standing: Standing,
+struct MessageStatus {
+    position: Position,
+    state: MessageState,
     counts: (u32, u32),
-    lease_ends_ms: Option<u64>,
+    lease_expires_at_ms: Option<u64>,
     due_ms: Option<u64>,
-    held_by: Option<String>,
-    death: Option<Death>,
-    has_died: bool,
+    holder: Option<String>,
+    dead_letter: Option<DeadLetterRecord>,
+    was_dead_lettered: bool,
 }
 
-fn facts(cell: &StreamCell, reader: SubscriptionId, places: &[Place], now_ms: u64) -> Vec<Facts> {
+fn read_statuses(
+    cell: &StreamCell,
+    reader: SubscriptionId,
+    positions: &[Position],
+    now_ms: u64,
+) -> Vec<MessageStatus> {
     cell.decide(|state| {
-        let of = |place: &Place| {
-            let dot = place.1;
-            let standing = state.standing(reader, *place, now_ms);
+        let status_of = |position: &Position| {
+            let dot = position.1;
+            let status = state.message_state(reader, *position, now_ms);
             let attempt = state.attempt(reader, dot);
-            let lease_ends_ms = attempt.and_then(|a| match a.hold {
-                Hold::Leased { until_ms } if standing == Standing::Leased => Some(until_ms),
+            let lease_expires_at_ms = attempt.and_then(|a| match a.state {
+                LeaseState::Leased { until_ms } if status == MessageState::Leased => Some(until_ms),
                 _ => None,
             });
-            let held_by = lease_ends_ms.and_then(|_| state.holder(reader, dot).map(str::to_owned));
-            Facts {
-                place: *place,
-                standing,
+            let holder = lease_expires_at_ms
+                .and_then(|_| state.lease_holder(reader, dot).map(str::to_owned));
+            MessageStatus {
+                position: *position,
+                state: status,
                 counts: attempt.map_or((0, 0), |a| (a.receive_count, a.failures(now_ms))),
-                lease_ends_ms,
-                due_ms: (standing == Standing::Delayed).then(|| state.due_ms(reader, dot)),
-                held_by,
-                death: attempt.and_then(|a| a.death),
-                has_died: attempt.is_some_and(Attempt::has_died),
+                lease_expires_at_ms,
+                due_ms: (status == MessageState::Delayed).then(|| state.due_ms(reader, dot)),
+                holder,
+                dead_letter: attempt.and_then(|a| a.dead_letter),
+                was_dead_lettered: attempt.is_some_and(Attempt::was_dead_lettered),
             }
         };
-        places.iter().map(of).collect()
+        positions.iter().map(status_of).collect()
     })
 }
 
-impl Facts {
-    fn seen(self, kept: &Kept, content: Content, now_ms: u64, expires_ms: u64) -> Seen {
-        Seen {
-            place: self.place,
-            standing: self.standing,
-            header: kept.envelope.header.clone(),
+impl MessageStatus {
+    fn into_message(
+        self,
+        stored: &StoredMessage,
+        content: Content,
+        now_ms: u64,
+        expires_at_ms: u64,
+    ) -> MessageSnapshot {
+        MessageSnapshot {
+            position: self.position,
+            state: self.state,
+            header: stored.envelope.header.clone(),
             content,
             receive_count: self.counts.0,
             failure_count: self.counts.1,
-            lease_ends_in_ms: self.lease_ends_ms.map(|at| at.saturating_sub(now_ms)),
+            lease_expires_in_ms: self.lease_expires_at_ms.map(|at| at.saturating_sub(now_ms)),
             due_in_ms: self.due_ms.map(|at| at.saturating_sub(now_ms)),
-            held_by: self.held_by,
-            death: self.death,
-            has_died: self.has_died,
-            detail: None,
-            expires_in_ms: expires_ms.saturating_sub(now_ms),
+            holder: self.holder,
+            dead_letter: self.dead_letter,
+            was_dead_lettered: self.was_dead_lettered,
+            failure_reason: None,
+            expires_in_ms: expires_at_ms.saturating_sub(now_ms),
         }
     }
 
     /// Whether a browse for this state shows the message.
-    fn is(&self, wanted: Option<Standing>) -> bool {
-        let shown = match self.standing {
-            Standing::Settled | Standing::Expired => return false,
-            Standing::Blocked => Standing::Ready,
-            Standing::Failed => Standing::Dead,
+    fn matches(&self, filter: Option<MessageState>) -> bool {
+        let visible = match self.state {
+            MessageState::Settled | MessageState::Expired => return false,
+            MessageState::Blocked => MessageState::Ready,
+            MessageState::Failed => MessageState::Dead,
             other => other,
         };
-        wanted.is_none_or(|wanted| wanted == shown)
+        filter.is_none_or(|filter| filter == visible)
     }
 }
 
 impl Operations {
     /// Counts a reader's messages as this replica has them.
-    pub(crate) async fn count_here(
+    pub(crate) async fn local_stats(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
-    ) -> Result<Stats, ReplicaRefusal> {
+    ) -> Result<Stats, ReplicaError> {
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
         let counts = replica.decide(&cell, reader, |state, _| state.counts(reader));
@@ -189,10 +201,10 @@ impl Operations {
         let dead = counts.dead + counts.failed;
         let mut oldest_age_ms = 0;
         if counts.ready + counts.leased + counts.delayed + dead > 0 {
-            let first = self.places(stream, reader, None, 1).await?.0.first().copied();
-            let kept = self.read(stream, first.into_iter().collect(), 1).await.pop();
-            if let Some(Payload::Here(kept)) = kept {
-                oldest_age_ms = kept.age_ms(replica.service().now_ms());
+            let first = self.scan_positions(stream, reader, None, 1).await?.0.first().copied();
+            let stored = self.read_payloads(stream, first.into_iter().collect(), 1).await.pop();
+            if let Some(Payload::Found(stored)) = stored {
+                oldest_age_ms = stored.age_ms(replica.service_clock().now_ms());
             }
         }
         Ok(Stats {
@@ -202,259 +214,272 @@ impl Operations {
             dead,
             bytes: counts.bytes,
             oldest_age_ms,
-            waiting: cell.waiting(reader),
+            waiting: cell.waiter_count(reader),
         })
     }
 
     /// How much longer leases run, in ms, as far as this node's replica knows by itself: 0 for one that was
     /// settled or given back; `None` if it does not know.
     #[must_use]
-    pub fn leases_left(
+    pub fn remaining_lease_ms(
         &self,
         (stream, reader): (Generation, SubscriptionId),
         leases: &[SettleItem],
     ) -> Vec<Option<u64>> {
         let replica = &self.replica;
         let Some(cell) = replica.loaded_cell(stream) else { return vec![None; leases.len()] };
-        replica.look(&cell, |state, now_ms| {
-            let left = |lease: &SettleItem| {
-                let dot = lease.place.1;
+        replica.with_state(&cell, |state, now_ms| {
+            let remaining = |lease: &SettleItem| {
+                let dot = lease.position.1;
                 match state.attempt(reader, dot) {
-                    Some(attempt) if attempt.is_of(lease) => match attempt.hold {
+                    Some(attempt) if attempt.matches(lease) => match attempt.state {
                         // The lease may have been extended by a majority without this replica.
-                        Hold::Leased { until_ms } if until_ms <= now_ms => None,
-                        Hold::Leased { until_ms } => Some(until_ms - now_ms),
-                        Hold::Released { .. } | Hold::Dead => Some(0),
+                        LeaseState::Leased { until_ms } if until_ms <= now_ms => None,
+                        LeaseState::Leased { until_ms } => Some(until_ms - now_ms),
+                        LeaseState::Released { .. } | LeaseState::Dead => Some(0),
                     },
                     // This replica missed the lease, or granted another one that no majority did.
                     Some(_) => None,
-                    None => state.is_done(reader, dot).then_some(0),
+                    None => state.is_settled(reader, dot).then_some(0),
                 }
             };
-            leases.iter().map(left).collect()
+            leases.iter().map(remaining).collect()
         })
     }
 
     /// Counts what a stream keeps for all its readers, each message once. Reads no disk.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`], when the stream is gone or cannot be read.
-    pub async fn kept(&self, stream: &StreamRef) -> Result<Totals, ReplicaRefusal> {
-        let Route::There(nodes) = self.coordinator.to_replica(stream) else {
-            return self.kept_here(stream).await;
+    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    pub async fn totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
+        let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) else {
+            return self.local_totals(stream).await;
         };
         match self
-            .hand_on_repeatable(nodes, stream.deadline, Forwarded::Kept(stream.target()))
+            .forward_repeatable(nodes, stream.deadline, ForwardRequest::Totals(stream.version()))
             .await?
         {
-            Forwardee::Kept(totals) => Ok(totals),
-            _ => Err(ReplicaRefusal::Overloaded),
+            ForwardResult::Totals(totals) => Ok(totals),
+            _ => Err(ReplicaError::Overloaded),
         }
     }
 
-    pub(crate) async fn kept_here(&self, stream: &StreamRef) -> Result<Totals, ReplicaRefusal> {
+    pub(crate) async fn local_totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
         let cell = self.replica.cell(stream.generation).await?;
         Ok(cell.decide(|state| Totals {
             messages: state.count(),
             bytes: state.bytes(),
-            is_being_purged: !state.unswept().is_empty(),
+            is_being_purged: !state.unswept_readers().is_empty(),
         }))
     }
 
     /// A reader's places on the disk.
-    pub(crate) async fn places(
+    pub(crate) async fn scan_positions(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
-        after: Option<Place>,
+        after: Option<Position>,
         limit: usize,
-    ) -> Result<scan::PlacePage, ReplicaRefusal> {
+    ) -> Result<scan::PositionPage, ReplicaError> {
         let (store, generation) = (self.replica.store().clone(), stream.generation);
         // What is queued for the disk must be on it before the disk is asked.
-        store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
-        let read = move || scan::places(&store, generation, reader, after, limit);
+        store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        let read = move || scan::positions(&store, generation, reader, after, limit);
         let read = blocking(&**self.replica.spawn(), read).await;
-        read.map_err(|error| self.replica.note_unread(generation, &error))
+        read.map_err(|error| self.replica.handle_read_error(generation, &error))
     }
 
     /// Where these messages are, as far as they are known here.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`], when the stream is gone or cannot be read.
-    pub async fn places_of(
+    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    pub async fn positions_of(
         &self,
         stream: &StreamRef,
         ids: &[MessageId],
-    ) -> Result<Vec<Place>, ReplicaRefusal> {
+    ) -> Result<Vec<Position>, ReplicaError> {
         let cell = self.replica.cell(stream.generation).await?;
-        Ok(cell.decide(|state| ids.iter().filter_map(|id| state.place_of(*id)).collect()))
+        Ok(cell.decide(|state| ids.iter().filter_map(|id| state.position_of(*id)).collect()))
     }
 
     /// Looks at a reader's messages in dispatch order. The page leaves out none that was acknowledged before the
     /// call [F27]. Nothing changes.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`], when the stream is gone or cannot be read, or too few replicas respond.
+    /// [`ReplicaError`], when the stream is gone or cannot be read, or too few replicas respond.
     pub async fn browse(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
-        browse: Browse,
+        options: BrowseOptions,
         retention_ms: u64,
-    ) -> Result<Browsed, ReplicaRefusal> {
-        self.coordinator.touch(stream).await;
-        if let Route::There(nodes) = self.coordinator.to_replica(stream) {
-            let operation = Forwarded::Browse(stream.target(), reader, browse, retention_ms);
-            return match self.hand_on_repeatable(nodes, stream.deadline, operation).await? {
-                Forwardee::Browsed(browsed) => Ok(browsed),
-                _ => Err(ReplicaRefusal::Overloaded),
+    ) -> Result<BrowsePage, ReplicaError> {
+        self.coordinator.preload(stream).await;
+        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
+            let operation = ForwardRequest::Browse(stream.version(), reader, options, retention_ms);
+            return match self.forward_repeatable(nodes, stream.deadline, operation).await? {
+                ForwardResult::Browsed(page) => Ok(page),
+                _ => Err(ReplicaError::Overloaded),
             };
         }
         let cell = self.replica.cell(stream.generation).await?;
         // The first try may find damaged messages, which the second one copies from the other replicas.
         for _ in 0..2 {
-            if !self.repairer.confirm(stream, tokio::time::Instant::now()).await {
-                return Err(ReplicaRefusal::Behind);
+            if !self.repairer.sync_with_read_quorum(stream, tokio::time::Instant::now()).await {
+                return Err(ReplicaError::Behind);
             }
-            match self.page((stream, &cell), reader, browse, retention_ms).await {
-                Err(ReplicaRefusal::Behind) => {}
+            match self.read_page((stream, &cell), reader, options, retention_ms).await {
+                Err(ReplicaError::Behind) => {}
                 page => return page,
             }
         }
-        Err(ReplicaRefusal::Behind)
+        Err(ReplicaError::Behind)
     }
 
-    /// A page of this replica's messages. Fails with [`ReplicaRefusal::Behind`] if one of them is damaged.
-    async fn page(
+    /// A page of this replica's messages. Fails with [`ReplicaError::Behind`] if one of them is damaged.
+    async fn read_page(
         &self,
         (stream, cell): (&StreamRef, &Arc<StreamCell>),
         reader: SubscriptionId,
-        browse: Browse,
+        options: BrowseOptions,
         retention_ms: u64,
-    ) -> Result<Browsed, ReplicaRefusal> {
+    ) -> Result<BrowsePage, ReplicaError> {
         let replica = &self.replica;
-        let is_all = !browse.only_dead_letters;
-        if !replica.decide(cell, reader, |state, _| is_all || state.may_have_dead_letters(reader)) {
-            return Ok(Browsed::default());
+        let is_unfiltered = !options.only_dead_letters;
+        if !replica
+            .decide(cell, reader, |state, _| is_unfiltered || state.may_have_dead_letters(reader))
+        {
+            return Ok(BrowsePage::default());
         }
-        let mut after = browse.after;
-        let mut found: Vec<Facts> = Vec::new();
+        let mut after = options.after;
+        let mut found: Vec<MessageStatus> = Vec::new();
         let mut is_end = false;
-        for _ in 0..STRIDES_MAX {
-            let (places, next) = self.places(stream, reader, after, STRIDE).await?;
-            let now_ms = replica.service().now_ms();
-            let mut all = facts(cell, reader, &places, now_ms);
-            cell.decide(|state| all.retain(|it| is_all || state.may_be_dead_letter(it.place.1)));
+        for _ in 0..SCANS_MAX {
+            let (positions, next) = self.scan_positions(stream, reader, after, SCAN_SIZE).await?;
+            let now_ms = replica.service_clock().now_ms();
+            let mut statuses = read_statuses(cell, reader, &positions, now_ms);
+            cell.decide(|state| {
+                statuses.retain(|it| is_unfiltered || state.may_be_dead_letter(it.position.1))
+            });
             is_end = next.is_none();
-            after = places.last().copied().or(after);
-            found.extend(all.into_iter().filter(|facts| facts.is(browse.state)));
-            if is_end || found.len() > browse.limit {
+            after = positions.last().copied().or(after);
+            found.extend(statuses.into_iter().filter(|status| status.matches(options.state)));
+            if is_end || found.len() > options.limit {
                 break;
             }
         }
-        if found.len() > browse.limit {
-            found.truncate(browse.limit);
-            (after, is_end) = (found.last().map(|facts| facts.place), false);
+        if found.len() > options.limit {
+            found.truncate(options.limit);
+            (after, is_end) = (found.last().map(|status| status.position), false);
         }
-        let opening =
-            self.open_seen((stream, cell), found, browse, (reader, retention_ms), (after, is_end));
-        let mut browsed = opening.await?;
-        self.add_reasons(cell, stream, reader, &mut browsed.items).await;
-        Ok(browsed)
+        let decrypting = self.decrypt_page(
+            (stream, cell),
+            found,
+            options,
+            (reader, retention_ms),
+            (after, is_end),
+        );
+        let mut page = decrypting.await?;
+        self.add_reasons(cell, stream, reader, &mut page.items).await;
+        Ok(page)
     }
 
-    async fn open_seen(
+    async fn decrypt_page(
         &self,
         (stream, cell): (&StreamRef, &StreamCell),
-        found: Vec<Facts>,
-        browse: Browse,
+        found: Vec<MessageStatus>,
+        options: BrowseOptions,
         (reader, retention_ms): (SubscriptionId, u64),
-        (after, is_end): (Option<Place>, bool),
-    ) -> Result<Browsed, ReplicaRefusal> {
-        let places: Vec<Place> = found.iter().map(|facts| facts.place).collect();
-        let (read, _turn) = self.read_in_turn(stream, places, browse.bytes_max).await;
-        if read.is_empty() && !found.is_empty() {
+        (after, is_end): (Option<Position>, bool),
+    ) -> Result<BrowsePage, ReplicaError> {
+        let positions: Vec<Position> = found.iter().map(|status| status.position).collect();
+        let (payloads, _permit) = self.read_with_permit(stream, positions, options.bytes_max).await;
+        if payloads.is_empty() && !found.is_empty() {
             // The first read failed. An empty page without a cursor would look like the end of the queue.
-            self.replica.check_sound(stream.generation)?;
-            return Err(ReplicaRefusal::Stopping);
+            self.replica.check_healthy(stream.generation)?;
+            return Err(ReplicaError::Stopping);
         }
-        let mut read = read.into_iter();
-        let now_ms = self.replica.service().now_ms();
-        let mut browsed = Browsed { items: Vec::new(), next: after.filter(|_| !is_end) };
-        let mut last = browse.after;
-        let mut has_holes = false;
-        for facts in found {
-            let place = facts.place;
-            let opened = match read.next() {
-                Some(Payload::Here(kept)) => {
-                    stream.open(&kept.envelope).map(|content| (kept, content))
+        let mut payloads = payloads.into_iter();
+        let now_ms = self.replica.service_clock().now_ms();
+        let mut page = BrowsePage { items: Vec::new(), next: after.filter(|_| !is_end) };
+        let mut last = options.after;
+        let mut has_corrupt = false;
+        for status in found {
+            let position = status.position;
+            let decrypted = match payloads.next() {
+                Some(Payload::Found(stored)) => {
+                    stream.decrypt(&stored.envelope).map(|content| (stored, content))
                 }
-                Some(Payload::Nothing) => None,
+                Some(Payload::Missing) => None,
                 // There is enough already: the next page begins here.
-                Some(Payload::Later) | None => {
-                    browsed.next = last;
+                Some(Payload::Skipped) | None => {
+                    page.next = last;
                     break;
                 }
             };
-            if let Some((kept, content)) = opened {
-                let expires_ms = cell.decide(|state| state.expires_ms(reader, &kept, retention_ms));
-                browsed.items.push(facts.seen(&kept, content, now_ms, expires_ms));
+            if let Some((stored, content)) = decrypted {
+                let expires_at_ms =
+                    cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
+                page.items.push(status.into_message(&stored, content, now_ms, expires_at_ms));
             } else {
-                self.replica.note_hole(cell, place);
-                has_holes |= cell.decide(|state| state.is_hole(place));
+                self.replica.mark_message_corrupt(cell, position);
+                has_corrupt |= cell.decide(|state| state.is_corrupt(position));
             }
-            last = Some(place);
+            last = Some(position);
         }
         // The only replica lists what is intact, and reports the rest in its health.
-        if has_holes && stream.view.replicas().len() > 1 {
-            Err(ReplicaRefusal::Behind)
+        if has_corrupt && stream.view.replicas().len() > 1 {
+            Err(ReplicaError::Behind)
         } else {
-            Ok(browsed)
+            Ok(page)
         }
     }
 
     /// Looks at one message; `None` when it is not there (any more).
     ///
     /// # Errors
-    /// [`ReplicaRefusal`], when the stream is gone or cannot be read.
+    /// [`ReplicaError`], when the stream is gone or cannot be read.
     pub async fn find(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
         id: MessageId,
         retention_ms: u64,
-    ) -> Result<Option<Seen>, ReplicaRefusal> {
-        self.coordinator.touch(stream).await;
-        if let Route::There(nodes) = self.coordinator.to_replica(stream) {
-            let operation = Forwarded::Find(stream.target(), reader, id, retention_ms);
-            return match self.hand_on_repeatable(nodes, stream.deadline, operation).await? {
-                Forwardee::Found(seen) => Ok(seen.map(|seen| *seen)),
-                _ => Err(ReplicaRefusal::Overloaded),
+    ) -> Result<Option<MessageSnapshot>, ReplicaError> {
+        self.coordinator.preload(stream).await;
+        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
+            let operation = ForwardRequest::Find(stream.version(), reader, id, retention_ms);
+            return match self.forward_repeatable(nodes, stream.deadline, operation).await? {
+                ForwardResult::Found(message) => Ok(message.map(|message| *message)),
+                _ => Err(ReplicaError::Overloaded),
             };
         }
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
-        let Some(place) = self.place_or_none(&cell, stream, reader, id).await? else {
+        let Some(position) = self.locate(&cell, stream, reader, id).await? else {
             return Ok(None);
         };
-        let (mut found, turn) = self.read_in_turn(stream, vec![place], 1).await;
-        let now_ms = replica.service().now_ms();
-        let facts = facts(&cell, reader, &[place], now_ms).pop();
-        let opened = match found.pop() {
-            Some(Payload::Here(kept)) => stream.open(&kept.envelope).map(|content| (kept, content)),
+        let (mut payloads, permit) = self.read_with_permit(stream, vec![position], 1).await;
+        let now_ms = replica.service_clock().now_ms();
+        let status = read_statuses(&cell, reader, &[position], now_ms).pop();
+        let decrypted = match payloads.pop() {
+            Some(Payload::Found(stored)) => {
+                stream.decrypt(&stored.envelope).map(|content| (stored, content))
+            }
             _ => None,
         };
-        drop(turn);
-        let (Some((kept, content)), Some(facts)) = (opened, facts) else {
-            self.replica.note_hole(&cell, place);
+        drop(permit);
+        let (Some((stored, content)), Some(status)) = (decrypted, status) else {
+            self.replica.mark_message_corrupt(&cell, position);
             // What does not open is there all the same [G18]: another replica may have it whole.
-            let is_open = replica.decide(&cell, reader, |state, _| state.is_open(reader, place.1));
-            return if is_open { Err(ReplicaRefusal::Behind) } else { Ok(None) };
+            let is_unsettled =
+                replica.decide(&cell, reader, |state, _| state.is_pending(reader, position.1));
+            return if is_unsettled { Err(ReplicaError::Behind) } else { Ok(None) };
         };
-        let expires_ms = cell.decide(|state| state.expires_ms(reader, &kept, retention_ms));
-        let mut seen = vec![facts.seen(&kept, content, now_ms, expires_ms)];
-        self.add_reasons(&cell, stream, reader, &mut seen).await;
-        Ok(seen.pop())
+        let expires_at_ms = cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
+        let mut message = vec![status.into_message(&stored, content, now_ms, expires_at_ms)];
+        self.add_reasons(&cell, stream, reader, &mut message).await;
+        Ok(message.pop())
     }
 
     /// Adds the last failure reason to dead messages.
@@ -463,37 +488,38 @@ impl Operations {
         cell: &StreamCell,
         stream: &StreamRef,
         reader: SubscriptionId,
-        seen: &mut [Seen],
+        messages: &mut [MessageSnapshot],
     ) {
-        let mut dead: Vec<&mut Seen> = seen.iter_mut().filter(|it| it.death.is_some()).collect();
-        let dots = dead.iter().map(|it| it.place.1).collect();
-        let reasons = self.reasons(cell, stream, reader, dots).await;
-        for (seen, reason) in dead.iter_mut().zip(reasons) {
-            seen.detail = reason;
+        let mut dead: Vec<&mut MessageSnapshot> =
+            messages.iter_mut().filter(|it| it.dead_letter.is_some()).collect();
+        let dots = dead.iter().map(|it| it.position.1).collect();
+        let reasons = self.read_reasons(cell, stream, reader, dots).await;
+        for (messages, reason) in dead.iter_mut().zip(reasons) {
+            messages.failure_reason = reason;
         }
     }
 
     /// The place of an open message. `None` only after so many replicas were asked that no message on a
     /// majority can be missed [F27].
-    pub(crate) async fn place_or_none(
+    pub(crate) async fn locate(
         &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
         reader: SubscriptionId,
         id: MessageId,
-    ) -> Result<Option<Place>, ReplicaRefusal> {
-        let began = tokio::time::Instant::now();
-        let place = || {
+    ) -> Result<Option<Position>, ReplicaError> {
+        let started_at = tokio::time::Instant::now();
+        let position = || {
             self.replica.decide(cell, reader, |state, _| {
-                state.place_of(id).filter(|place| state.is_open(reader, place.1))
+                state.position_of(id).filter(|position| state.is_pending(reader, position.1))
             })
         };
-        if let Some(place) = place() {
-            return Ok(Some(place));
+        if let Some(position) = position() {
+            return Ok(Some(position));
         }
-        if !self.repairer.confirm(stream, began).await {
-            return Err(ReplicaRefusal::Overloaded);
+        if !self.repairer.sync_with_read_quorum(stream, started_at).await {
+            return Err(ReplicaError::Overloaded);
         }
-        Ok(place())
+        Ok(position())
     }
 }

@@ -6,8 +6,8 @@
 
 use super::Operations;
 use super::payloads::Payload;
-use super::receive::{Delivery, Granted, Lease, ReceiveError, Wanted};
-use super::settle::Settled;
+use super::receive::{Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions};
+use super::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
@@ -17,21 +17,21 @@ use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::lease::Attempt;
-use tertulia_protocol::op::{Answer, OpHeader, ReplicaRefusal, Request, SettleAction};
+use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response, SettleAction};
 use tertulia_store::Ticket;
 
 impl Replica {
     /// What is leased to a request here.
-    pub(crate) async fn held(
+    pub(crate) async fn leases_of(
         &self,
         header: &OpHeader,
         reader: SubscriptionId,
         requester: RequesterId,
-    ) -> Result<(Ticket, Answer), ReplicaRefusal> {
-        let cell = self.cell_of(header).await?;
-        let held =
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
+        let leased =
             self.decide(&cell, reader, |state, now_ms| state.leased_to(reader, requester, now_ms));
-        Ok((self.store().barrier(), Answer::Held(held)))
+        Ok((self.store().barrier(), Response::Leases(leased)))
     }
 }
 
@@ -40,78 +40,78 @@ impl Operations {
     ///
     /// # Errors
     /// [`ReceiveError::NoQuorum`]: no majority answered.
-    pub(crate) async fn repeat(
+    pub(crate) async fn resume_receive(
         self: &Arc<Self>,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
-        wanted: &Wanted,
-        began_ms: u64,
-    ) -> Result<Option<Granted>, ReceiveError> {
-        let (reader, duration_ms) = (wanted.reader, wanted.duration_ms);
-        let Some(requester) =
-            wanted.requester.filter(|_| rule_on(Rule::RepeatedReceiveGetsItsLeases))
+        options: &ReceiveOptions,
+        started_ms: u64,
+    ) -> Result<Option<LeasedBatch>, ReceiveError> {
+        let (reader, duration_ms) = (options.reader, options.duration_ms);
+        let Some(requester) = options.requester.filter(|_| rule_on(Rule::KeyedReceiveIsIdempotent))
         else {
             return Ok(None);
         };
-        let held = self.held_by(stream, reader, requester).await?;
-        self.fetch(cell, stream, &held).await;
+        let leased = self.query_leases(stream, reader, requester).await?;
+        self.fetch_missing(cell, stream, &leased).await;
         // Each replica may keep a keyed message under a stamp of its own.
-        let own = |attempt: Attempt| {
-            let place = cell.decide(|state| state.own_place(attempt.place));
-            Attempt { place, ..attempt }
+        let localize = |attempt: Attempt| {
+            let position = cell.decide(|state| state.local_position(attempt.position));
+            Attempt { position, ..attempt }
         };
-        let mut held: Vec<Attempt> = held.into_iter().map(own).collect();
+        let mut leased: Vec<Attempt> = leased.into_iter().map(localize).collect();
         // Tries of one request that ran at once may together hold more than `max`: the rest comes when these
         // are settled.
-        held.sort_by_key(|attempt| attempt.place);
-        if wanted.max > 0 {
-            held.truncate(wanted.max);
+        leased.sort_by_key(|attempt| attempt.position);
+        if options.max > 0 {
+            leased.truncate(options.max);
         }
-        let places = held.iter().map(|attempt| attempt.place).collect();
-        let found = self.read(stream, places, wanted.bytes_max).await;
-        held.truncate(found.len());
+        let positions = leased.iter().map(|attempt| attempt.position).collect();
+        let read_result = self.read_payloads(stream, positions, options.bytes_max).await;
+        leased.truncate(read_result.len());
         let lease = |attempt: &Attempt| Lease {
-            place: attempt.place,
+            position: attempt.position,
             requester: attempt.requester,
             counter: attempt.counter,
             receive_count: attempt.receive_count,
             failure_count: attempt.failure_count,
-            began_ms,
+            started_ms,
             duration_ms,
         };
-        let leases: Vec<Lease> = held.iter().map(lease).collect();
-        let extend = |lease: &Lease| lease.item(SettleAction::Extend { duration_ms });
+        let leases: Vec<Lease> = leased.iter().map(lease).collect();
+        let extend = |lease: &Lease| lease.to_settle_item(SettleAction::Extend { duration_ms });
         let items = leases.iter().map(extend).collect();
         let settled = self.settle(stream, reader, items, false).await;
         let mut deliveries = Vec::new();
-        for (((lease, attempt), settled), found) in leases.iter().zip(&held).zip(settled).zip(found)
+        for (((lease, attempt), settled), read_result) in
+            leases.iter().zip(&leased).zip(settled).zip(read_result)
         {
-            if settled == Settled::Done
-                && let Payload::Here(kept) = found
-                && let Some(content) = stream.open(&kept.envelope)
+            if settled == SettleOutcome::Done
+                && let Payload::Found(stored) = read_result
+                && let Some(content) = stream.decrypt(&stored.envelope)
             {
-                let (header, death) = (kept.envelope.header.clone(), attempt.death);
-                let (lease, detail) = (*lease, None);
-                deliveries.push(Delivery { header, content, lease, death, detail });
+                let (header, dead_letter) = (stored.envelope.header.clone(), attempt.dead_letter);
+                let (lease, failure_reason) = (*lease, None);
+                deliveries.push(Delivery { header, content, lease, dead_letter, failure_reason });
             }
         }
         let (operations, stream) = (self.clone(), stream.clone());
-        let granted = Granted { operations, stream, reader, deliveries, is_repeat: true };
-        Ok((!granted.deliveries.is_empty()).then_some(granted))
+        let batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: true };
+        Ok((!batch.deliveries.is_empty()).then_some(batch))
     }
 
     /// The leases that a majority of the replicas knows for a request, each message with its highest ballot.
-    async fn held_by(
+    async fn query_leases(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
         requester: RequesterId,
     ) -> Result<Vec<Attempt>, ReceiveError> {
-        let mut held: BTreeMap<Dot, Attempt> = BTreeMap::new();
-        let take = |answer| {
-            let Answer::Held(attempts) = answer else { return false };
+        let mut leased: BTreeMap<Dot, Attempt> = BTreeMap::new();
+        let merge = |response| {
+            let Response::Leases(attempts) = response else { return false };
             for attempt in attempts {
-                let known = held.entry(attempt.place.1).or_insert(attempt);
+                let known = leased.entry(attempt.position.1).or_insert(attempt);
                 if attempt.counter > known.counter {
                     *known = attempt;
                 }
@@ -120,25 +120,26 @@ impl Operations {
             }
             true
         };
-        let request = Request::Held(stream.header(), reader, requester);
-        let (tally, _) = self.coordinator.poll(stream, request, take).await;
-        if !tally.reached() {
+        let request = Request::ListLeases(stream.header(), reader, requester);
+        let (tally, _) = self.coordinator.poll(stream, request, merge).await;
+        if !tally.has_quorum() {
             return Err(ReceiveError::NoQuorum);
         }
-        Ok(held.into_values().collect())
+        Ok(leased.into_values().collect())
     }
 
     /// Pulls the messages that the request holds and this replica lacks.
-    async fn fetch(&self, cell: &Arc<StreamCell>, stream: &StreamRef, held: &[Attempt]) {
-        let lacks =
-            || cell.decide(|state| held.iter().any(|attempt| !state.is_known(attempt.place.1)));
-        let me = self.replica.node();
-        for peer in stream.view.replicas().into_iter().filter(|node| *node != me) {
-            if !lacks() {
+    async fn fetch_missing(&self, cell: &Arc<StreamCell>, stream: &StreamRef, leased: &[Attempt]) {
+        let has_missing = || {
+            cell.decide(|state| leased.iter().any(|attempt| !state.is_known(attempt.position.1)))
+        };
+        let local_node = self.replica.node();
+        for peer in stream.view.replicas().into_iter().filter(|node| *node != local_node) {
+            if !has_missing() {
                 return;
             }
             let pulling = self.repairer.catch_up(stream, peer);
-            let _ = tokio::time::timeout(stream.deadline.left() / 2, pulling).await;
+            let _ = tokio::time::timeout(stream.deadline.remaining() / 2, pulling).await;
         }
     }
 }

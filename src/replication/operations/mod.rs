@@ -1,36 +1,36 @@
 //! What clients ask for: send, receive, settle, browse, purge, subscribe. Each runs on one node, which asks a
 //! quorum of replicas.
 
+mod active_leases;
 pub mod browse;
-pub mod census;
+pub mod cluster_stats;
+mod coalesced;
+mod coalescer;
 pub(super) mod failure_reasons;
-mod gathered;
-mod gathering;
-pub(super) mod hand_back;
-mod hand_on;
+mod forward;
+pub(super) mod internal_leases;
 pub(super) mod keyed_receive;
 pub mod moves;
 pub(super) mod payloads;
 pub mod purge;
 pub mod receive;
 pub(super) mod refill;
-pub(super) mod refused_grants;
-mod running_leases;
+pub(super) mod rejected_grants;
 pub mod send;
 pub mod settle;
 pub mod stats;
 mod store_rounds;
 mod store_votes;
 pub mod subscribe;
-pub(super) mod take;
 pub mod wait;
 pub mod wire;
+pub(super) mod withdraw;
 
 use super::quorum::coordinator::Coordinator;
 use super::repair::Repairer;
 use super::replica::Replica;
-use gathered::{GatheredReceive, GatheredSend, GatheredSettlement};
-use gathering::Gatherer;
+use coalesced::{CoalescedReceive, CoalescedSend, CoalescedSettlement};
+use coalescer::Coalescer;
 use std::sync::Arc;
 use tertulia_base::limits::LARGE_READS_BYTES_MAX;
 use tokio::sync::Semaphore;
@@ -42,10 +42,10 @@ pub struct Operations {
     repairer: Arc<Repairer>,
     /// A permit for each byte of large messages that may be on its way from the disk.
     large_reads: Arc<Semaphore>,
-    sends: Arc<Gatherer<GatheredSend>>,
-    receives: Arc<Gatherer<GatheredReceive>>,
-    settlements: Arc<Gatherer<GatheredSettlement>>,
-    last_counts: census::LastCounts,
+    sends: Arc<Coalescer<CoalescedSend>>,
+    receives: Arc<Coalescer<CoalescedReceive>>,
+    settlements: Arc<Coalescer<CoalescedSettlement>>,
+    stats_cache: cluster_stats::StatsCache,
 }
 
 impl Operations {
@@ -55,10 +55,10 @@ impl Operations {
             replica: coordinator.replica().clone(),
             repairer: repairer.clone(),
             large_reads: Arc::new(Semaphore::new(LARGE_READS_BYTES_MAX)),
-            sends: Gatherer::new(coordinator.replica().spawn().clone()),
-            receives: Gatherer::new(coordinator.replica().spawn().clone()),
-            settlements: Gatherer::new(coordinator.replica().spawn().clone()),
-            last_counts: census::LastCounts::default(),
+            sends: Coalescer::new(coordinator.replica().spawn().clone()),
+            receives: Coalescer::new(coordinator.replica().spawn().clone()),
+            settlements: Coalescer::new(coordinator.replica().spawn().clone()),
+            stats_cache: cluster_stats::StatsCache::default(),
         })
     }
 }

@@ -4,45 +4,45 @@
 //! Both operations run in a task of their own, so that a client that disconnects does not interrupt them.
 
 use super::Operations;
-use super::send::{Outgoing, Sender, Stored};
-use super::settle::Settled;
+use super::send::{NewMessage, Sender, StoreOutcome};
+use super::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
-use tertulia_protocol::op::{ReplicaRefusal, SettleAction, SettleItem};
-use tertulia_protocol::stream::Place;
+use tertulia_protocol::op::{ReplicaError, SettleAction, SettleItem};
+use tertulia_protocol::stream::Position;
 use tokio::sync::oneshot;
 
 /// A message to move, and its copy.
 pub struct Move {
     /// Where it is in the source.
-    pub place: Place,
+    pub position: Position,
     /// Where the copy goes.
     pub target: StreamRef,
     /// The original's sender.
     pub sender: Sender,
     /// The copy.
-    pub copy: Outgoing,
+    pub copy: NewMessage,
 }
 
 /// How the move of one message ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moved {
+pub enum MoveOutcome {
     /// It is in the target, and no longer in the source.
     Done,
     /// It was leased or gone, or an earlier message of its group has stayed.
     Skipped,
     /// The target rejected the copy, and the message stays.
-    Rejected(ReplicaRefusal),
+    Rejected(ReplicaError),
     /// It may be in the source, in the target, or in both.
     Unknown,
 }
 
 /// How an attempt to reschedule a message ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rescheduled {
+pub enum RescheduleOutcome {
     /// It has the new delay.
     Done,
     /// It could not be leased, and is unchanged.
@@ -55,7 +55,7 @@ pub enum Rescheduled {
 
 impl Operations {
     /// Runs `work` to its end, even if the caller is cancelled. `None`: the node is stopping.
-    async fn uninterrupted<T: Send + 'static>(
+    async fn run_to_completion<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {
@@ -68,33 +68,34 @@ impl Operations {
     /// one outcome per message, in order.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`] of the source, and nothing was moved.
+    /// [`ReplicaError`] of the source, and nothing was moved.
     pub async fn move_all(
         self: &Arc<Self>,
         source: &StreamRef,
         moves: Vec<Move>,
-    ) -> Result<Vec<Moved>, ReplicaRefusal> {
+    ) -> Result<Vec<MoveOutcome>, ReplicaError> {
         if moves.is_empty() {
             return Ok(Vec::new());
         }
         let (operations, source, count) = (self.clone(), source.clone(), moves.len());
-        let moving = self.uninterrupted(async move {
-            let places = moves.iter().map(|it| it.place).collect();
-            let leases = operations.take_to_move(&source, SubscriptionId::QUEUE, places).await?;
+        let moving = self.run_to_completion(async move {
+            let positions = moves.iter().map(|it| it.position).collect();
+            let leases =
+                operations.lease_for_move(&source, SubscriptionId::QUEUE, positions).await?;
             let mut leases: BTreeMap<_, _> =
-                leases.into_iter().map(|it| (it.place.1, it)).collect();
+                leases.into_iter().map(|it| (it.position.1, it)).collect();
             let mut lanes: BTreeMap<Result<String, usize>, Vec<_>> = BTreeMap::new();
-            for (at, one) in moves.into_iter().enumerate() {
+            for (i, entry) in moves.into_iter().enumerate() {
                 let (lane, lease) =
-                    (one.copy.content.group.clone().ok_or(at), leases.remove(&one.place.1));
-                lanes.entry(lane).or_default().push((at, one, lease));
+                    (entry.copy.content.group.clone().ok_or(i), leases.remove(&entry.position.1));
+                lanes.entry(lane).or_default().push((i, entry, lease));
             }
             let lanes = lanes.into_values().map(|lane| operations.move_in_order(&source, lane));
-            let outcomes: BTreeMap<usize, Moved> =
+            let outcomes: BTreeMap<usize, MoveOutcome> =
                 join_all(lanes).await.into_iter().flatten().collect();
             Ok(outcomes.into_values().collect())
         });
-        moving.await.unwrap_or_else(|| Ok(vec![Moved::Unknown; count]))
+        moving.await.unwrap_or_else(|| Ok(vec![MoveOutcome::Unknown; count]))
     }
 
     /// Moves messages until one stays, and gives back the leases of the rest.
@@ -102,21 +103,22 @@ impl Operations {
         self: &Arc<Self>,
         source: &StreamRef,
         lane: Vec<(usize, Move, Option<SettleItem>)>,
-    ) -> Vec<(usize, Moved)> {
-        let (mut outcomes, mut unused) = (Vec::<(usize, Moved)>::new(), Vec::new());
-        for (at, one, lease) in lane {
-            let may_go = outcomes.last().is_none_or(|(_, last)| *last == Moved::Done);
-            let outcome = match lease.filter(|_| may_go) {
-                Some(lease) => Box::pin(self.copy_and_ack(source, one, lease)).await,
-                None => Moved::Skipped,
+    ) -> Vec<(usize, MoveOutcome)> {
+        let (mut outcomes, mut unused) = (Vec::<(usize, MoveOutcome)>::new(), Vec::new());
+        for (i, entry, lease) in lane {
+            let may_move = outcomes.last().is_none_or(|(_, last)| *last == MoveOutcome::Done);
+            let outcome = match lease.filter(|_| may_move) {
+                Some(lease) => Box::pin(self.copy_and_ack(source, entry, lease)).await,
+                None => MoveOutcome::Skipped,
             };
-            let stays = lease.filter(|_| outcome != Moved::Done);
-            unused.extend(stays.map(|it| SettleItem { action: SettleAction::Withdraw, ..it }));
-            outcomes.push((at, outcome));
+            let unused_lease = lease.filter(|_| outcome != MoveOutcome::Done);
+            unused
+                .extend(unused_lease.map(|it| SettleItem { action: SettleAction::Withdraw, ..it }));
+            outcomes.push((i, outcome));
         }
         // Awaited, so that the client's next request finds these messages free.
         if !unused.is_empty() {
-            self.settle(&source.anew(), SubscriptionId::QUEUE, unused, false).await;
+            self.settle(&source.with_new_deadline(), SubscriptionId::QUEUE, unused, false).await;
         }
         outcomes
     }
@@ -124,23 +126,27 @@ impl Operations {
     async fn copy_and_ack(
         self: &Arc<Self>,
         source: &StreamRef,
-        one: Move,
+        entry: Move,
         lease: SettleItem,
-    ) -> Moved {
-        let Move { target, sender, copy, .. } = one;
-        let needs_reader = copy.only_for.is_some();
+    ) -> MoveOutcome {
+        let Move { target, sender, copy, .. } = entry;
+        let needs_reader = copy.only_subscription.is_some();
         match self.store(&target, &sender, vec![copy], false).await.pop() {
-            Some(Stored::Done { matched: 0, .. }) if needs_reader => {
-                return Moved::Rejected(ReplicaRefusal::NoReader);
+            Some(StoreOutcome::Done { matched: 0, .. }) if needs_reader => {
+                return MoveOutcome::Rejected(ReplicaError::NoReader);
             }
-            Some(Stored::Done { .. }) => {}
-            Some(Stored::NotStored(why)) => return Moved::Rejected(why),
-            Some(Stored::Unknown) | None => return Moved::Unknown,
+            Some(StoreOutcome::Done { .. }) => {}
+            Some(StoreOutcome::NotStored(error)) => return MoveOutcome::Rejected(error),
+            Some(StoreOutcome::Unknown) | None => return MoveOutcome::Unknown,
         }
         // With a deadline of its own: the copy may have used up that of the request.
-        match self.settle(&source.anew(), SubscriptionId::QUEUE, vec![lease], false).await.pop() {
-            Some(Settled::Done) => Moved::Done,
-            _ => Moved::Unknown,
+        match self
+            .settle(&source.with_new_deadline(), SubscriptionId::QUEUE, vec![lease], false)
+            .await
+            .pop()
+        {
+            Some(SettleOutcome::Done) => MoveOutcome::Done,
+            _ => MoveOutcome::Unknown,
         }
     }
 
@@ -148,32 +154,38 @@ impl Operations {
     /// keeps its name and its place.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`], and nothing has changed.
+    /// [`ReplicaError`], and nothing has changed.
     pub async fn reschedule(
         self: &Arc<Self>,
         stream: &StreamRef,
-        place: Place,
+        position: Position,
         (from_ms, delay_ms): (u64, u64),
-    ) -> Result<Rescheduled, ReplicaRefusal> {
+    ) -> Result<RescheduleOutcome, ReplicaError> {
         let (operations, stream, reader) = (self.clone(), stream.clone(), SubscriptionId::QUEUE);
-        let rescheduling = self.uninterrupted(async move {
-            let Some(lease) = operations.take_to_move(&stream, reader, vec![place]).await?.pop()
+        let rescheduling = self.run_to_completion(async move {
+            let Some(lease) =
+                operations.lease_for_move(&stream, reader, vec![position]).await?.pop()
             else {
-                return Ok(Rescheduled::Busy);
+                return Ok(RescheduleOutcome::Busy);
             };
             let action = match lease.receive_count {
                 0 => SettleAction::Reschedule { from_ms, delay_ms },
                 _ => SettleAction::Withdraw,
             };
             let settled = operations
-                .settle(&stream.anew(), reader, vec![SettleItem { action, ..lease }], false)
+                .settle(
+                    &stream.with_new_deadline(),
+                    reader,
+                    vec![SettleItem { action, ..lease }],
+                    false,
+                )
                 .await;
             Ok(match action {
-                SettleAction::Withdraw => Rescheduled::Delivered,
-                _ if settled == [Settled::Done] => Rescheduled::Done,
-                _ => Rescheduled::Unknown,
+                SettleAction::Withdraw => RescheduleOutcome::Delivered,
+                _ if settled == [SettleOutcome::Done] => RescheduleOutcome::Done,
+                _ => RescheduleOutcome::Unknown,
             })
         });
-        rescheduling.await.unwrap_or(Ok(Rescheduled::Unknown))
+        rescheduling.await.unwrap_or(Ok(RescheduleOutcome::Unknown))
     }
 }

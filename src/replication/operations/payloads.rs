@@ -2,55 +2,59 @@
 //! delivered and never taken for settled [R13].
 
 use super::Operations;
-use super::receive::{Picked, Wanted};
+use super::receive::{PickedBatch, ReceiveOptions};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::scan;
 use std::sync::Arc;
+use tertulia_base::env::blocking;
 use tertulia_base::limits::{LARGE_READS_BYTES_MAX, SMALL_READ_BYTES_MAX};
-use tertulia_base::seams::blocking;
-use tertulia_protocol::message::envelope::{Content, Kept};
-use tertulia_protocol::stream::Place;
+use tertulia_protocol::message::envelope::{Content, StoredMessage};
+use tertulia_protocol::stream::Position;
 use tokio::sync::OwnedSemaphorePermit;
 
 impl Operations {
     /// Opens what was picked, from memory or from the disk. What does not open is a hole: it is
     /// counted and left to repair, never delivered and never taken for settled [R13].
-    pub(crate) async fn open(
+    pub(crate) async fn decrypt_batch(
         self: &Arc<Self>,
-        mut picked: Picked,
+        mut picked: PickedBatch,
         stream: &StreamRef,
-        wanted: &Wanted,
-    ) -> Opened {
-        let (bytes_max, count) = (wanted.bytes_max, picked.messages.len());
+        options: &ReceiveOptions,
+    ) -> DecryptedBatch {
+        let (bytes_max, count) = (options.bytes_max, picked.messages.len());
         let (now_ms, retention) =
-            (self.replica.service().now_ms(), (wanted.reader, wanted.retention_ms));
-        let missing: Vec<Place> =
+            (self.replica.service_clock().now_ms(), (options.reader, options.retention_ms));
+        let missing: Vec<Position> =
             picked.messages.iter().filter(|(_, e)| e.is_none()).map(|(p, _)| *p).collect();
-        let (read, _turn) = self.read_in_turn(stream, missing, bytes_max).await;
-        let mut read = read.into_iter();
+        let (payloads, _permit) = self.read_with_permit(stream, missing, bytes_max).await;
+        let mut payloads = payloads.into_iter();
         let (mut messages, mut bytes) = (Vec::with_capacity(picked.messages.len()), 0);
         let mut rest = Vec::new();
-        for (place, payload) in std::mem::take(&mut picked.messages) {
-            let found = match payload {
-                Some(payload) => Payload::Here(payload),
-                None => read.next().unwrap_or(Payload::Later),
+        for (position, payload) in std::mem::take(&mut picked.messages) {
+            let result = match payload {
+                Some(payload) => Payload::Found(payload),
+                None => payloads.next().unwrap_or(Payload::Skipped),
             };
-            let full = bytes >= bytes_max && !messages.is_empty();
-            match found {
-                Payload::Here(payload) if full => rest.push((place, Some(payload))),
-                Payload::Later => rest.push((place, None)),
-                Payload::Here(kept) if self.replica.has_expired(&picked.cell, retention, &kept) => {
-                    picked.cell.decide(|state| state.doom(wanted.reader, place, now_ms));
-                    picked.cell.note_left_over();
+            let is_full = bytes >= bytes_max && !messages.is_empty();
+            match result {
+                Payload::Found(payload) if is_full => rest.push((position, Some(payload))),
+                Payload::Skipped => rest.push((position, None)),
+                Payload::Found(stored)
+                    if self.replica.has_expired(&picked.cell, retention, &stored) =>
+                {
+                    picked
+                        .cell
+                        .decide(|state| state.mark_expired(options.reader, position, now_ms));
+                    picked.cell.schedule_maintenance();
                 }
-                Payload::Here(kept) => match stream.open(&kept.envelope) {
+                Payload::Found(stored) => match stream.decrypt(&stored.envelope) {
                     Some(content) => {
                         bytes += content.body.len();
-                        messages.push(OpenMessage { place, content, kept });
+                        messages.push(DecryptedMessage { position, content, stored });
                     }
-                    None => self.replica.note_hole(&picked.cell, place),
+                    None => self.replica.mark_message_corrupt(&picked.cell, position),
                 },
-                Payload::Nothing => self.replica.note_hole(&picked.cell, place),
+                Payload::Missing => self.replica.mark_message_corrupt(&picked.cell, position),
             }
         }
         // The last message may exceed the limit: it goes back, unless it is the only one.
@@ -58,39 +62,39 @@ impl Operations {
             && messages.len() > 1
             && let Some(last) = messages.pop()
         {
-            rest.push((last.place, Some(last.kept)));
+            rest.push((last.position, Some(last.stored)));
         }
         let is_stuck = count > 0 && rest.len() == count;
         picked.messages = rest;
-        let back = messages.iter().map(|m| (m.place, Some(m.kept.clone()))).collect();
-        let (cell, operations, reader) = (picked.cell.clone(), self.clone(), wanted.reader);
-        let side = wanted.side();
-        let picked = Picked { cell, operations, reader, side, messages: back };
-        Opened { messages, picked, is_stuck }
+        let unleased = messages.iter().map(|m| (m.position, Some(m.stored.clone()))).collect();
+        let (cell, operations, reader) = (picked.cell.clone(), self.clone(), options.reader);
+        let side = options.side();
+        let picked = PickedBatch { cell, operations, reader, side, messages: unleased };
+        DecryptedBatch { messages, picked, is_stuck }
     }
 
     /// Reads payloads in order until they have `bytes_max` bytes.
-    pub(crate) async fn read(
+    pub(crate) async fn read_payloads(
         &self,
         stream: &StreamRef,
-        places: Vec<Place>,
+        positions: Vec<Position>,
         bytes_max: usize,
     ) -> Vec<Payload> {
-        self.read_in_turn(stream, places, bytes_max).await.0
+        self.read_with_permit(stream, positions, bytes_max).await.0
     }
 
-    /// Reads like [`Self::read`], and returns the turn of a large read, too. The caller keeps the turn while
+    /// Reads like [`Self::read_payloads`], and returns the turn of a large read, too. The caller keeps the turn while
     /// it opens the payloads, and must not wait for anything meanwhile.
-    pub(super) async fn read_in_turn(
+    pub(super) async fn read_with_permit(
         &self,
         stream: &StreamRef,
-        places: Vec<Place>,
+        positions: Vec<Position>,
         bytes_max: usize,
     ) -> (Vec<Payload>, Option<OwnedSemaphorePermit>) {
-        if places.is_empty() {
+        if positions.is_empty() {
             return (Vec::new(), None);
         }
-        let turn = self.turn_to_read(stream, &places, bytes_max).await;
+        let permit = self.acquire_read_permit(stream, &positions, bytes_max).await;
         let (store, generation) = (self.replica.store().clone(), stream.generation);
         if store.barrier().await.is_err() {
             return (Vec::new(), None);
@@ -98,40 +102,40 @@ impl Operations {
         let copy = (generation, self.replica.is_only_copy(generation));
         let read = move || {
             let mut bytes = 0;
-            let mut found = Vec::with_capacity(places.len());
-            for place in places {
+            let mut payloads = Vec::with_capacity(positions.len());
+            for position in positions {
                 if bytes >= bytes_max {
                     break;
                 }
-                found.push(match scan::payload(&store, copy, place) {
-                    Ok(Some(kept)) => {
-                        bytes += kept.envelope.sealed.len();
-                        Payload::Here(kept)
+                payloads.push(match scan::payload(&store, copy, position) {
+                    Ok(Some(stored)) => {
+                        bytes += stored.envelope.ciphertext.len();
+                        Payload::Found(stored)
                     }
-                    Ok(None) => Payload::Nothing,
-                    Err(error) => return (found, turn, Some(error)),
+                    Ok(None) => Payload::Missing,
+                    Err(error) => return (payloads, permit, Some(error)),
                 });
             }
             // The turn goes along with the work, which runs on if the caller leaves.
-            (found, turn, None)
+            (payloads, permit, None)
         };
-        let (found, turn, error) = blocking(&**self.replica.spawn(), read).await;
+        let (payloads, permit, error) = blocking(&**self.replica.spawn(), read).await;
         if let Some(error) = error {
-            self.replica.note_unread(generation, &error);
+            self.replica.handle_read_error(generation, &error);
         }
-        (found, turn)
+        (payloads, permit)
     }
 
     /// Waits until large messages may be read. They are charged to a client only once they are open, so the
     /// reads before that need a bound of their own. `None`: the read is small, and waits for no other.
-    async fn turn_to_read(
+    async fn acquire_read_permit(
         &self,
         stream: &StreamRef,
-        places: &[Place],
+        positions: &[Position],
         bytes_max: usize,
     ) -> Option<OwnedSemaphorePermit> {
         let bytes = self.replica.loaded_cell(stream.generation)?.decide(|state| {
-            let sizes = places.iter().map(|place| state.sizes().get(place.1) as usize);
+            let sizes = positions.iter().map(|position| state.sizes().get(position.1) as usize);
             sizes.fold(0, |sum, size| if sum < bytes_max { sum + size } else { sum })
         });
         if bytes <= SMALL_READ_BYTES_MAX {
@@ -145,23 +149,23 @@ impl Operations {
 /// What became of reading a payload.
 pub(crate) enum Payload {
     /// It is here.
-    Here(Kept),
+    Found(StoredMessage),
     /// Its row is gone or damaged.
-    Nothing,
+    Missing,
     /// It was not read: there is enough already, or the disk does not answer.
-    Later,
+    Skipped,
 }
 
-pub(crate) struct OpenMessage {
-    pub(crate) place: Place,
+pub(crate) struct DecryptedMessage {
+    pub(crate) position: Position,
     pub(crate) content: Content,
-    pub(crate) kept: Kept,
+    pub(crate) stored: StoredMessage,
 }
 
 /// Opened messages, still only picked.
-pub(crate) struct Opened {
-    pub(crate) messages: Vec<OpenMessage>,
-    pub(crate) picked: Picked,
+pub(crate) struct DecryptedBatch {
+    pub(crate) messages: Vec<DecryptedMessage>,
+    pub(crate) picked: PickedBatch,
     /// Nothing of what was picked could be read: looking again finds the same.
     pub(crate) is_stuck: bool,
 }

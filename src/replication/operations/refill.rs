@@ -5,13 +5,13 @@ use crate::quorum::coordinator::StreamRef;
 use crate::replica::scan;
 use crate::replica::stream_cell::{Side, StreamCell};
 use std::sync::Arc;
+use tertulia_base::env::blocking;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::limits;
-use tertulia_base::seams::blocking;
-use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::op::ReplicaError;
 
 /// Places read from the disk in one go.
-const REFILL: usize = limits::WINDOW_MESSAGES_MAX / 2;
+const REFILL_SIZE: usize = limits::WINDOW_MESSAGES_MAX / 2;
 
 impl Operations {
     /// Reads the next places from the disk, where the window ends.
@@ -20,40 +20,41 @@ impl Operations {
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
         reader: SubscriptionId,
-    ) -> Result<(), ReplicaRefusal> {
-        let bell = cell.bell(reader, Side::Ready);
-        let _one = bell.refilling.lock().await;
+    ) -> Result<(), ReplicaError> {
+        let notifier = cell.notifier(reader, Side::Ready);
+        let _lock = notifier.refill_lock.lock().await;
         let (after, ready) = cell.decide(|s| (s.unread_after(reader), s.has_ready(reader)));
         let (Some(after), false) = (after, ready) else { return Ok(()) };
-        let _reading = DiskRead::begin(cell, reader);
+        let _guard = DiskReadGuard::new(cell, reader);
         let store = self.replica.store().clone();
         // What is queued for the disk must be on it before the disk is asked.
-        store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
+        store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let generation = stream.generation;
-        let read = move || scan::places(&store, generation, reader, Some(after), REFILL);
+        let read = move || scan::positions(&store, generation, reader, Some(after), REFILL_SIZE);
         let read = blocking(&**self.replica.spawn(), read).await;
-        let (places, next) = read.map_err(|error| self.replica.note_unread(generation, &error))?;
-        let now_ms = self.replica.service().now_ms();
-        let ready = cell.decide(|state| state.refill(reader, &places, next, now_ms));
-        cell.ring(reader, Side::Ready, ready);
+        let (positions, next) =
+            read.map_err(|error| self.replica.handle_read_error(generation, &error))?;
+        let now_ms = self.replica.service_clock().now_ms();
+        let ready = cell.decide(|state| state.refill(reader, &positions, next, now_ms));
+        cell.notify(reader, Side::Ready, ready);
         Ok(())
     }
 }
 
 /// While this exists, the window notes messages that come during the read.
-struct DiskRead<'a> {
+struct DiskReadGuard<'a> {
     cell: &'a StreamCell,
     reader: SubscriptionId,
 }
 
-impl<'a> DiskRead<'a> {
-    fn begin(cell: &'a StreamCell, reader: SubscriptionId) -> Self {
+impl<'a> DiskReadGuard<'a> {
+    fn new(cell: &'a StreamCell, reader: SubscriptionId) -> Self {
         cell.decide(|state| state.set_reading(reader, true));
         Self { cell, reader }
     }
 }
 
-impl Drop for DiskRead<'_> {
+impl Drop for DiskReadGuard<'_> {
     fn drop(&mut self) {
         self.cell.decide(|state| state.set_reading(self.reader, false));
     }

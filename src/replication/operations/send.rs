@@ -1,29 +1,29 @@
 //! Sending: numbers messages, encrypts them, and stores them at a majority.
 
 use super::Operations;
-use super::gathered::{GatheredSend, is_short};
-use super::store_rounds::OwnVote;
-use super::store_votes::EarlyAnswers;
+use super::coalesced::{CoalescedSend, is_small};
+use super::store_rounds::LocalVote;
+use super::store_votes::EarlyOutcomes;
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::routes::Routes;
 use crate::replica::rows::ROW_BYTES;
-use crate::replica::storing::{Assigned, Naming};
+use crate::replica::store::{Assignment, IdSource};
 use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::clock::Clock;
+use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{SubscriptionId, UserId};
-use tertulia_base::seams::long_work;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use tertulia_protocol::message::envelope::{Content, Envelope, GroupHash, Header, Original};
-use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::{MessageId, StreamKind};
-use tertulia_security::sealing::{content_mac, seal_message};
+use tertulia_security::encryption::{content_mac, encrypt_message};
 use tertulia_store::WriteClass;
 
 /// How often filters are evaluated anew because the subscriptions have changed.
-const SETS_MAX: usize = 64;
+const FILTER_ATTEMPTS_MAX: usize = 64;
 
 /// The user that sends.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ pub enum Dedup {
 
 /// A message on its way into a stream.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Outgoing {
+pub struct NewMessage {
     /// What is sealed.
     pub content: Content,
     /// `None`: each attempt stores a new message.
@@ -55,22 +55,22 @@ pub struct Outgoing {
     /// It is dropped this long after it was sent, in ms; 0: by retention only.
     pub ttl_ms: u64,
     /// The times as the request gave them: part of what makes it the same message [F2].
-    pub times_given: Vec<u8>,
+    pub requested_times: Vec<u8>,
     /// The one subscription that may get it: a dead letter goes back only to where it died.
-    pub only_for: Option<SubscriptionId>,
+    pub only_subscription: Option<SubscriptionId>,
 }
 
-impl Outgoing {
+impl NewMessage {
     /// A message without name and times.
     #[must_use]
-    pub fn plain(content: Content) -> Self {
+    pub fn new(content: Content) -> Self {
         Self {
             content,
             dedup: None,
             delay_ms: 0,
             ttl_ms: 0,
-            times_given: Vec::new(),
-            only_for: None,
+            requested_times: Vec::new(),
+            only_subscription: None,
         }
     }
 
@@ -78,14 +78,14 @@ impl Outgoing {
         matches!(self.dedup, Some(Dedup::Key(_)))
     }
 
-    fn has_mark(&self) -> bool {
+    fn has_delivery_meta(&self) -> bool {
         self.delay_ms > 0 || self.ttl_ms > 0 || self.content.group.is_some()
     }
 }
 
 /// How the send of one message ended [R30].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stored {
+pub enum StoreOutcome {
     /// On disk on a majority.
     Done {
         /// Its name.
@@ -97,15 +97,15 @@ pub enum Stored {
         /// Subscriptions that get it; 0 in queues.
         matched: usize,
         /// The replica of the node that coordinated it has it, too.
-        is_here: bool,
+        is_local: bool,
     },
     /// It will never be delivered.
-    NotStored(ReplicaRefusal),
+    NotStored(ReplicaError),
     /// It may or may not be delivered.
     Unknown,
 }
 
-impl Stored {
+impl StoreOutcome {
     /// The outcome after one more round, which cannot undo what this round has or may have stored [R30].
     pub(super) fn followed_by(self, next: Self) -> Self {
         match (&self, &next) {
@@ -116,123 +116,130 @@ impl Stored {
 }
 
 impl Operations {
-    /// Stores messages: each durable on a majority before it is [`Stored::Done`]. With
+    /// Stores messages: each durable on a majority before it is [`StoreOutcome::Done`]. With
     /// `all_copies` it waits up to 5 s for the others too; never an error once a majority has it.
     /// One outcome per message, in order.
     pub async fn store(
         self: &Arc<Self>,
         stream: &StreamRef,
         sender: &Sender,
-        messages: Vec<Outgoing>,
+        messages: Vec<NewMessage>,
         all_copies: bool,
-    ) -> Vec<Stored> {
-        self.coordinator.touch(stream).await;
-        if !self.coordinator.has_room_for(stream) {
-            return messages.iter().map(|_| Stored::NotStored(ReplicaRefusal::DiskFull)).collect();
+    ) -> Vec<StoreOutcome> {
+        self.coordinator.preload(stream).await;
+        if !self.coordinator.has_space_for(stream) {
+            return messages
+                .iter()
+                .map(|_| StoreOutcome::NotStored(ReplicaError::DiskFull))
+                .collect();
         }
         // The dispatcher keeps the order of a group [F25], and decides races for a key [F2].
         let is_ordered = messages.iter().any(|it| it.content.group.is_some() || it.has_key());
         let route = match is_ordered {
-            true => self.coordinator.to_dispatcher(stream),
-            false => self.coordinator.to_replica(stream),
+            true => self.coordinator.route_to_dispatcher(stream),
+            false => self.coordinator.route_to_replica(stream),
         };
-        let Route::There(nodes) = route else {
-            return self.store_here(stream, sender, messages, all_copies).await;
+        let Route::Remote(nodes) = route else {
+            return self.store_local(stream, sender, messages, all_copies).await;
         };
         let mut may_be_stored = false;
         let forwarding =
-            self.hand_on_store(nodes, stream, (sender, &messages), all_copies, &mut may_be_stored);
+            self.forward_store(nodes, stream, (sender, &messages), all_copies, &mut may_be_stored);
         let stored = match Box::pin(forwarding).await {
             Ok(stored) => stored,
             // Their copies may be damaged, or their disks full: this replica takes over.
-            Err(_) if self.coordinator.is_replica(stream) && !stream.deadline.left().is_zero() => {
-                Box::pin(self.store_here(stream, sender, messages, all_copies)).await
+            Err(_)
+                if self.coordinator.is_replica(stream)
+                    && !stream.deadline.remaining().is_zero() =>
+            {
+                Box::pin(self.store_local(stream, sender, messages, all_copies)).await
             }
-            Err(refusal) => vec![Stored::NotStored(refusal); messages.len()],
+            Err(error) => vec![StoreOutcome::NotStored(error); messages.len()],
         };
         match may_be_stored {
-            true => stored.into_iter().map(|it| Stored::Unknown.followed_by(it)).collect(),
+            true => stored.into_iter().map(|it| StoreOutcome::Unknown.followed_by(it)).collect(),
             false => stored,
         }
     }
 
-    pub(crate) async fn store_here(
+    pub(crate) async fn store_local(
         self: &Arc<Self>,
         stream: &StreamRef,
         sender: &Sender,
-        messages: Vec<Outgoing>,
+        messages: Vec<NewMessage>,
         all_copies: bool,
-    ) -> Vec<Stored> {
+    ) -> Vec<StoreOutcome> {
         let (operations, count) = (self.clone(), messages.len());
         let send =
-            GatheredSend { operations, stream: stream.clone(), sender: sender.clone(), messages };
-        if all_copies || self.is_near_its_bound(stream) || !is_short(&send) {
+            CoalescedSend { operations, stream: stream.clone(), sender: sender.clone(), messages };
+        if all_copies || self.is_near_size_limit(stream) || !is_small(&send) {
             // Boxed: all sends would carry the size of this future.
-            return Box::pin(self.store_alone(stream, sender, &send.messages, all_copies)).await;
+            return Box::pin(self.store_unbatched(stream, sender, &send.messages, all_copies))
+                .await;
         }
-        self.sends.decide(send).await.unwrap_or_else(|| vec![Stored::Unknown; count])
+        self.sends.submit(send).await.unwrap_or_else(|| vec![StoreOutcome::Unknown; count])
     }
 
     /// Stores the messages of one send, with no other's.
-    pub(super) async fn store_alone(
+    pub(super) async fn store_unbatched(
         &self,
         stream: &StreamRef,
         sender: &Sender,
-        messages: &[Outgoing],
+        messages: &[NewMessage],
         all_copies: bool,
-    ) -> Vec<Stored> {
+    ) -> Vec<StoreOutcome> {
         let messages: Vec<_> = messages.iter().map(|message| (sender, message)).collect();
-        match self.store_together(stream, &messages, all_copies, &mut |_| {}).await {
+        match self.store_batch(stream, &messages, all_copies, &mut |_| {}).await {
             Ok(stored) => stored,
             // One by one: a message that is known already, or small enough, is not refused with the others.
-            Err(ReplicaRefusal::Full | ReplicaRefusal::TooManyKeys) if messages.len() > 1 => {
-                let mut each = Vec::with_capacity(messages.len());
+            Err(ReplicaError::Full | ReplicaError::TooManyKeys) if messages.len() > 1 => {
+                let mut outcomes = Vec::with_capacity(messages.len());
                 for message in messages.chunks(1) {
-                    let alone = match stream.deadline.left().is_zero() {
-                        true => Err(ReplicaRefusal::Overloaded),
-                        false => {
-                            self.store_together(stream, message, all_copies, &mut |_| {}).await
-                        }
+                    let result = match stream.deadline.remaining().is_zero() {
+                        true => Err(ReplicaError::Overloaded),
+                        false => self.store_batch(stream, message, all_copies, &mut |_| {}).await,
                     };
-                    each.extend(alone.unwrap_or_else(|why| vec![Stored::NotStored(why)]));
+                    outcomes.extend(
+                        result.unwrap_or_else(|error| vec![StoreOutcome::NotStored(error)]),
+                    );
                 }
-                each
+                outcomes
             }
-            Err(refusal) => messages.iter().map(|_| Stored::NotStored(refusal)).collect(),
+            Err(error) => messages.iter().map(|_| StoreOutcome::NotStored(error)).collect(),
         }
     }
 
     /// # Errors
     /// Why this replica takes none of them.
-    pub(super) async fn store_together(
+    pub(super) async fn store_batch(
         &self,
         stream: &StreamRef,
-        messages: &[(&Sender, &Outgoing)],
+        messages: &[(&Sender, &NewMessage)],
         all_copies: bool,
-        early: &mut EarlyAnswers<'_>,
-    ) -> Result<Vec<Stored>, ReplicaRefusal> {
-        for _ in 0..SETS_MAX {
+        on_early: &mut EarlyOutcomes<'_>,
+    ) -> Result<Vec<StoreOutcome>, ReplicaError> {
+        for _ in 0..FILTER_ATTEMPTS_MAX {
             match self.originate(stream, messages).await {
                 // The subscriptions have changed: filters are evaluated anew.
-                Err(ReplicaRefusal::StaleSet) => {}
-                Err(refusal) => return Err(refusal),
-                Ok(own) => {
-                    let mut stored = self.replicate(stream, own, all_copies, early).await;
+                Err(ReplicaError::StaleSet) => {}
+                Err(error) => return Err(error),
+                Ok(local_vote) => {
+                    let mut stored = self.replicate(stream, local_vote, all_copies, on_early).await;
                     self.recount_duplicates(stream, &mut stored);
                     return Ok(stored);
                 }
             }
         }
-        Err(ReplicaRefusal::StaleSet)
+        Err(ReplicaError::StaleSet)
     }
 
     /// A repeat reaches nobody: its answer names the subscriptions that got the first publish.
-    fn recount_duplicates(&self, stream: &StreamRef, stored: &mut [Stored]) {
+    fn recount_duplicates(&self, stream: &StreamRef, stored: &mut [StoreOutcome]) {
         for stored in stored {
-            if let Stored::Done { id, is_duplicate: true, matched, .. } = stored
+            if let StoreOutcome::Done { id, is_duplicate: true, matched, .. } = stored
                 && let Some(cell) = self.replica.loaded_cell(stream.generation)
             {
-                *matched = cell.decide(|state| state.matched(id.dot())).unwrap_or(*matched);
+                *matched = cell.decide(|state| state.matched_count(id.dot())).unwrap_or(*matched);
             }
         }
     }
@@ -240,76 +247,81 @@ impl Operations {
     async fn originate(
         &self,
         stream: &StreamRef,
-        sent: &[(&Sender, &Outgoing)],
-    ) -> Result<OwnVote, ReplicaRefusal> {
+        entries: &[(&Sender, &NewMessage)],
+    ) -> Result<LocalVote, ReplicaError> {
         let replica = &self.replica;
-        let messages: Vec<&Outgoing> = sent.iter().map(|(_, message)| *message).collect();
+        let messages: Vec<&NewMessage> = entries.iter().map(|(_, message)| *message).collect();
         let cell = replica.cell(stream.generation).await?;
-        if messages.iter().any(|message| message.has_mark()) && !cell.has_room_for_marks() {
-            return Err(ReplicaRefusal::TooManyMarks);
+        if messages.iter().any(|message| message.has_delivery_meta())
+            && !cell.can_store_delivery_meta()
+        {
+            return Err(ReplicaError::DeliveryMetaLimit);
         }
         let is_topic =
             replica.bounds(stream.generation).is_some_and(|(kind, _)| kind == StreamKind::Topic);
         let is_keyed = messages.iter().any(|message| message.dedup.is_some());
         if is_topic && is_keyed && !self.confirm_set(stream, &cell).await {
-            return Err(ReplicaRefusal::Overloaded);
+            return Err(ReplicaError::Overloaded);
         }
         let (set_version, matched) = match is_topic.then(|| cell.routes()) {
-            Some(routes) => (routes.set().version, readers_of(&routes, &messages).await),
+            Some(routes) => (routes.set().version, match_readers(&routes, &messages).await),
             None => (0, vec![Vec::new(); messages.len()]),
         };
-        let plain: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
-        let bytes = plain.iter().map(|p| p.len() + ROW_BYTES).sum();
-        let mac = |((sender, message), plain): (&(&Sender, &Outgoing), &Vec<u8>)| {
+        let plaintext: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
+        let bytes = plaintext.iter().map(|p| p.len() + ROW_BYTES).sum();
+        let mac = |((sender, message), plaintext): (&(&Sender, &NewMessage), &Vec<u8>)| {
             content_mac(
                 &stream.key,
-                &[message.content.compared(plain), &sender.id.0, &message.times_given],
+                &[message.content.dedup_bytes(plaintext), &sender.id.0, &message.requested_times],
             )
         };
-        let macs: Vec<[u8; 32]> = long_work(bytes, || sent.iter().zip(&plain).map(mac).collect());
+        let macs: Vec<[u8; 32]> =
+            run_cpu_bound(bytes, || entries.iter().zip(&plaintext).map(mac).collect());
         let naming = |i: usize| {
             let is_routed = !is_topic || !matched[i].is_empty();
             (
-                self.naming(&cell, messages[i], macs[i], is_routed),
+                self.choose_naming(&cell, messages[i], macs[i], is_routed),
                 messages[i].content.group.is_some(),
             )
         };
         let namings: Vec<_> = (0..messages.len()).map(naming).collect();
         let admission = replica.admit(WriteClass::Growth, bytes)?;
-        long_work(bytes, || {
+        run_cpu_bound(bytes, || {
             replica.originate(&cell, stream.header(), admission, &namings, |i, assigned| {
-                let (header, original) = self.head(stream, sent[i], macs[i], assigned);
+                let (header, original) = self.build_header(stream, entries[i], macs[i], assigned);
                 let header = Header { matched: matched[i].clone(), set_version, ..header };
-                self.seal_message(stream, (header, original), &plain[i])
+                self.encrypt_message(stream, (header, original), &plaintext[i])
             })
         })
     }
 
     /// A publish that matches no subscription does not occupy its key: a retry may find one.
-    fn naming(
+    fn choose_naming(
         &self,
         cell: &StreamCell,
-        message: &Outgoing,
+        message: &NewMessage,
         content_mac: [u8; 32],
         is_routed: bool,
-    ) -> Naming {
+    ) -> IdSource {
         let is_taken = |key| {
             let now = DedupWindow::new(key, self.coordinator.clock().wall_ms(), 1);
             cell.decide(|state| state.is_key_taken(now))
         };
         match message.dedup {
-            Some(Dedup::Key(key)) if is_routed || is_taken(key) => Naming::ByKey(key, content_mac),
-            Some(Dedup::Copy(id, _)) if is_routed => Naming::Given(id),
-            _ => Naming::Numbered,
+            Some(Dedup::Key(key)) if is_routed || is_taken(key) => {
+                IdSource::Keyed(key, content_mac)
+            }
+            Some(Dedup::Copy(id, _)) if is_routed => IdSource::Explicit(id),
+            _ => IdSource::Sequenced,
         }
     }
 
-    fn head(
+    fn build_header(
         &self,
         stream: &StreamRef,
-        (sender, message): (&Sender, &Outgoing),
+        (sender, message): (&Sender, &NewMessage),
         content_mac: [u8; 32],
-        Assigned { place, sent_ms, dedup }: Assigned,
+        Assignment { position, sent_ms, dedup }: Assignment,
     ) -> (Header, Option<Arc<Original>>) {
         let header = Header {
             sender_name: sender.name.clone(),
@@ -318,10 +330,10 @@ impl Operations {
             delay_ms: message.delay_ms,
             ttl_ms: message.ttl_ms,
             group: self.group_hash(stream, &message.content),
-            ..Header::plain(place, sender.id, content_mac)
+            ..Header::new(position, sender.id, content_mac)
         };
         match &message.dedup {
-            Some(Dedup::Copy(_, original)) if place.1.key().is_some() => {
+            Some(Dedup::Copy(_, original)) if position.1.key().is_some() => {
                 (header, Some(original.clone()))
             }
             _ => (header, None),
@@ -335,30 +347,41 @@ impl Operations {
     }
 
     /// The content hash of a linked copy: of its content, its sender and its time to live.
-    pub(crate) fn copy_mac(&self, stream: &StreamRef, plain: &[u8], source: &Header) -> [u8; 32] {
+    pub(crate) fn copy_mac(
+        &self,
+        stream: &StreamRef,
+        plaintext: &[u8],
+        source: &Header,
+    ) -> [u8; 32] {
         let times = source.ttl_ms.to_le_bytes();
-        content_mac(&stream.key, &[b"copy", plain, &source.sender.0, &times])
+        content_mac(&stream.key, &[b"copy", plaintext, &source.sender.0, &times])
     }
 
     /// `original`: what it is a copy of.
-    pub(crate) fn seal_message(
+    pub(crate) fn encrypt_message(
         &self,
         stream: &StreamRef,
         (header, original): (Header, Option<Arc<Original>>),
-        plain: &[u8],
+        plaintext: &[u8],
     ) -> Arc<Envelope> {
-        let bound = header.associated(stream.generation, original.as_deref());
-        let sealed = seal_message(&stream.key, &header.dot, &bound, plain, self.coordinator.rng());
-        Arc::new(Envelope { header, nonce: sealed.nonce, sealed: sealed.bytes.into(), original })
+        let aad = header.associated_data(stream.generation, original.as_deref());
+        let encrypted =
+            encrypt_message(&stream.key, &header.dot, &aad, plaintext, self.coordinator.rng());
+        Arc::new(Envelope {
+            header,
+            nonce: encrypted.nonce,
+            ciphertext: encrypted.bytes.into(),
+            original,
+        })
     }
 }
 
 /// For each message of a topic, the subscriptions that get it.
-async fn readers_of(routes: &Routes, messages: &[&Outgoing]) -> Vec<Vec<SubscriptionId>> {
+async fn match_readers(routes: &Routes, messages: &[&NewMessage]) -> Vec<Vec<SubscriptionId>> {
     let mut matched =
-        routes.matched(messages.iter().map(|message| &message.content).collect()).await;
+        routes.match_readers(messages.iter().map(|message| &message.content).collect()).await;
     for (readers, message) in matched.iter_mut().zip(messages) {
-        readers.retain(|reader| message.only_for.is_none_or(|only| only == *reader));
+        readers.retain(|reader| message.only_subscription.is_none_or(|target| target == *reader));
     }
     matched
 }
@@ -370,13 +393,15 @@ mod tests {
     use tertulia_protocol::crdt::dot::KeyedId;
 
     #[test]
-    fn r30_a_second_round_does_not_take_back_what_the_first_one_stored() {
+    fn r30_later_round_does_not_undo_an_earlier_outcome() {
         let id = MessageId::Keyed(Dot::Keyed(KeyedId([7; 16])));
-        let done = Stored::Done { id, copies: 2, is_duplicate: false, matched: 0, is_here: true };
-        let rising = [Stored::NotStored(ReplicaRefusal::ViewChanged), Stored::Unknown, done];
-        for (i, first) in rising.iter().enumerate() {
-            for (j, next) in rising.iter().enumerate() {
-                assert_eq!(first.clone().followed_by(next.clone()), rising[i.max(j)]);
+        let done =
+            StoreOutcome::Done { id, copies: 2, is_duplicate: false, matched: 0, is_local: true };
+        let ascending =
+            [StoreOutcome::NotStored(ReplicaError::ViewChanged), StoreOutcome::Unknown, done];
+        for (i, first) in ascending.iter().enumerate() {
+            for (j, next) in ascending.iter().enumerate() {
+                assert_eq!(first.clone().followed_by(next.clone()), ascending[i.max(j)]);
             }
         }
     }

@@ -1,85 +1,86 @@
 //! Settling: what became of leased messages, recorded at a majority.
 
 use super::Operations;
-use super::gathered::{GatheredSettlement, is_short};
+use super::coalesced::{CoalescedSettlement, is_small};
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::quorum::peers::CallError;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::op::{
-    Answer, QuorumOutcome, Reasons, ReplicaRefusal, Request, SettleItem, SettleOp, SettleVote,
+    QuorumOutcome, Reasons, ReplicaError, Request, Response, SettleItem, SettleOp, SettleVote,
 };
 use tertulia_protocol::quorum::Tally;
 
 /// How the settlement of one message ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Settled {
+pub enum SettleOutcome {
     /// Durable on a majority.
     Done,
     /// The lease is another's, or was released; recorded nowhere.
     Lost,
     /// Refused everywhere before any write.
-    Refused(ReplicaRefusal),
+    Rejected(ReplicaError),
     /// It may or may not be recorded; repeating it is safe.
     Unknown,
 }
 
 /// Called while a round goes on, with the outcomes that are certain by now, by the items' positions.
-type Meanwhile<'a> = dyn FnMut(&dyn Fn(usize) -> Option<Settled>) + Send + 'a;
+type EarlyOutcomes<'a> = dyn FnMut(&dyn Fn(usize) -> Option<SettleOutcome>) + Send + 'a;
 
 impl Operations {
-    /// Settles, extends, releases. `late`: the leases are over as far as the holder can tell, so
+    /// Settles, extends, releases. `is_late`: the leases are over as far as the holder can tell, so
     /// a majority is asked first, and a lease that is another's by now is answered
-    /// [`Settled::Lost`] without writing anything [F4].
+    /// [`SettleOutcome::Lost`] without writing anything [F4].
     pub async fn settle(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
         items: Vec<SettleItem>,
-        late: bool,
-    ) -> Vec<Settled> {
-        self.settle_because(stream, reader, items, late, Reasons::new()).await
+        is_late: bool,
+    ) -> Vec<SettleOutcome> {
+        self.settle_with_reasons(stream, reader, items, is_late, Reasons::new()).await
     }
 
     /// Settles like [`Self::settle`], and records why messages failed.
-    pub async fn settle_because(
+    pub async fn settle_with_reasons(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
         items: Vec<SettleItem>,
-        late: bool,
+        is_late: bool,
         reasons: Reasons,
-    ) -> Vec<Settled> {
-        let renewed = self.coordinator.renewed(stream);
+    ) -> Vec<SettleOutcome> {
+        let renewed = self.coordinator.with_current_view(stream);
         let stream = &*renewed;
-        let alone = stream.view.replicas().len() == 1;
-        if !late || alone {
+        let is_single = stream.view.replicas().len() == 1;
+        if !is_late || is_single {
             let (operations, count) = (self.clone(), items.len());
-            let it =
-                GatheredSettlement { operations, stream: stream.clone(), reader, items, reasons };
-            if is_short(&it) {
+            let request =
+                CoalescedSettlement { operations, stream: stream.clone(), reader, items, reasons };
+            if is_small(&request) {
                 return self
                     .settlements
-                    .decide(it)
+                    .submit(request)
                     .await
-                    .unwrap_or_else(|| vec![Settled::Unknown; count]);
+                    .unwrap_or_else(|| vec![SettleOutcome::Unknown; count]);
             }
             return self
-                .settle_round(stream, reader, it.items, Some(it.reasons), &mut |_| {})
+                .settle_round(stream, reader, request.items, Some(request.reasons), &mut |_| {})
                 .await;
         }
         let checked = self.settle_round(stream, reader, items.clone(), None, &mut |_| {}).await;
-        let open: Vec<SettleItem> = items
+        let remaining: Vec<SettleItem> = items
             .iter()
             .zip(&checked)
-            .filter(|(_, checked)| **checked != Settled::Lost)
+            .filter(|(_, checked)| **checked != SettleOutcome::Lost)
             .map(|(item, _)| *item)
             .collect();
-        let settled = self.settle_round(stream, reader, open, Some(reasons), &mut |_| {}).await;
+        let settled =
+            self.settle_round(stream, reader, remaining, Some(reasons), &mut |_| {}).await;
         let mut settled = settled.into_iter();
         let merge = |checked| match checked {
-            Settled::Lost => Settled::Lost,
-            _ => settled.next().unwrap_or(Settled::Unknown),
+            SettleOutcome::Lost => SettleOutcome::Lost,
+            _ => settled.next().unwrap_or(SettleOutcome::Unknown),
         };
         checked.into_iter().map(merge).collect()
     }
@@ -92,8 +93,8 @@ impl Operations {
         reader: SubscriptionId,
         items: Vec<SettleItem>,
         reasons: Option<Reasons>,
-        meanwhile: &mut Meanwhile<'_>,
-    ) -> Vec<Settled> {
+        on_early: &mut EarlyOutcomes<'_>,
+    ) -> Vec<SettleOutcome> {
         let check_only = reasons.is_none();
         if items.is_empty() {
             return Vec::new();
@@ -102,74 +103,74 @@ impl Operations {
             items.iter().map(|_| Tally::new(stream.view.clone())).collect();
         // Replicas that say that the lease is lost: another one was granted since, or the message is settled.
         let mut against = tallies.clone();
-        let mut refusal = None;
+        let mut error = None;
         let (header, reasons) = (stream.header(), reasons.unwrap_or_default());
         let op = SettleOp { header, reader, check_only, items, reasons };
         let request = Arc::new(Request::Settle(op));
-        let local = self.coordinator.own_vote(request.clone());
+        let local = self.coordinator.local_vote(request.clone());
         self.coordinator
-            .ask(stream, QuorumRequest::of(request), local, |node, answer| {
+            .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
                 for (i, tally) in tallies.iter_mut().enumerate() {
-                    match &answer {
-                        Ok(Answer::Settled(votes)) => match votes.get(i) {
-                            Some(SettleVote::Counted) => tally.yes(node),
-                            Some(SettleVote::Lost) => {
-                                tally.no(node);
-                                against[i].yes(node);
+                    match &response {
+                        Ok(Response::Settled(votes)) => match votes.get(i) {
+                            Some(SettleVote::Accepted) => tally.record_yes(node),
+                            Some(SettleVote::LeaseLost) => {
+                                tally.record_no(node);
+                                against[i].record_yes(node);
                             }
                             // The replica takes no side, as it lacks the message. By the time of a retry it
                             // may have it.
-                            Some(SettleVote::Lacking) | None => tally.lost(node),
+                            Some(SettleVote::Abstained) | None => tally.record_lost(node),
                         },
                         // A replica that refused or was not asked says nothing about the lease.
-                        Ok(Answer::Refused(_)) | Err(CallError::NotAsked) if check_only => {
-                            tally.lost(node);
+                        Ok(Response::Rejected(_)) | Err(CallError::NotSent) if check_only => {
+                            tally.record_lost(node);
                         }
-                        Ok(Answer::Refused(why)) => {
-                            refusal = Some(*why);
-                            tally.no(node);
+                        Ok(Response::Rejected(rejection)) => {
+                            error = Some(*rejection);
+                            tally.record_no(node);
                         }
-                        Err(CallError::NotAsked) => tally.no(node),
-                        Ok(_) | Err(CallError::Lost) => tally.lost(node),
+                        Err(CallError::NotSent) => tally.record_no(node),
+                        Ok(_) | Err(CallError::Lost) => tally.record_lost(node),
                     }
                 }
-                let certain = |t: &Tally| t.outcome().is_some() || (check_only && t.refused());
-                let is_over = tallies.iter().all(certain);
-                if !is_over {
-                    meanwhile(&|i| {
+                let is_final = |t: &Tally| t.outcome().is_some() || (check_only && t.is_rejected());
+                let is_done = tallies.iter().all(is_final);
+                if !is_done {
+                    on_early(&|i| {
                         let settled =
-                            || verdict(&tallies[i], against[i].reached(), refusal, check_only);
-                        certain(&tallies[i]).then(settled)
+                            || classify(&tallies[i], against[i].has_quorum(), error, check_only);
+                        is_final(&tallies[i]).then(settled)
                     });
                 }
-                is_over
+                is_done
             })
             .await;
-        let verdict = |(tally, against): (&Tally, &Tally)| {
-            verdict(tally, against.reached(), refusal, check_only)
+        let outcome = |(tally, against): (&Tally, &Tally)| {
+            classify(tally, against.has_quorum(), error, check_only)
         };
-        tallies.iter().zip(&against).map(verdict).collect()
+        tallies.iter().zip(&against).map(outcome).collect()
     }
 }
 
-/// [`Settled::Lost`] needs a majority that says so: a replica that was not asked, or cannot write, says
+/// [`SettleOutcome::Lost`] needs a majority that says so: a replica that was not asked, or cannot write, says
 /// nothing about the lease.
-fn verdict(
+fn classify(
     tally: &Tally,
     is_lost: bool,
-    refusal: Option<ReplicaRefusal>,
+    error: Option<ReplicaError>,
     check_only: bool,
-) -> Settled {
-    if check_only && tally.refused() {
-        return Settled::Lost;
+) -> SettleOutcome {
+    if check_only && tally.is_rejected() {
+        return SettleOutcome::Lost;
     }
     match tally.outcome() {
-        Some(QuorumOutcome::Done) => Settled::Done,
-        Some(QuorumOutcome::NotStored) if is_lost => Settled::Lost,
+        Some(QuorumOutcome::Done) => SettleOutcome::Done,
+        Some(QuorumOutcome::NotStored) if is_lost => SettleOutcome::Lost,
         Some(QuorumOutcome::NotStored) => {
-            Settled::Refused(refusal.unwrap_or(ReplicaRefusal::Overloaded))
+            SettleOutcome::Rejected(error.unwrap_or(ReplicaError::Overloaded))
         }
-        Some(QuorumOutcome::Unknown) | None => Settled::Unknown,
+        Some(QuorumOutcome::Unknown) | None => SettleOutcome::Unknown,
     }
 }
 
@@ -181,11 +182,14 @@ mod tests {
 
     /// G3: its consumer would drop its work, though the lease runs.
     #[test]
-    fn r30_a_lease_is_lost_only_when_a_majority_says_so() {
+    fn r30_lease_is_lost_only_if_a_majority_reports_it() {
         let mut tally = Tally::new(View::new(ViewId::NONE, vec![vec![NodeId(1)]]));
-        tally.no(NodeId(1));
-        let nobody_asked = Settled::Refused(ReplicaRefusal::Overloaded);
-        assert_eq!(verdict(&tally, false, None, false), nobody_asked);
-        assert_eq!(verdict(&tally, true, Some(ReplicaRefusal::Stopping), false), Settled::Lost);
+        tally.record_no(NodeId(1));
+        let overloaded = SettleOutcome::Rejected(ReplicaError::Overloaded);
+        assert_eq!(classify(&tally, false, None, false), overloaded);
+        assert_eq!(
+            classify(&tally, true, Some(ReplicaError::Stopping), false),
+            SettleOutcome::Lost
+        );
     }
 }

@@ -3,20 +3,20 @@
 
 use super::Operations;
 use super::browse::Stats;
-use super::wire::{Forwarded, Forwardee};
+use super::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::{BoxFuture, FutureExt as _, join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
-use tertulia_base::limits::{BEHIND_TIME, COUNT_TIME};
-use tertulia_base::seams::blocking;
-use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_base::limits::{COUNT_TIMEOUT, REPLICA_LAG_THRESHOLD};
+use tertulia_protocol::op::ReplicaError;
 
 /// What the replicas of a stream count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Counted {
+pub struct QuorumStats {
     /// The counts of the median replica.
     pub stats: Stats,
     /// The replicas differ, or one did not answer.
@@ -25,10 +25,10 @@ pub struct Counted {
 
 /// How a replica seems to stand, seen from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CopyState {
+pub enum SyncState {
     /// It has what this node has.
     InSync,
-    /// For longer than [`BEHIND_TIME`] it was not seen to have what this node has.
+    /// For longer than [`REPLICA_LAG_THRESHOLD`] it was not seen to have what this node has.
     Behind,
     /// It does not answer.
     Unreachable,
@@ -36,7 +36,7 @@ pub enum CopyState {
 
 /// What a node may lack, seen from this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lacking {
+pub struct NodeLag {
     /// Streams of which it was not seen to have all.
     pub streams: u64,
     /// How long the oldest of them has been so.
@@ -48,49 +48,53 @@ impl Operations {
     /// majority has decided.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`], when no replica can tell.
+    /// [`ReplicaError`], when no replica can tell.
     pub async fn stats(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
-    ) -> Result<Counted, ReplicaRefusal> {
-        let me = self.replica.node();
-        let asked = stream.view.replicas();
-        let count = asked.len();
-        let counting =
-            asked.into_iter().map(|node| self.count_at(node, node == me, stream, reader));
-        let mut said = Vec::with_capacity(count);
-        let mut refusal = ReplicaRefusal::Overloaded;
-        for answer in join_all(counting).await {
-            match answer {
-                Ok(stats) => said.push(stats),
-                Err(why) => refusal = why,
+    ) -> Result<QuorumStats, ReplicaError> {
+        let local_node = self.replica.node();
+        let replicas = stream.view.replicas();
+        let count = replicas.len();
+        let counting = replicas
+            .into_iter()
+            .map(|node| self.stats_from(node, node == local_node, stream, reader));
+        let mut reports = Vec::with_capacity(count);
+        let mut last_error = ReplicaError::Overloaded;
+        for response in join_all(counting).await {
+            match response {
+                Ok(stats) => reports.push(stats),
+                Err(error) => last_error = error,
             }
         }
-        let Some(first) = said.first() else { return Err(refusal) };
-        let same = |other: &Stats| other.numbers()[..5] == first.numbers()[..5];
-        Ok(Counted {
-            stats: middle(&said),
-            is_estimate: said.len() < count || !said.iter().all(same),
+        let Some(first) = reports.first() else { return Err(last_error) };
+        let is_equal = |other: &Stats| other.to_array()[..5] == first.to_array()[..5];
+        Ok(QuorumStats {
+            stats: median(&reports),
+            is_estimate: reports.len() < count || !reports.iter().all(is_equal),
         })
     }
 
-    fn count_at<'a>(
+    fn stats_from<'a>(
         &'a self,
         node: NodeId,
-        is_here: bool,
+        is_local: bool,
         stream: &'a StreamRef,
         reader: SubscriptionId,
-    ) -> BoxFuture<'a, Result<Stats, ReplicaRefusal>> {
+    ) -> BoxFuture<'a, Result<Stats, ReplicaError>> {
         async move {
-            if is_here {
-                return self.count_here(stream, reader).await;
+            if is_local {
+                return self.local_stats(stream, reader).await;
             }
-            let operation = Forwarded::Stats(stream.target(), reader);
-            match self.hand_on(node, operation, stream.deadline.left().min(COUNT_TIME)).await {
-                Ok(Forwardee::Counted(stats)) => Ok(stats),
-                Ok(Forwardee::Refused(refusal)) => Err(refusal),
-                _ => Err(ReplicaRefusal::Overloaded),
+            let operation = ForwardRequest::Stats(stream.version(), reader);
+            match self
+                .forward(node, operation, stream.deadline.remaining().min(COUNT_TIMEOUT))
+                .await
+            {
+                Ok(ForwardResult::Stats(stats)) => Ok(stats),
+                Ok(ForwardResult::Rejected(error)) => Err(error),
+                _ => Err(ReplicaError::Overloaded),
             }
         }
         .boxed()
@@ -100,19 +104,19 @@ impl Operations {
     pub async fn streams_by_member(&self) -> BTreeMap<NodeId, u64> {
         let spawn = self.replica.spawn().clone();
         let (catalog, layout) =
-            (Arc::clone(self.replica.catalog()), self.coordinator.layouts().now());
+            (Arc::clone(self.replica.catalog()), self.coordinator.layouts().current());
         let count = move || {
             let mut slots = BTreeMap::<(u16, usize), u64>::new();
-            for (stream, wanted) in catalog.copies_wanted() {
-                *slots.entry((layout.placement.slot_of(stream), wanted)).or_default() += 1;
+            for (stream, factor) in catalog.replication_factors() {
+                *slots.entry((layout.placement.slot_of(stream), factor)).or_default() += 1;
             }
-            let mut counted = BTreeMap::new();
-            for ((slot, wanted), streams) in slots {
-                for node in layout.placement.view_of_slot(slot, wanted).replicas() {
-                    *counted.entry(node).or_default() += streams;
+            let mut counts = BTreeMap::new();
+            for ((slot, factor), streams) in slots {
+                for node in layout.placement.view_of_slot(slot, factor).replicas() {
+                    *counts.entry(node).or_default() += streams;
                 }
             }
-            counted
+            counts
         };
         // There may be very many of them.
         blocking(&*spawn, count).await
@@ -121,44 +125,45 @@ impl Operations {
     /// How a replica of a stream seems to stand. For a stream that this node does not replicate, it only
     /// knows whether the node answers.
     #[must_use]
-    pub fn copy_state(&self, node: NodeId, stream: Generation) -> CopyState {
+    pub fn sync_state(&self, node: NodeId, stream: Generation) -> SyncState {
         if !self.coordinator.is_up(node) {
-            return CopyState::Unreachable;
+            return SyncState::Unreachable;
         }
-        let since = self.replica.unrepaired().since(node, stream);
-        match since.is_some_and(|since| since.elapsed() > BEHIND_TIME) {
-            true => CopyState::Behind,
-            false => CopyState::InSync,
+        let since = self.replica.repair_queue().due_since(node, stream);
+        match since.is_some_and(|since| since.elapsed() > REPLICA_LAG_THRESHOLD) {
+            true => SyncState::Behind,
+            false => SyncState::InSync,
         }
     }
 
     /// What a node may lack of what this one has.
     #[must_use]
-    pub fn lacking(&self, node: NodeId) -> Lacking {
+    pub fn lag_of(&self, node: NodeId) -> NodeLag {
         let is_up = self.coordinator.is_up(node);
-        let since = self.replica.unrepaired().all_since(node);
+        let since = self.replica.repair_queue().due_times(node);
         let ages = since.into_iter().map(|since| since.elapsed());
-        ages.filter(|age| !is_up || *age > BEHIND_TIME).fold(Lacking::default(), |all, age| {
-            Lacking { streams: all.streams + 1, oldest: all.oldest.max(age) }
-        })
+        ages.filter(|age| !is_up || *age > REPLICA_LAG_THRESHOLD).fold(
+            NodeLag::default(),
+            |acc, age| NodeLag { streams: acc.streams + 1, oldest: acc.oldest.max(age) },
+        )
     }
 }
 
 /// The counts of the median replica by number of messages; of an even number, the upper one. All come from
 /// one replica, as counts of several would not add up: a message that is ready at one, leased at the next and
 /// dead at the third would be nowhere. Receivers wait at one node each, so those are added up.
-fn middle(said: &[Stats]) -> Stats {
-    let mut all = said.to_vec();
-    all.sort_unstable_by_key(|stats| {
-        (stats.ready + stats.leased + stats.delayed + stats.dead, stats.numbers())
+fn median(reports: &[Stats]) -> Stats {
+    let mut sorted = reports.to_vec();
+    sorted.sort_unstable_by_key(|stats| {
+        (stats.ready + stats.leased + stats.delayed + stats.dead, stats.to_array())
     });
-    let waiting = said.iter().map(|stats| stats.waiting).sum();
-    Stats { waiting, ..all[all.len() / 2] }
+    let waiting = reports.iter().map(|stats| stats.waiting).sum();
+    Stats { waiting, ..sorted[sorted.len() / 2] }
 }
 
 impl Stats {
     /// All that is counted of messages, in the order of the fields.
-    fn numbers(&self) -> [u64; 6] {
+    fn to_array(&self) -> [u64; 6] {
         [self.ready, self.leased, self.delayed, self.dead, self.bytes, self.oldest_age_ms]
     }
 }
@@ -172,16 +177,16 @@ mod tests {
     }
 
     #[test]
-    fn one_replica_that_has_missed_something_changes_nothing() {
-        let said = [stats(2, 0, 1), stats(0, 2, 0), stats(0, 2, 3)];
-        assert_eq!(middle(&said), stats(0, 2, 4));
-        assert_eq!(middle(&said[..1]), stats(2, 0, 1));
+    fn one_stale_replica_does_not_affect_the_median() {
+        let reports = [stats(2, 0, 1), stats(0, 2, 0), stats(0, 2, 3)];
+        assert_eq!(median(&reports), stats(0, 2, 4));
+        assert_eq!(median(&reports[..1]), stats(2, 0, 1));
     }
 
     #[test]
-    fn what_is_something_else_to_each_replica_is_somewhere() {
+    fn message_in_a_different_state_on_each_replica_is_counted_once() {
         let dead = Stats { dead: 3, ..stats(0, 0, 0) };
-        let counted = middle(&[stats(3, 0, 0), stats(0, 3, 0), dead]);
-        assert_eq!(counted.ready + counted.leased + counted.delayed + counted.dead, 3);
+        let result = median(&[stats(3, 0, 0), stats(0, 3, 0), dead]);
+        assert_eq!(result.ready + result.leased + result.delayed + result.dead, 3);
     }
 }

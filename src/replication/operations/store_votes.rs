@@ -1,19 +1,19 @@
 //! Counts the replicas' votes on storing one message.
 
-use super::send::Stored;
+use super::send::StoreOutcome;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::layout::view::View;
-use tertulia_protocol::op::{QuorumOutcome, ReplicaRefusal, StoreVote};
-use tertulia_protocol::quorum::{Tally, reached};
+use tertulia_protocol::op::{QuorumOutcome, ReplicaError, StoreVote};
+use tertulia_protocol::quorum::{Tally, is_quorum};
 use tertulia_protocol::stream::MessageId;
 
 /// Called while a round goes on, with the messages that are stored by now, by their positions.
-pub(crate) type EarlyAnswers<'a> = dyn FnMut(&dyn Fn(usize) -> Option<Stored>) + Send + 'a;
+pub(crate) type EarlyOutcomes<'a> = dyn FnMut(&dyn Fn(usize) -> Option<StoreOutcome>) + Send + 'a;
 
 /// One message while replicas are asked.
-pub(super) struct Sent<'a> {
+pub(super) struct StoreTally<'a> {
     pub(super) id: MessageId,
     pub(super) matched: usize,
     pub(super) is_duplicate: bool,
@@ -21,15 +21,15 @@ pub(super) struct Sent<'a> {
     pub(super) is_first_round: bool,
     pub(super) tally: Tally,
     /// The messages that occupy its key at some replicas, whether each has its content, and those replicas [F2].
-    pub(super) rivals: BTreeMap<KeyedId, (bool, BTreeSet<NodeId>)>,
+    pub(super) conflicts: BTreeMap<KeyedId, (bool, BTreeSet<NodeId>)>,
     pub(super) view: &'a View,
-    pub(super) refusal: ReplicaRefusal,
+    pub(super) last_error: ReplicaError,
 }
 
-impl Sent<'_> {
-    pub(super) fn refuse(&mut self, node: NodeId, why: ReplicaRefusal) {
-        self.refusal = why;
-        self.tally.no(node);
+impl StoreTally<'_> {
+    pub(super) fn reject(&mut self, node: NodeId, error: ReplicaError) {
+        self.last_error = error;
+        self.tally.record_no(node);
     }
 
     pub(super) fn count(&mut self, node: NodeId, vote: Option<&StoreVote>) {
@@ -37,71 +37,74 @@ impl Sent<'_> {
             Some(vote @ (StoreVote::Stored | StoreVote::Known | StoreVote::KnownUpTo(_))) => {
                 // Another replica knows an earlier send of the message, which this node may have missed [G8].
                 self.is_duplicate |= self.is_first_round && *vote == StoreVote::Known;
-                self.tally.yes(node);
+                self.tally.record_yes(node);
             }
-            Some(StoreVote::KeyTaken { by, is_same_content }) => {
-                self.tally.no(node);
-                self.rivals
+            Some(StoreVote::KeyInUse { by, is_same_content }) => {
+                self.tally.record_no(node);
+                self.conflicts
                     .entry(*by)
                     .or_insert((*is_same_content, BTreeSet::new()))
                     .1
                     .insert(node);
             }
-            None => self.lost(node),
+            None => self.no_response(node),
         }
     }
 
-    pub(super) fn lost(&mut self, node: NodeId) {
-        self.tally.lost(node);
+    pub(super) fn no_response(&mut self, node: NodeId) {
+        self.tally.record_lost(node);
     }
 
     /// The rival that a majority holds, whether it has this message's content, and its number of copies.
     fn winner(&self) -> Option<(KeyedId, bool, usize)> {
-        let mut rivals = self.rivals.iter();
-        let (id, (is_same, nodes)) = rivals.find(|(_, (_, nodes))| reached(self.view, nodes))?;
+        let mut conflicts = self.conflicts.iter();
+        let (id, (is_same, nodes)) =
+            conflicts.find(|(_, (_, nodes))| is_quorum(self.view, nodes))?;
         Some((*id, *is_same, nodes.len()))
     }
 
     /// Whether no further answer can change the outcome.
-    pub(super) fn is_certain(&self) -> bool {
-        let is_open = !self.rivals.is_empty() && !self.tally.complete();
-        self.tally.reached()
+    pub(super) fn is_final(&self) -> bool {
+        let is_disputed = !self.conflicts.is_empty() && !self.tally.is_complete();
+        self.tally.has_quorum()
             || self.winner().is_some()
-            || (self.tally.outcome().is_some() && !is_open)
+            || (self.tally.outcome().is_some() && !is_disputed)
     }
 
     /// The outcome, if the message is new and on a majority: no further answer or round takes that back [R30].
     /// Only the first round knows whether it is new [G8].
-    pub(super) fn stored_anew(&self) -> Option<Stored> {
-        let is_new = |stored: &Stored| matches!(stored, Stored::Done { is_duplicate: false, .. });
-        (self.is_first_round && self.tally.reached()).then(|| self.outcome()).filter(is_new)
+    pub(super) fn early_outcome(&self) -> Option<StoreOutcome> {
+        let is_new = |stored: &StoreOutcome| {
+            matches!(stored, StoreOutcome::Done { is_duplicate: false, .. })
+        };
+        (self.is_first_round && self.tally.has_quorum()).then(|| self.outcome()).filter(is_new)
     }
 
-    pub(super) fn outcome(&self) -> Stored {
+    pub(super) fn outcome(&self) -> StoreOutcome {
         if let Some((id, is_same_content, copies)) = self.winner() {
-            return Stored::lost_to(id, is_same_content, copies);
+            return StoreOutcome::lost_to(id, is_same_content, copies);
         }
         match self.tally.outcome() {
-            Some(QuorumOutcome::Done) => Stored::Done {
+            Some(QuorumOutcome::Done) => StoreOutcome::Done {
                 id: self.id,
-                copies: self.tally.copies(),
+                copies: self.tally.yes_count(),
                 is_duplicate: self.is_duplicate,
                 matched: self.matched,
-                is_here: true,
+                is_local: true,
             },
-            Some(QuorumOutcome::NotStored) => Stored::NotStored(self.refusal),
-            Some(QuorumOutcome::Unknown) | None => Stored::Unknown,
+            Some(QuorumOutcome::NotStored) => StoreOutcome::NotStored(self.last_error),
+            Some(QuorumOutcome::Unknown) | None => StoreOutcome::Unknown,
         }
     }
 }
 
-impl Stored {
+impl StoreOutcome {
     /// The outcome of a send whose key a majority has given to the message `winner`.
     pub(super) fn lost_to(winner: KeyedId, is_same_content: bool, copies: usize) -> Self {
         if !is_same_content {
-            return Self::NotStored(ReplicaRefusal::OtherContent);
+            return Self::NotStored(ReplicaError::ContentConflict);
         }
         let id = MessageId::Keyed(Dot::Keyed(winner));
-        Self::Done { id, copies, is_duplicate: true, matched: 0, is_here: false }
+        Self::Done { id, copies, is_duplicate: true, matched: 0, is_local: false }
     }
 }

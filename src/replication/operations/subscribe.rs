@@ -3,20 +3,20 @@
 
 use super::Operations;
 use super::payloads::Payload;
-use super::wire::{Forwarded, Forwardee};
-use crate::quorum::coordinator::{BEHIND_PAUSE, StreamRef};
+use super::wire::{ForwardRequest, ForwardResult};
+use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
 use crate::quorum::routing::Route;
-use crate::repair::{RepairAnswer, RepairError, RepairRequest};
+use crate::repair::{RepairError, RepairRequest, RepairResponse};
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::limits::RECEIVE_BYTES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::filter::{KnownKeys, Matcher};
+use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::message::envelope::Content;
-use tertulia_protocol::op::{ReplicaRefusal, Request, SubscriptionOp};
+use tertulia_protocol::op::{ReplicaError, Request, SubscriptionOp};
 use tertulia_protocol::record::Filter;
-use tertulia_protocol::stream::{Place, SubscriptionSet};
+use tertulia_protocol::stream::{Position, SubscriptionSet};
 use tokio::time::Instant;
 
 /// Messages that a new reader adopts in one go.
@@ -27,16 +27,16 @@ impl Operations {
     /// afterwards is evaluated on it or on a later one. It may be repeated, also after a later set.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`]; without a majority it is [`ReplicaRefusal::Overloaded`].
-    pub async fn put_set(
+    /// [`ReplicaError`]; without a majority it is [`ReplicaError::Overloaded`].
+    pub async fn activate_set(
         &self,
         stream: &StreamRef,
         set: &SubscriptionSet,
-    ) -> Result<(), ReplicaRefusal> {
+    ) -> Result<(), ReplicaError> {
         let op = SubscriptionOp::Put(set.clone());
-        match self.count_up(stream, Request::Subscription(stream.header(), op)).await? {
+        match self.apply_on_majority(stream, Request::Subscription(stream.header(), op)).await? {
             Some(_) => Ok(()),
-            None => Err(ReplicaRefusal::Overloaded),
+            None => Err(ReplicaError::Overloaded),
         }
     }
 
@@ -44,16 +44,16 @@ impl Operations {
     /// would give it messages that it has settled.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`]; when one replica does not answer it is [`ReplicaRefusal::Overloaded`].
-    pub async fn put_set_at_all(
+    /// [`ReplicaError`]; when one replica does not answer it is [`ReplicaError::Overloaded`].
+    pub async fn activate_set_on_all(
         &self,
         stream: &StreamRef,
         set: &SubscriptionSet,
-    ) -> Result<(), ReplicaRefusal> {
+    ) -> Result<(), ReplicaError> {
         let op = SubscriptionOp::Put(set.clone());
-        match self.count_all(stream, Request::Subscription(stream.header(), op)).await? {
+        match self.apply_on_all(stream, Request::Subscription(stream.header(), op)).await? {
             true => Ok(()),
-            false => Err(ReplicaRefusal::Overloaded),
+            false => Err(ReplicaError::Overloaded),
         }
     }
 
@@ -63,118 +63,123 @@ impl Operations {
     /// any.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`]. A repeat goes on where this ended, as a long backlog may take longer than one
+    /// [`ReplicaError`]. A repeat goes on where this ended, as a long backlog may take longer than one
     /// operation.
-    pub async fn adopt_kept(
+    pub async fn adopt_backlog(
         &self,
         stream: &StreamRef,
         id: SubscriptionId,
         filter: &Filter,
-    ) -> Result<bool, ReplicaRefusal> {
-        self.coordinator.touch(stream).await;
-        if let Route::There(nodes) = self.coordinator.to_replica(stream) {
-            let operation = Forwarded::Adopt(stream.target(), id, filter.clone());
-            return match self.hand_on_repeatable(nodes, stream.deadline, operation).await? {
-                Forwardee::Adopted(has_any) => Ok(has_any),
-                _ => Err(ReplicaRefusal::Overloaded),
+    ) -> Result<bool, ReplicaError> {
+        self.coordinator.preload(stream).await;
+        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
+            let operation = ForwardRequest::Adopt(stream.version(), id, filter.clone());
+            return match self.forward_repeatable(nodes, stream.deadline, operation).await? {
+                ForwardResult::Adopted(has_any) => Ok(has_any),
+                _ => Err(ReplicaError::Overloaded),
             };
         }
         // First pulls what a majority has and this replica missed, so that nothing is left out.
-        if !self.repairer.confirm(stream, Instant::now()).await {
-            return Err(ReplicaRefusal::Overloaded);
+        if !self.repairer.sync_with_read_quorum(stream, Instant::now()).await {
+            return Err(ReplicaError::Overloaded);
         }
         let cell = self.replica.cell(stream.generation).await?;
-        let set = cell.decide(|state| state.set().clone());
-        cell.adopted().retain(|id, _| set.beginning.contains(id));
-        let mut after: Option<Place> = cell.adopted().get(&id).copied();
+        let set = cell.decide(|state| state.subscriptions().clone());
+        cell.backfill_cursors().retain(|id, _| set.backfilling.contains(id));
+        let mut after: Option<Position> = cell.backfill_cursors().get(&id).copied();
         let mut has_any = after.is_some();
         loop {
             // Messages are stored once per stream, under this id, for all readers.
-            let (places, next) = self.places(stream, SubscriptionId::QUEUE, after, CHUNK).await?;
-            let found = self.read(stream, places.clone(), RECEIVE_BYTES_MAX).await;
-            let (wanted, read) = self.wanted(stream, &cell, (id, filter), &places, found)?;
-            if !wanted.is_empty() {
+            let (positions, next) =
+                self.scan_positions(stream, SubscriptionId::QUEUE, after, CHUNK).await?;
+            let payloads = self.read_payloads(stream, positions.clone(), RECEIVE_BYTES_MAX).await;
+            let (matching, read_count) =
+                self.select_matching(stream, &cell, (id, filter), &positions, payloads)?;
+            if !matching.is_empty() {
                 has_any = true;
-                self.adopt_at_all(stream, id, wanted).await?;
+                self.adopt_on_all(stream, id, matching).await?;
             }
-            if read == 0 && !places.is_empty() {
-                return Err(ReplicaRefusal::Overloaded);
+            if read_count == 0 && !positions.is_empty() {
+                return Err(ReplicaError::Overloaded);
             }
-            if next.is_none() && read == places.len() {
-                cell.adopted().remove(&id);
+            if next.is_none() && read_count == positions.len() {
+                cell.backfill_cursors().remove(&id);
                 return Ok(has_any);
             }
-            after = places.get(read.saturating_sub(1)).copied().or(after);
-            cell.adopted().extend(after.map(|after| (id, after)));
+            after = positions.get(read_count.saturating_sub(1)).copied().or(after);
+            cell.backfill_cursors().extend(after.map(|after| (id, after)));
         }
     }
 
     /// Those of some messages that a new reader is to get, and how many of them could be read.
-    fn wanted(
+    fn select_matching(
         &self,
         stream: &StreamRef,
         cell: &StreamCell,
         (id, filter): (SubscriptionId, &Filter),
-        places: &[Place],
-        found: Vec<Payload>,
-    ) -> Result<(Vec<Place>, usize), ReplicaRefusal> {
+        positions: &[Position],
+        read_result: Vec<Payload>,
+    ) -> Result<(Vec<Position>, usize), ReplicaError> {
         let matcher = Matcher::new([filter]);
-        let wants = |Content { routing_key, attributes, .. }: &Content| {
-            !matcher.passed(routing_key.as_deref(), attributes, &mut KnownKeys::new()).is_empty()
+        let is_match = |Content { routing_key, attributes, .. }: &Content| {
+            !matcher.matches(routing_key.as_deref(), attributes, &mut KeyCache::new()).is_empty()
         };
         // What is damaged here is noted as a hole, which repair fills before the next try if a replica that
         // answers has the message. One that is still a hole then is left out.
-        let is_sole = stream.view.replicas().len() == 1;
-        let is_news = |place: &Place| {
-            !is_sole && cell.decide(|s| s.is_present(place.1) && !s.is_hole(*place))
+        let is_single = stream.view.replicas().len() == 1;
+        let is_newly_corrupt = |position: &Position| {
+            !is_single && cell.decide(|s| s.is_present(position.1) && !s.is_corrupt(*position))
         };
-        let (mut wanted, mut read, mut has_hole) = (Vec::new(), 0, false);
-        for (place, found) in places.iter().zip(found) {
-            let opened = match found {
-                Payload::Later => break,
-                Payload::Here(kept) => stream.open(&kept.envelope).map(|content| (kept, content)),
-                Payload::Nothing => None,
+        let (mut matching, mut read_count, mut has_corrupt) = (Vec::new(), 0, false);
+        for (position, read_result) in positions.iter().zip(read_result) {
+            let decrypted = match read_result {
+                Payload::Skipped => break,
+                Payload::Found(stored) => {
+                    stream.decrypt(&stored.envelope).map(|content| (stored, content))
+                }
+                Payload::Missing => None,
             };
-            match opened {
+            match decrypted {
                 // Published to this reader already. A keyed message is looked at all the same: another
                 // replica may have it from an earlier attempt, made before the reader joined.
-                Some((kept, _))
-                    if place.1.key().is_none() && kept.envelope.header.matched.contains(&id) => {}
-                Some((_, content)) => wanted.extend(wants(&content).then_some(*place)),
-                None if is_news(place) => {
-                    self.replica.note_hole(cell, *place);
-                    has_hole = true;
+                Some((stored, _))
+                    if position.1.key().is_none()
+                        && stored.envelope.header.matched.contains(&id) => {}
+                Some((_, content)) => matching.extend(is_match(&content).then_some(*position)),
+                None if is_newly_corrupt(position) => {
+                    self.replica.mark_message_corrupt(cell, *position);
+                    has_corrupt = true;
                 }
                 None => {}
             }
-            read += 1;
+            read_count += 1;
         }
-        if has_hole {
-            return Err(ReplicaRefusal::Overloaded);
+        if has_corrupt {
+            return Err(ReplicaError::Overloaded);
         }
-        Ok((wanted, read))
+        Ok((matching, read_count))
     }
 
-    async fn adopt_at_all(
+    async fn adopt_on_all(
         &self,
         stream: &StreamRef,
         id: SubscriptionId,
-        mut places: Vec<Place>,
-    ) -> Result<(), ReplicaRefusal> {
+        mut positions: Vec<Position>,
+    ) -> Result<(), ReplicaError> {
         loop {
-            let op = SubscriptionOp::Adopt(id, places.clone());
+            let op = SubscriptionOp::Adopt(id, positions.clone());
             let request = Request::Subscription(stream.header(), op);
-            match self.count_all(stream, request).await {
+            match self.apply_on_all(stream, request).await {
                 Ok(true) => return Ok(()),
-                Ok(false) => return Err(ReplicaRefusal::Overloaded),
+                Ok(false) => return Err(ReplicaError::Overloaded),
                 // Repair brings the replica what it lacks within a second or so.
-                Err(ReplicaRefusal::Behind) if stream.deadline.left() > BEHIND_PAUSE => {
-                    tokio::time::sleep(BEHIND_PAUSE).await;
+                Err(ReplicaError::Behind) if stream.deadline.remaining() > CATCH_UP_DELAY => {
+                    tokio::time::sleep(CATCH_UP_DELAY).await;
                     // Leaves out messages that were settled meanwhile: those do not come any more.
                     let cell = self.replica.cell(stream.generation).await?;
-                    cell.decide(|state| places.retain(|place| state.is_present(place.1)));
+                    cell.decide(|state| positions.retain(|position| state.is_present(position.1)));
                 }
-                Err(refusal) => return Err(refusal),
+                Err(error) => return Err(error),
             }
         }
     }
@@ -191,25 +196,28 @@ impl Operations {
         {
             return true;
         }
-        let ask = |peer| async move { self.learn_later_set(cell, peer).await.is_ok() };
+        let query = |peer| async move { self.fetch_newer_set(cell, peer).await.is_ok() };
         // A read quorum is not enough. One of two replicas is one by itself, also when a third has joined in its absence
         // and the other two have changed the set.
-        let is_quorum = tertulia_protocol::quorum::reached;
-        self.repairer.ask_quorum(stream, &cell.set_confirmed, Instant::now(), is_quorum, ask).await
+        let is_quorum = tertulia_protocol::quorum::is_quorum;
+        self.repairer
+            .query_quorum(stream, &cell.set_confirmed_at, Instant::now(), is_quorum, query)
+            .await
     }
 
-    async fn learn_later_set(
+    async fn fetch_newer_set(
         &self,
         cell: &Arc<StreamCell>,
         peer: NodeId,
     ) -> Result<(), RepairError> {
         let request = RepairRequest::SetVersion(cell.generation);
-        let RepairAnswer::SetVersion(theirs) = self.repairer.ask_repair(peer, request).await?
+        let RepairResponse::SetVersion(peer_version) =
+            self.repairer.call_peer(peer, request).await?
         else {
-            return Err(RepairError::NoAnswer);
+            return Err(RepairError::NoResponse);
         };
-        match theirs > cell.decide(|state| state.set().version) {
-            true => self.repairer.learn_set(cell, peer).await,
+        match peer_version > cell.decide(|state| state.subscriptions().version) {
+            true => self.repairer.fetch_set(cell, peer).await,
             false => Ok(()),
         }
     }

@@ -4,10 +4,10 @@
 //! as the outcome is certain, and leaves the rest to finish in the background. With a replica set
 //! of one it does exactly the same.
 
-use super::answers::{Answered, NodeAnswer, answers};
 use super::batching::{Batcher, PeerCall};
 use super::deadline::Deadline;
 use super::peers::{CallError, Peers};
+use super::responses::{NodeResponse, ResponseReceiver, response_channel};
 use super::spares::{SpareRound, Spares};
 use crate::replica::{Replica, StoreFailed};
 use futures_util::FutureExt as _;
@@ -17,30 +17,30 @@ use std::future::Future;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::rng::Rng;
-use tertulia_base::seams::long_work;
 use tertulia_metadata::Layouts;
 use tertulia_net::membership::Members;
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::message::envelope::{Content, Envelope};
 use tertulia_protocol::op::{
-    Answer, OpHeader, QuorumOutcome, ReplicaRefusal, Reply, Request, Seal,
+    OpHeader, QuorumOutcome, ReplicaError, Request, Response, Seal, VoterResponse,
 };
-use tertulia_protocol::quorum::{Tally, fewest_answers};
+use tertulia_protocol::quorum::{Tally, min_responses};
 use tertulia_protocol::record::Value;
+use tertulia_security::encryption::decrypt_message;
 use tertulia_security::keys::{DataKey, Keys};
-use tertulia_security::sealing::open_message;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// How long a change of the layout usually takes to reach another node.
-const VIEW_TIME: Duration = Duration::from_millis(100);
-/// How often messages are counted while replicas disagree on whether there are any, [`BEHIND_PAUSE`] apart.
-const CENSUSES_MAX: usize = 10;
+const LAYOUT_PROPAGATION_TIME: Duration = Duration::from_millis(100);
+/// How often messages are counted while replicas disagree on whether there are any, [`CATCH_UP_DELAY`] apart.
+const COUNT_ATTEMPTS_MAX: usize = 10;
 
 /// The pause before a replica that lacks messages is asked again. Repair brings them meanwhile.
-pub(crate) const BEHIND_PAUSE: Duration = Duration::from_millis(300);
+pub(crate) const CATCH_UP_DELAY: Duration = Duration::from_millis(300);
 
 /// A stream as an operation sees it: which one, under which record version, with which key and
 /// replicas.
@@ -68,11 +68,17 @@ impl StreamRef {
 
     /// Decrypts a stored message; `None` if it does not open.
     #[must_use]
-    pub fn open(&self, envelope: &Envelope) -> Option<Content> {
-        let Envelope { header, nonce, sealed, original } = envelope;
-        let bound = header.associated(self.generation, original.as_deref());
-        long_work(sealed.len(), || {
-            Content::from_bytes(&open_message(&self.key, &header.dot, &bound, nonce, sealed)?)
+    pub fn decrypt(&self, envelope: &Envelope) -> Option<Content> {
+        let Envelope { header, nonce, ciphertext, original } = envelope;
+        let associated_data = header.associated_data(self.generation, original.as_deref());
+        run_cpu_bound(ciphertext.len(), || {
+            Content::from_bytes(&decrypt_message(
+                &self.key,
+                &header.dot,
+                &associated_data,
+                nonce,
+                ciphertext,
+            )?)
         })
     }
 }
@@ -88,13 +94,13 @@ pub(crate) struct QuorumRequest {
 
 impl QuorumRequest {
     /// A request without a fallback, for which a majority is enough.
-    pub(crate) fn of(request: Arc<Request>) -> Self {
+    pub(crate) fn new(request: Arc<Request>) -> Self {
         Self { request, fallback: None, needs_all: false }
     }
 }
 
 /// What a coordinator is made of.
-pub struct CoordinatorParts {
+pub struct CoordinatorDeps {
     /// This node's replica.
     pub replica: Arc<Replica>,
     /// The others.
@@ -113,41 +119,41 @@ pub struct CoordinatorParts {
 
 /// Runs quorums.
 pub struct Coordinator {
-    pub(crate) parts: CoordinatorParts,
+    pub(crate) deps: CoordinatorDeps,
     /// Keys and views of the streams in use; rebuilt from the records at will.
     streams: RwLock<BTreeMap<Generation, (DataKey, View)>>,
-    couriers: Arc<Batcher>,
+    batcher: Arc<Batcher>,
     spares: Spares,
 }
 
 impl Coordinator {
     /// A coordinator on this node's replica.
     #[must_use]
-    pub fn new(parts: CoordinatorParts) -> Arc<Self> {
-        let (streams, couriers, spares) = Default::default();
-        Arc::new(Self { parts, streams, couriers, spares })
+    pub fn new(deps: CoordinatorDeps) -> Arc<Self> {
+        let (streams, batcher, spares) = Default::default();
+        Arc::new(Self { deps, streams, batcher, spares })
     }
 
     /// This node's replica.
     #[must_use]
     pub fn replica(&self) -> &Arc<Replica> {
-        &self.parts.replica
+        &self.deps.replica
     }
 
     /// Entropy.
     pub(crate) fn rng(&self) -> &dyn Rng {
-        &*self.parts.rng
+        &*self.deps.rng
     }
 
     /// The clocks; wall time is the cluster's.
     pub(crate) fn clock(&self) -> &ClusterClock {
-        &self.parts.clock
+        &self.deps.clock
     }
 
     /// The replicas of other nodes.
     #[must_use]
     pub fn peers(&self) -> &Peers {
-        &self.parts.peers
+        &self.deps.peers
     }
 
     /// A stream by its record. `None` when its key does not unwrap under this cluster's secret.
@@ -159,32 +165,32 @@ impl Coordinator {
         wrapped_key: &[u8],
         replicas: usize,
     ) -> Option<StreamRef> {
-        let known = {
+        let cached = {
             let streams = self.streams.read().unwrap_or_else(PoisonError::into_inner);
             streams.get(&generation).cloned()
         };
-        let now = self.parts.layouts.now();
-        let (key, view) = match known {
-            Some((key, view)) if view.id() == now.id => (key, view),
-            known => {
-                let key = match known {
+        let layout = self.deps.layouts.current();
+        let (key, view) = match cached {
+            Some((key, view)) if view.id() == layout.id => (key, view),
+            cached => {
+                let key = match cached {
                     Some((key, _)) => key,
-                    None => self.parts.keys.unwrap(generation, wrapped_key)?,
+                    None => self.deps.keys.unwrap(generation, wrapped_key)?,
                 };
-                let view = now.placement.view_of(generation, replicas);
+                let view = layout.placement.view_of(generation, replicas);
                 let mut streams = self.streams.write().unwrap_or_else(PoisonError::into_inner);
                 streams.insert(generation, (key.clone(), view.clone()));
                 (key, view)
             }
         };
-        Some(StreamRef { generation, record_version, key, view, deadline: Deadline::begin() })
+        Some(StreamRef { generation, record_version, key, view, deadline: Deadline::start() })
     }
 
     /// A stream by its generation alone, as its record is now; `None` when there is no such
     /// record, or its key does not unwrap.
     #[must_use]
-    pub fn stream_of(&self, generation: Generation) -> Option<StreamRef> {
-        let (_, record) = self.parts.replica.catalog().stream_by_generation(generation)?;
+    pub fn find_stream(&self, generation: Generation) -> Option<StreamRef> {
+        let (_, record) = self.deps.replica.catalog().stream_by_generation(generation)?;
         let (key, replicas) = match &record.value {
             Value::Queue(queue) => (&queue.data_key, queue.config.replicas),
             Value::Topic(topic) => (&topic.data_key, topic.config.replicas),
@@ -195,12 +201,12 @@ impl Coordinator {
     }
 
     /// The stream with its replicas under the layout in force. The deadline of the operation stays.
-    pub(crate) fn renewed<'a>(&self, stream: &'a StreamRef) -> Cow<'a, StreamRef> {
-        if stream.view.id() == self.parts.layouts.now().id {
+    pub(crate) fn with_current_view<'a>(&self, stream: &'a StreamRef) -> Cow<'a, StreamRef> {
+        if stream.view.id() == self.deps.layouts.current().id {
             return Cow::Borrowed(stream);
         }
-        match self.stream_of(stream.generation) {
-            Some(now) => Cow::Owned(StreamRef { view: now.view, ..stream.clone() }),
+        match self.find_stream(stream.generation) {
+            Some(current) => Cow::Owned(StreamRef { view: current.view, ..stream.clone() }),
             None => Cow::Borrowed(stream),
         }
     }
@@ -209,162 +215,174 @@ impl Coordinator {
     /// as the change may not have reached this node yet. `None` when the stream is deleted. A caller that
     /// retries must pass in what this returned: an older view has a successor at once, and the loop would
     /// never pause.
-    pub(crate) async fn later_view(&self, stream: &StreamRef) -> Option<StreamRef> {
-        let later = self.parts.layouts.after(stream.view.id().version);
-        let _ = tokio::time::timeout(VIEW_TIME.min(stream.deadline.left()), later).await;
-        let view = self.stream_of(stream.generation)?.view;
+    pub(crate) async fn wait_for_next_view(&self, stream: &StreamRef) -> Option<StreamRef> {
+        let next_layout = self.deps.layouts.wait_for_newer(stream.view.id().version);
+        let _ = tokio::time::timeout(
+            LAYOUT_PROPAGATION_TIME.min(stream.deadline.remaining()),
+            next_layout,
+        )
+        .await;
+        let view = self.find_stream(stream.generation)?.view;
         Some(StreamRef { view, ..stream.clone() })
     }
 
     /// Forgets the key of a deleted stream.
     pub fn forget(&self, generation: Generation) {
         self.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&generation);
-        self.parts.replica.forget(generation);
+        self.deps.replica.forget(generation);
     }
 
     /// Sends a request to the replicas of a stream, until the operation's deadline [R54]. `local` is this
-    /// node's own vote. `each` gets every answer once and returns whether the outcome is certain; calls still
+    /// node's own vote. `on_response` gets every answer once and returns whether the outcome is certain; calls still
     /// under way then go on in the background.
     ///
     /// If this node is a replica, it has voted or refused when this returns, unless it has to read its disk first.
     /// Its commit may not be durable yet.
-    pub(crate) async fn ask(
+    pub(crate) async fn broadcast(
         &self,
         stream: &StreamRef,
         QuorumRequest { request, fallback, needs_all }: QuorumRequest,
-        local: impl Future<Output = Result<Reply, StoreFailed>> + Send + 'static,
-        mut each: impl FnMut(NodeId, Result<Answer, CallError>) -> bool + Send,
+        local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
+        mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
     ) {
-        let me = self.parts.replica.node();
+        let local_node = self.deps.replica.node();
         let (replicas, deadline) = (stream.view.replicas(), stream.deadline);
-        let of_local = |reply: Result<Reply, StoreFailed>| match reply {
-            Ok(reply) => Ok(reply.answer),
+        let to_response = |reply: Result<VoterResponse, StoreFailed>| match reply {
+            Ok(reply) => Ok(reply.response),
             Err(StoreFailed) => Err(CallError::Lost),
         };
-        if replicas == [me] {
-            let reply = tokio::time::timeout(deadline.left(), local).await;
-            each(me, reply.map_or(Err(CallError::Lost), of_local));
+        if replicas == [local_node] {
+            let reply = tokio::time::timeout(deadline.remaining(), local).await;
+            on_response(local_node, reply.map_or(Err(CallError::Lost), to_response));
             return;
         }
-        if replicas.contains(&me)
-            && let Err(refusal) = self.parts.replica.check_member()
+        if replicas.contains(&local_node)
+            && let Err(error) = self.deps.replica.check_member()
         {
             // The view names this node, but it has no vote in the layout in force: it asks no other node
             // either [R1].
             for node in replicas {
-                each(node, Ok(Answer::Refused(refusal)));
+                on_response(node, Ok(Response::Rejected(error)));
             }
             return;
         }
-        let (answers, answered) = answers(fewest_answers(&stream.view));
-        let spawn = self.parts.replica.spawn();
-        let mut round =
-            (!needs_all && Spares::suit(&request)).then(|| self.spares.begin(&replicas));
-        for node in replicas.iter().copied().filter(|node| *node != me) {
-            let (request, fallback, answers) = (request.clone(), fallback.clone(), answers.clone());
-            self.ask_one(node, PeerCall { request, fallback, deadline, answers }, round.as_mut());
+        let (sender, receiver) = response_channel(min_responses(&stream.view));
+        let spawn = self.deps.replica.spawn();
+        let mut round = (!needs_all && Spares::is_eligible(&request))
+            .then(|| self.spares.start_round(&replicas));
+        for node in replicas.iter().copied().filter(|node| *node != local_node) {
+            let (request, fallback, sender) = (request.clone(), fallback.clone(), sender.clone());
+            self.call_replica(
+                node,
+                PeerCall { request, fallback, deadline, responses: sender },
+                round.as_mut(),
+            );
         }
         // A node that is no replica has no vote.
-        if replicas.contains(&me) {
-            let own = answers.clone();
+        if replicas.contains(&local_node) {
+            let own_sender = sender.clone();
             let mut vote = Box::pin(async move {
-                let reply = tokio::time::timeout(deadline.left(), local).await;
-                own.tell((me, reply.map_or(Err(CallError::Lost), of_local)));
+                let reply = tokio::time::timeout(deadline.remaining(), local).await;
+                own_sender.send((local_node, reply.map_or(Err(CallError::Lost), to_response)));
             });
             // The first poll makes the decision. In a task it could come after the others' majority.
             if vote.as_mut().now_or_never().is_none() {
                 spawn.task(vote);
             }
         }
-        drop(answers);
-        self.collect(answered, (&replicas, round), deadline, each).await;
+        drop(sender);
+        self.collect(receiver, (&replicas, round), deadline, on_response).await;
     }
 
-    /// Passes the answers to `each` until it is certain or the deadline has come, and hurries the spares if they are
+    /// Passes the answers to `on_response` until it is certain or the deadline has come, and hurries the spares if they are
     /// needed.
     async fn collect(
         &self,
-        mut answered: Answered,
+        mut receiver: ResponseReceiver,
         (replicas, mut round): (&[NodeId], Option<SpareRound>),
         deadline: Deadline,
-        mut each: impl FnMut(NodeId, Result<Answer, CallError>) -> bool + Send,
+        mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
     ) {
-        let (mut open, ends) = (replicas.to_vec(), Instant::now() + deadline.left());
-        let mut hear = |open: &mut Vec<NodeId>, told: Vec<NodeAnswer>| {
-            told.into_iter().any(|(node, answer)| {
-                open.retain(|n| *n != node);
-                each(node, answer)
+        let (mut pending, expires_at) = (replicas.to_vec(), Instant::now() + deadline.remaining());
+        let mut process = |pending: &mut Vec<NodeId>, responses: Vec<NodeResponse>| {
+            responses.into_iter().any(|(node, response)| {
+                pending.retain(|n| *n != node);
+                on_response(node, response)
             })
         };
-        while !open.is_empty() {
-            let hurry_at = round.as_ref().filter(|it| it.has_spares()).map(|it| it.hurry_at);
-            let until = hurry_at.map_or(ends, |at| at.min(ends));
-            let is_late = match tokio::time::timeout_at(until, answered.next()).await {
-                Err(_) if until == ends => break,
+        while !pending.is_empty() {
+            let flush_at = round.as_ref().filter(|it| it.has_spares()).map(|it| it.flush_at);
+            let until = flush_at.map_or(expires_at, |at| at.min(expires_at));
+            let is_late = match tokio::time::timeout_at(until, receiver.next()).await {
+                Err(_) if until == expires_at => break,
                 Err(_) => true,
-                Ok(told) => {
-                    if hear(&mut open, told) {
-                        return round.map_or((), |it| self.spares.end(&it, replicas, open));
+                Ok(responses) => {
+                    if process(&mut pending, responses) {
+                        return round
+                            .map_or((), |it| self.spares.finish_round(&it, replicas, pending));
                     }
                     false
                 }
             };
-            if let Some(round) = round.as_mut().filter(|it| is_late || it.needs_spares(&open)) {
-                self.hurry(round.hurry().into_iter().filter(|it| open.contains(it)), deadline);
+            if let Some(round) = round.as_mut().filter(|it| is_late || it.needs_spares(&pending)) {
+                self.flush_spares(
+                    round.next_flush().into_iter().filter(|it| pending.contains(it)),
+                    deadline,
+                );
             }
         }
-        if hear(&mut open, answered.rest()) {
+        if process(&mut pending, receiver.into_remaining()) {
             return;
         }
-        for node in open {
-            each(node, Err(CallError::Lost));
+        for node in pending {
+            on_response(node, Err(CallError::Lost));
         }
     }
 
-    fn hurry(&self, spares: impl Iterator<Item = NodeId>, deadline: Deadline) {
-        for peer in spares.filter_map(|node| self.parts.peers.get(node)) {
+    fn flush_spares(&self, spares: impl Iterator<Item = NodeId>, deadline: Deadline) {
+        for peer in spares.filter_map(|node| self.deps.peers.get(node)) {
             metrics::counter!("tertulia_spares_hurried_total").increment(1);
-            self.parts.replica.spawn().task(peer.hurry(deadline.left()));
+            self.deps.replica.spawn().task(peer.flush(deadline.remaining()));
         }
     }
 
     /// Asks one replica, in the background.
-    fn ask_one(&self, node: NodeId, call: PeerCall, round: Option<&mut SpareRound>) {
-        let Some(peer) = self.parts.peers.get(node) else {
-            call.answers.tell((node, Err(CallError::NotAsked)));
+    fn call_replica(&self, node: NodeId, call: PeerCall, round: Option<&mut SpareRound>) {
+        let Some(peer) = self.deps.peers.get(node) else {
+            call.responses.send((node, Err(CallError::NotSent)));
             return;
         };
-        let spawn = self.parts.replica.spawn();
-        if let Some(permit) = round.and_then(|round| self.spares.appoint(round, node)) {
+        let spawn = self.deps.replica.spawn();
+        if let Some(permit) = round.and_then(|round| self.spares.try_assign(round, node)) {
             spawn.task(Box::pin(async move {
-                call.go_to_spare(&*peer, node).await;
+                call.send_to_spare(&*peer, node).await;
                 drop(permit);
             }));
-        } else if PeerCall::may_be_batched(&call.request) {
-            self.couriers.carry(&**spawn, (node, peer), call);
+        } else if PeerCall::is_batchable(&call.request) {
+            self.batcher.submit(&**spawn, (node, peer), call);
         } else {
-            spawn.task(Box::pin(async move { call.go(&*peer, node).await }));
+            spawn.task(Box::pin(async move { call.send(&*peer, node).await }));
         }
     }
 
     /// This node's vote on a request.
-    pub(crate) fn own_vote(
+    pub(crate) fn local_vote(
         &self,
         request: Arc<Request>,
-    ) -> impl Future<Output = Result<Reply, StoreFailed>> + Send + 'static {
-        let replica = self.parts.replica.clone();
+    ) -> impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static {
+        let replica = self.deps.replica.clone();
         async move { replica.handle(&request).await }
     }
 
-    /// Asks the replicas of a stream until the outcome is certain, and counts those whose answer `take`
+    /// Asks the replicas of a stream until the outcome is certain, and counts those whose answer `accept`
     /// accepts. Returns the count, and why one of them refused.
     pub(crate) async fn poll(
         &self,
         stream: &StreamRef,
         request: Request,
-        take: impl FnMut(Answer) -> bool + Send,
-    ) -> (Tally, Option<ReplicaRefusal>) {
-        self.poll_until(stream, request, take, |tally| tally.outcome().is_some()).await
+        accept: impl FnMut(Response) -> bool + Send,
+    ) -> (Tally, Option<ReplicaError>) {
+        self.poll_until(stream, request, accept, |tally| tally.outcome().is_some()).await
     }
 
     /// Like [`Self::poll`], but waits until every replica has answered or failed.
@@ -372,44 +390,44 @@ impl Coordinator {
         &self,
         stream: &StreamRef,
         request: Request,
-        take: impl FnMut(Answer) -> bool + Send,
-    ) -> (Tally, Option<ReplicaRefusal>) {
-        self.poll_until(stream, request, take, Tally::complete).await
+        accept: impl FnMut(Response) -> bool + Send,
+    ) -> (Tally, Option<ReplicaError>) {
+        self.poll_until(stream, request, accept, Tally::is_complete).await
     }
 
     async fn poll_until(
         &self,
         stream: &StreamRef,
         request: Request,
-        mut take: impl FnMut(Answer) -> bool + Send,
+        mut accept: impl FnMut(Response) -> bool + Send,
         is_enough: impl Fn(&Tally) -> bool + Send + Sync,
-    ) -> (Tally, Option<ReplicaRefusal>) {
-        let (mut tally, mut refusal) = (Tally::new(stream.view.clone()), None);
+    ) -> (Tally, Option<ReplicaError>) {
+        let (mut tally, mut error) = (Tally::new(stream.view.clone()), None);
         let request = Arc::new(request);
-        let local = self.own_vote(request.clone());
-        self.ask(stream, QuorumRequest::of(request), local, |node, answer| {
-            match answer {
-                Ok(Answer::Refused(why)) => {
-                    refusal = Some(why);
-                    tally.no(node);
+        let local = self.local_vote(request.clone());
+        self.broadcast(stream, QuorumRequest::new(request), local, |node, response| {
+            match response {
+                Ok(Response::Rejected(reason)) => {
+                    error = Some(reason);
+                    tally.record_no(node);
                 }
-                Err(CallError::NotAsked) => tally.no(node),
-                Ok(answer) => match take(answer) {
-                    true => tally.yes(node),
-                    false => tally.lost(node),
+                Err(CallError::NotSent) => tally.record_no(node),
+                Ok(response) => match accept(response) {
+                    true => tally.record_yes(node),
+                    false => tally.record_lost(node),
                 },
-                Err(CallError::Lost) => tally.lost(node),
+                Err(CallError::Lost) => tally.record_lost(node),
             }
             is_enough(&tally)
         })
         .await;
-        (tally, refusal)
+        (tally, error)
     }
 
     /// Closes a stream at a majority of its replicas [F5].
     pub async fn seal(&self, stream: &StreamRef, seal: Seal) -> QuorumOutcome {
         let request = Request::Seal(stream.header(), seal);
-        let (tally, _) = self.poll(stream, request, |answer| answer == Answer::Sealed).await;
+        let (tally, _) = self.poll(stream, request, |response| response == Response::Sealed).await;
         tally.outcome().unwrap_or(QuorumOutcome::Unknown)
     }
 
@@ -419,40 +437,44 @@ impl Coordinator {
     ///
     /// If one replica has none and another has some, the latter may have missed their settlement: they are
     /// counted again after a pause, in which repair can bring it.
-    pub async fn census(&self, stream: &StreamRef, seal: Option<Seal>) -> Option<u64> {
-        let mut asked = 0;
+    pub async fn message_count(&self, stream: &StreamRef, seal: Option<Seal>) -> Option<u64> {
+        let mut attempts = 0;
         loop {
-            let (least, most) = self.count_messages(stream, seal.clone()).await?;
-            asked += 1;
-            if least > 0 || most == 0 || asked == CENSUSES_MAX {
-                return Some(most);
+            let (min, max) = self.message_count_range(stream, seal.clone()).await?;
+            attempts += 1;
+            if min > 0 || max == 0 || attempts == COUNT_ATTEMPTS_MAX {
+                return Some(max);
             }
-            tokio::time::sleep(BEHIND_PAUSE).await;
+            tokio::time::sleep(CATCH_UP_DELAY).await;
         }
     }
 
     /// The fewest and the most messages that any replica of a majority has.
-    async fn count_messages(&self, stream: &StreamRef, seal: Option<Seal>) -> Option<(u64, u64)> {
-        let (mut least, mut most) = (u64::MAX, 0);
-        let take = |answer| {
-            let counted = match answer {
-                Answer::Bundle(answers) => match answers[..] {
-                    [Answer::Sealed, Answer::Counted(count)] => Some(count),
+    async fn message_count_range(
+        &self,
+        stream: &StreamRef,
+        seal: Option<Seal>,
+    ) -> Option<(u64, u64)> {
+        let (mut min, mut max) = (u64::MAX, 0);
+        let accept = |response| {
+            let reported = match response {
+                Response::Batch(responses) => match responses[..] {
+                    [Response::Sealed, Response::Count(count)] => Some(count),
                     _ => None,
                 },
-                Answer::Counted(count) => Some(count),
+                Response::Count(count) => Some(count),
                 _ => None,
             };
-            let Some(count) = counted else { return false };
-            (least, most) = (least.min(count), most.max(count));
+            let Some(count) = reported else { return false };
+            (min, max) = (min.min(count), max.max(count));
             true
         };
-        let count = Request::Census(stream.header());
+        let count = Request::Stats(stream.header());
         let request = match seal {
-            Some(seal) => Request::Bundle(vec![Request::Seal(stream.header(), seal), count]),
+            Some(seal) => Request::Batch(vec![Request::Seal(stream.header(), seal), count]),
             None => count,
         };
-        let (tally, _) = self.poll(stream, request, take).await;
-        tally.reached().then_some((least, most))
+        let (tally, _) = self.poll(stream, request, accept).await;
+        tally.has_quorum().then_some((min, max))
     }
 }

@@ -7,50 +7,53 @@
 
 use super::coordinator::StreamRef;
 use std::time::Duration;
-use tertulia_base::limits::OPERATION_TIME;
+use tertulia_base::limits::OPERATION_TIMEOUT;
 use tokio::time::Instant;
 
 /// The part of an operation's time that is kept for its answer to reach the client.
-const ANSWER_TIME: Duration = Duration::from_secs(1);
+const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
 /// How long an operation has.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline {
-    ends: Instant,
-    is_handed_on: bool,
+    expires_at: Instant,
+    is_forwarded: bool,
 }
 
 impl Deadline {
     /// The deadline of an operation that begins now.
     #[must_use]
-    pub fn begin() -> Self {
-        Self { ends: Instant::now() + OPERATION_TIME - ANSWER_TIME, is_handed_on: false }
+    pub fn start() -> Self {
+        Self {
+            expires_at: Instant::now() + OPERATION_TIMEOUT - RESPONSE_MARGIN,
+            is_forwarded: false,
+        }
     }
 
     /// The deadline of an operation that another node handed on with this much time left.
     #[must_use]
-    pub fn handed_on(left: Duration) -> Self {
-        let whole = Self::begin();
-        Self { ends: whole.ends.min(Instant::now() + left), is_handed_on: true }
+    pub fn forwarded(time_left: Duration) -> Self {
+        let full = Self::start();
+        Self { expires_at: full.expires_at.min(Instant::now() + time_left), is_forwarded: true }
     }
 
     /// The time that is left; zero after the deadline.
     #[must_use]
-    pub fn left(&self) -> Duration {
-        self.ends.saturating_duration_since(Instant::now())
+    pub fn remaining(&self) -> Duration {
+        self.expires_at.saturating_duration_since(Instant::now())
     }
 
     /// Whether another node handed the operation on. Then it is not handed on again.
     #[must_use]
-    pub fn is_handed_on(&self) -> bool {
-        self.is_handed_on
+    pub fn is_forwarded(&self) -> bool {
+        self.is_forwarded
     }
 }
 
 impl StreamRef {
     /// The stream with a fresh deadline, for the next operation of a worker or for background work.
     #[must_use]
-    pub fn anew(&self) -> Self {
-        Self { deadline: Deadline::begin(), ..self.clone() }
+    pub fn with_new_deadline(&self) -> Self {
+        Self { deadline: Deadline::start(), ..self.clone() }
     }
 }

@@ -8,8 +8,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tertulia_base::encode::encode;
 use tertulia_base::ids::NodeId;
-use tertulia_net::rpc::{CallRefusal as RpcRefusal, Callers, CallingNode, Class, RpcError};
-use tertulia_protocol::op::{Reply, Request};
+use tertulia_net::rpc::{CallRejection as RpcRejection, Class, ClientPool, RpcClient, RpcError};
+use tertulia_protocol::op::{Request, VoterResponse};
 
 /// The RPC kind of requests to replicas.
 pub const REPLICA_CALL: u16 = 1;
@@ -23,18 +23,17 @@ pub const SPARE_CALL: u16 = 5;
 pub enum CallError {
     /// It was certainly not asked, or refused before it looked: nothing was written.
     #[error("the replica was not asked")]
-    NotAsked,
+    NotSent,
     /// It may or may not have done it.
     #[error("the replica did not answer")]
     Lost,
 }
 
 impl CallError {
-    fn of(error: RpcError) -> Self {
+    fn from_rpc(error: RpcError) -> Self {
         match error {
-            RpcError::NotSent | RpcError::Refused(RpcRefusal::Overloaded | RpcRefusal::Late) => {
-                Self::NotAsked
-            }
+            RpcError::NotSent
+            | RpcError::Rejected(RpcRejection::Overloaded | RpcRejection::Late) => Self::NotSent,
             _ => Self::Lost,
         }
     }
@@ -47,19 +46,19 @@ pub trait Peer: Send + Sync {
         &self,
         request: Arc<Request>,
         deadline: Duration,
-    ) -> BoxFuture<'static, Result<Reply, CallError>>;
+    ) -> BoxFuture<'static, Result<VoterResponse, CallError>>;
 
     /// Like [`Self::call`], but the replica may put off its fsync, and its answer with it.
     fn call_as_spare(
         &self,
         request: Arc<Request>,
         deadline: Duration,
-    ) -> BoxFuture<'static, Result<Reply, CallError>> {
+    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
         self.call(request, deadline)
     }
 
     /// Has the replica sync all that it has put off, within a deadline.
-    fn hurry(&self, _deadline: Duration) -> BoxFuture<'static, ()> {
+    fn flush(&self, _deadline: Duration) -> BoxFuture<'static, ()> {
         Box::pin(async {})
     }
 
@@ -69,22 +68,22 @@ pub trait Peer: Send + Sync {
     }
 
     /// Sends a request of another RPC kind, within a deadline. A peer that only votes takes none.
-    fn ask(
+    fn call_raw(
         &self,
         _kind: u16,
         _body: Bytes,
         _deadline: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        Box::pin(async { Err(CallError::NotAsked) })
+        Box::pin(async { Err(CallError::NotSent) })
     }
 }
 
 /// The replicas of other nodes. Empty in a cluster of one.
 #[derive(Clone, Default)]
 pub struct Peers {
-    known: Arc<RwLock<BTreeMap<NodeId, Arc<dyn Peer>>>>,
-    /// Calls nodes that are not in `known` yet.
-    callers: Option<Callers>,
+    cache: Arc<RwLock<BTreeMap<NodeId, Arc<dyn Peer>>>>,
+    /// Calls nodes that are not in `cache` yet.
+    callers: Option<ClientPool>,
 }
 
 impl Peers {
@@ -96,50 +95,50 @@ impl Peers {
 
     /// All nodes that these callers reach.
     #[must_use]
-    pub fn over(callers: Callers) -> Self {
-        Self { known: Arc::default(), callers: Some(callers) }
+    pub fn with_callers(callers: ClientPool) -> Self {
+        Self { cache: Arc::default(), callers: Some(callers) }
     }
 
     /// Adds a peer.
     pub fn insert(&mut self, node: NodeId, peer: Arc<dyn Peer>) {
-        self.known.write().unwrap_or_else(PoisonError::into_inner).insert(node, peer);
+        self.cache.write().unwrap_or_else(PoisonError::into_inner).insert(node, peer);
     }
 
     /// The replica of a node.
     #[must_use]
     pub fn get(&self, node: NodeId) -> Option<Arc<dyn Peer>> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(peer) = known.get(&node) {
+        let cache = self.cache.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(peer) = cache.get(&node) {
             return Some(peer.clone());
         }
-        drop(known);
+        drop(cache);
         let caller = self.callers.as_ref()?.get(node);
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        Some(known.entry(node).or_insert_with(|| Arc::new(RemotePeer::over(caller))).clone())
+        let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
+        Some(cache.entry(node).or_insert_with(|| Arc::new(RemotePeer::from_arc(caller))).clone())
     }
 
     /// Whether that node seems alive. Used to choose between nodes that can do the work.
     #[must_use]
-    pub fn alive(&self, node: NodeId) -> bool {
+    pub fn is_up(&self, node: NodeId) -> bool {
         self.get(node).is_some_and(|peer| peer.is_up())
     }
 }
 
 /// A replica behind a connection, or behind a link that makes its own.
 pub struct RemotePeer {
-    caller: Arc<dyn CallingNode>,
+    caller: Arc<dyn RpcClient>,
 }
 
 impl RemotePeer {
     /// A peer that is called over this.
     #[must_use]
-    pub fn new(caller: impl CallingNode + 'static) -> Self {
-        Self::over(Arc::new(caller))
+    pub fn new(caller: impl RpcClient + 'static) -> Self {
+        Self::from_arc(Arc::new(caller))
     }
 
     /// A peer over a caller that other parts use too.
     #[must_use]
-    pub fn over(caller: Arc<dyn CallingNode>) -> Self {
+    pub fn from_arc(caller: Arc<dyn RpcClient>) -> Self {
         Self { caller }
     }
 
@@ -148,13 +147,13 @@ impl RemotePeer {
         kind: u16,
         request: Arc<Request>,
         deadline: Duration,
-    ) -> BoxFuture<'static, Result<Reply, CallError>> {
+    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
         let caller = self.caller.clone();
         Box::pin(async move {
-            let body = encode(&*request, request.weight());
+            let body = encode(&*request, request.size_hint());
             match caller.call(Class::Data, kind, body.into(), deadline).await {
                 Ok(bytes) => postcard::from_bytes(&bytes).map_err(|_| CallError::Lost),
-                Err(error) => Err(CallError::of(error)),
+                Err(error) => Err(CallError::from_rpc(error)),
             }
         })
     }
@@ -165,7 +164,7 @@ impl Peer for RemotePeer {
         &self,
         request: Arc<Request>,
         deadline: Duration,
-    ) -> BoxFuture<'static, Result<Reply, CallError>> {
+    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
         self.vote(REPLICA_CALL, request, deadline)
     }
 
@@ -173,16 +172,16 @@ impl Peer for RemotePeer {
         &self,
         request: Arc<Request>,
         deadline: Duration,
-    ) -> BoxFuture<'static, Result<Reply, CallError>> {
+    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
         self.vote(SPARE_CALL, request, deadline)
     }
 
-    fn hurry(&self, deadline: Duration) -> BoxFuture<'static, ()> {
+    fn flush(&self, deadline: Duration) -> BoxFuture<'static, ()> {
         // A bundle is answered when all commits before it are durable, even an empty one.
-        Box::pin(self.call(Arc::new(Request::Bundle(Vec::new())), deadline).map(drop))
+        Box::pin(self.call(Arc::new(Request::Batch(Vec::new())), deadline).map(drop))
     }
 
-    fn ask(
+    fn call_raw(
         &self,
         kind: u16,
         body: Bytes,
@@ -191,9 +190,9 @@ impl Peer for RemotePeer {
         let caller = self.caller.clone();
         // Repair must not delay the requests of clients.
         let class = if kind == REPAIR_CALL { Class::Repair } else { Class::Data };
-        Box::pin(
-            async move { caller.call(class, kind, body, deadline).await.map_err(CallError::of) },
-        )
+        Box::pin(async move {
+            caller.call(class, kind, body, deadline).await.map_err(CallError::from_rpc)
+        })
     }
 
     fn is_up(&self) -> bool {

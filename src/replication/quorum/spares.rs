@@ -17,40 +17,40 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// How long a spare may put off its fsync.
-pub const SPARE_TIME: Duration = Duration::from_millis(50);
+pub const SPARE_SYNC_DELAY: Duration = Duration::from_millis(50);
 /// For how long a round without spares decides which replicas are the spares.
-const CHOICE_TIME: Duration = Duration::from_secs(1);
+const SELECTION_PERIOD: Duration = Duration::from_secs(1);
 /// The largest request that may wait at a spare, in bytes. A larger one is worth an fsync of its own.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Calls to spares under way at once. The next call is an ordinary one, and its fsync covers them.
 const CALLS_MAX: usize = 64;
 /// Spares are hurried when a round takes so many times longer than usual.
-const PATIENCE: u32 = 2;
+const FLUSH_LATENCY_FACTOR: u32 = 2;
 /// The least time between two hurries.
-const REPEAT_TIME_MIN: Duration = Duration::from_millis(5);
+const FLUSH_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
 /// What the last rounds have shown about one set of replicas.
-struct Experience {
+struct RoundStats {
     /// The replicas that had not answered when the outcome was certain.
     slowest: Vec<NodeId>,
     /// The moving average of the rounds' durations.
-    usual: Duration,
+    average: Duration,
     /// When the last round without spares ended.
-    compared_at: Instant,
+    measured_at: Instant,
 }
 
 /// The spares of one coordinator.
 pub(super) struct Spares {
     /// By the set of replicas. Sets without a recent round are removed when a new one comes.
-    known: Mutex<BTreeMap<Vec<NodeId>, Experience>>,
+    stats: Mutex<BTreeMap<Vec<NodeId>, RoundStats>>,
     calls: Arc<Semaphore>,
 }
 
 /// One request to a set of replicas.
 pub(super) struct SpareRound {
-    began: Instant,
+    started_at: Instant,
     /// When the spares are to be hurried.
-    pub(super) hurry_at: Instant,
+    pub(super) flush_at: Instant,
     /// The replicas that may be asked as spares.
     slowest: Vec<NodeId>,
     /// The replicas that were asked as spares, and may still be putting off their fsync.
@@ -65,46 +65,48 @@ impl SpareRound {
     }
 
     /// Whether only spares are left among the replicas that have not answered.
-    pub(super) fn needs_spares(&self, open: &[NodeId]) -> bool {
-        open.iter().all(|node| self.spares.contains(node))
+    pub(super) fn needs_spares(&self, pending: &[NodeId]) -> bool {
+        pending.iter().all(|node| self.spares.contains(node))
     }
 
     /// The replicas to hurry now. A hurry may overtake the request, so it is due again at growing intervals, until
     /// the spares have synced by themselves.
-    pub(super) fn hurry(&mut self) -> Vec<NodeId> {
-        let age = self.began.elapsed();
-        self.hurry_at = self.began + age + age.max(REPEAT_TIME_MIN);
-        if age < SPARE_TIME { self.spares.clone() } else { std::mem::take(&mut self.spares) }
+    pub(super) fn next_flush(&mut self) -> Vec<NodeId> {
+        let age = self.started_at.elapsed();
+        self.flush_at = self.started_at + age + age.max(FLUSH_INTERVAL_MIN);
+        if age < SPARE_SYNC_DELAY { self.spares.clone() } else { std::mem::take(&mut self.spares) }
     }
 }
 
 impl Default for Spares {
     fn default() -> Self {
-        Self { known: Mutex::default(), calls: Arc::new(Semaphore::new(CALLS_MAX)) }
+        Self { stats: Mutex::default(), calls: Arc::new(Semaphore::new(CALLS_MAX)) }
     }
 }
 
 impl Spares {
     /// Whether a request is short and frequent, so that an fsync is much of its cost.
-    pub(super) fn suit(request: &Request) -> bool {
-        PeerCall::may_be_batched(request) && request.weight() <= REQUEST_BYTES_MAX
+    pub(super) fn is_eligible(request: &Request) -> bool {
+        PeerCall::is_batchable(request) && request.size_hint() <= REQUEST_BYTES_MAX
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<Vec<NodeId>, Experience>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn stats(&self) -> MutexGuard<'_, BTreeMap<Vec<NodeId>, RoundStats>> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Begins a round that needs only a majority of these replicas.
-    pub(super) fn begin(&self, replicas: &[NodeId]) -> SpareRound {
-        let (began, known) = (Instant::now(), self.known());
-        let recent = known.get(replicas).filter(|it| began < it.compared_at + CHOICE_TIME);
-        let (slowest, usual) = recent.map(|it| (it.slowest.clone(), it.usual)).unwrap_or_default();
-        let hurry_at = began + usual * PATIENCE;
-        SpareRound { began, hurry_at, slowest, spares: Vec::new(), had_spares: false }
+    pub(super) fn start_round(&self, replicas: &[NodeId]) -> SpareRound {
+        let (started_at, stats) = (Instant::now(), self.stats());
+        let recent =
+            stats.get(replicas).filter(|it| started_at < it.measured_at + SELECTION_PERIOD);
+        let (slowest, average) =
+            recent.map(|it| (it.slowest.clone(), it.average)).unwrap_or_default();
+        let flush_at = started_at + average * FLUSH_LATENCY_FACTOR;
+        SpareRound { started_at, flush_at, slowest, spares: Vec::new(), had_spares: false }
     }
 
     /// Makes another node's replica a spare of the round, if it may be one. The call has to keep the permit.
-    pub(super) fn appoint(
+    pub(super) fn try_assign(
         &self,
         round: &mut SpareRound,
         node: NodeId,
@@ -118,20 +120,28 @@ impl Spares {
         Some(permit)
     }
 
-    /// Learns from a round whose outcome became certain while the replicas in `open` had not answered.
-    pub(super) fn end(&self, round: &SpareRound, replicas: &[NodeId], open: Vec<NodeId>) {
-        let (now, mut known) = (Instant::now(), self.known());
-        let took = (now - round.began).min(SPARE_TIME);
-        let slowest = if 2 * open.len() < replicas.len() { open } else { Vec::new() };
-        let Some(experience) = known.get_mut(replicas) else {
-            known.retain(|_, it| now < it.compared_at + 2 * CHOICE_TIME);
-            known.insert(replicas.to_vec(), Experience { slowest, usual: took, compared_at: now });
+    /// Learns from a round whose outcome became certain while the replicas in `pending` had not answered.
+    pub(super) fn finish_round(
+        &self,
+        round: &SpareRound,
+        replicas: &[NodeId],
+        pending: Vec<NodeId>,
+    ) {
+        let (now, mut stats) = (Instant::now(), self.stats());
+        let elapsed = (now - round.started_at).min(SPARE_SYNC_DELAY);
+        let slowest = if 2 * pending.len() < replicas.len() { pending } else { Vec::new() };
+        let Some(entry) = stats.get_mut(replicas) else {
+            stats.retain(|_, it| now < it.measured_at + 2 * SELECTION_PERIOD);
+            stats.insert(
+                replicas.to_vec(),
+                RoundStats { slowest, average: elapsed, measured_at: now },
+            );
             return;
         };
-        experience.slowest = slowest;
-        experience.usual = (experience.usual * 7 + took) / 8;
+        entry.slowest = slowest;
+        entry.average = (entry.average * 7 + elapsed) / 8;
         if !round.had_spares {
-            experience.compared_at = now;
+            entry.measured_at = now;
         }
     }
 }
@@ -142,62 +152,65 @@ mod tests {
     use tokio::time::advance;
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-    const TOOK: Duration = Duration::from_millis(4);
+    const ROUND_TIME: Duration = Duration::from_millis(4);
 
-    /// Runs a round that ends without the `open` replicas; returns its spares.
-    async fn round(spares: &Spares, open: &[NodeId]) -> Vec<NodeId> {
-        let mut round = spares.begin(&NODES);
-        NODES.into_iter().for_each(|node| drop(spares.appoint(&mut round, node)));
-        advance(TOOK).await;
-        spares.end(&round, &NODES, open.to_vec());
-        round.hurry()
+    /// Runs a round that ends without the `pending` replicas; returns its spares.
+    async fn run_round(spares: &Spares, pending: &[NodeId]) -> Vec<NodeId> {
+        let mut round = spares.start_round(&NODES);
+        NODES.into_iter().for_each(|node| drop(spares.try_assign(&mut round, node)));
+        advance(ROUND_TIME).await;
+        spares.finish_round(&round, &NODES, pending.to_vec());
+        round.next_flush()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_spare_that_does_not_answer_is_hurried_again_a_few_times() {
+    async fn unresponsive_spare_is_flushed_with_backoff() {
         let spares = Spares::default();
-        round(&spares, &NODES[2..]).await;
-        let (mut round, mut hurried_at_ms) = (spares.begin(&NODES), Vec::new());
-        let _call = spares.appoint(&mut round, NODES[2]);
+        run_round(&spares, &NODES[2..]).await;
+        let (mut round, mut flushed_at_ms) = (spares.start_round(&NODES), Vec::new());
+        let _call = spares.try_assign(&mut round, NODES[2]);
         while round.has_spares() {
-            advance(round.hurry_at - Instant::now()).await;
-            assert_eq!(round.hurry(), NODES[2..]);
-            hurried_at_ms.push(round.began.elapsed().as_millis());
+            advance(round.flush_at - Instant::now()).await;
+            assert_eq!(round.next_flush(), NODES[2..]);
+            flushed_at_ms.push(round.started_at.elapsed().as_millis());
         }
-        assert_eq!(hurried_at_ms, [8, 16, 32, 64]);
+        assert_eq!(flushed_at_ms, [8, 16, 32, 64]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_first_round_counts_no_more_than_a_later_one() {
+    async fn duration_of_first_round_is_capped() {
         let spares = Spares::default();
-        let first = spares.begin(&NODES);
-        advance(20 * SPARE_TIME).await;
-        spares.end(&first, &NODES, NODES[2..].to_vec());
-        assert_eq!(spares.begin(&NODES).hurry_at, Instant::now() + PATIENCE * SPARE_TIME);
+        let first = spares.start_round(&NODES);
+        advance(20 * SPARE_SYNC_DELAY).await;
+        spares.finish_round(&first, &NODES, NODES[2..].to_vec());
+        assert_eq!(
+            spares.start_round(&NODES).flush_at,
+            Instant::now() + FLUSH_LATENCY_FACTOR * SPARE_SYNC_DELAY
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_spare_is_the_last_replica_to_answer_and_is_chosen_anew_each_second() {
+    async fn slowest_replica_is_the_spare_and_is_reselected_each_second() {
         let (spares, [_, second, third]) = (Spares::default(), NODES);
-        assert_eq!(round(&spares, &[third]).await, []);
-        assert_eq!(spares.begin(&NODES).hurry_at, Instant::now() + 2 * TOOK);
-        assert_eq!(round(&spares, &[second]).await, [third]);
-        advance(CHOICE_TIME - 2 * TOOK).await;
-        assert_eq!(round(&spares, &[second]).await, [second]);
-        assert_eq!(round(&spares, &[second]).await, []);
-        assert_eq!(round(&spares, &[second, third]).await, [second]);
-        assert_eq!(round(&spares, &[]).await, [], "a majority is never spare");
+        assert_eq!(run_round(&spares, &[third]).await, []);
+        assert_eq!(spares.start_round(&NODES).flush_at, Instant::now() + 2 * ROUND_TIME);
+        assert_eq!(run_round(&spares, &[second]).await, [third]);
+        advance(SELECTION_PERIOD - 2 * ROUND_TIME).await;
+        assert_eq!(run_round(&spares, &[second]).await, [second]);
+        assert_eq!(run_round(&spares, &[second]).await, []);
+        assert_eq!(run_round(&spares, &[second, third]).await, [second]);
+        assert_eq!(run_round(&spares, &[]).await, [], "a majority is never spare");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn g20_calls_to_spares_and_remembered_sets_are_bounded() {
+    async fn g20_spare_calls_and_tracked_sets_are_bounded() {
         let spares = Spares::default();
-        round(&spares, &NODES[2..]).await;
-        let appoint = |_| spares.appoint(&mut spares.begin(&NODES), NODES[2]);
-        let permits: Vec<_> = (0..2 * CALLS_MAX).filter_map(appoint).collect();
+        run_round(&spares, &NODES[2..]).await;
+        let try_assign = |_| spares.try_assign(&mut spares.start_round(&NODES), NODES[2]);
+        let permits: Vec<_> = (0..2 * CALLS_MAX).filter_map(try_assign).collect();
         assert_eq!(permits.len(), CALLS_MAX);
-        advance(2 * CHOICE_TIME).await;
-        spares.end(&spares.begin(&NODES[1..]), &NODES[1..], Vec::new());
-        assert_eq!(spares.known().len(), 1);
+        advance(2 * SELECTION_PERIOD).await;
+        spares.finish_round(&spares.start_round(&NODES[1..]), &NODES[1..], Vec::new());
+        assert_eq!(spares.stats().len(), 1);
     }
 }

@@ -7,29 +7,29 @@
 //! had changed.
 
 use super::Repairer;
-use super::{RepairAnswer, RepairRequest};
+use super::{RepairRequest, RepairResponse};
 use crate::replica::Replica;
-use crate::replica::slot_digests::Placed;
+use crate::replica::slot_digests::SlotKey;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{COMPARE_STREAMS_MAX, SLOT_STREAMS_MAX};
-use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::op::ReplicaError;
 
 impl Replica {
     /// Whether so many streams are still to be compared with a peer that slots tell nothing new.
-    fn is_comparing_many(&self, peer: NodeId) -> bool {
-        self.unrepaired().len_for(peer) > COMPARE_STREAMS_MAX
+    fn has_repair_backlog(&self, peer: NodeId) -> bool {
+        self.repair_queue().len_for(peer) > COMPARE_STREAMS_MAX
     }
 
-    pub(crate) fn slots_apart(
+    pub(crate) fn handle_slots(
         &self,
-        asker: NodeId,
-        asked: &[(Placed, u64)],
-    ) -> Result<RepairAnswer, ReplicaRefusal> {
+        peer: NodeId,
+        peer_digests: &[(SlotKey, u64)],
+    ) -> Result<RepairResponse, ReplicaError> {
         self.check_member()?;
-        if self.is_comparing_many(asker) {
-            return Err(ReplicaRefusal::Overloaded);
+        if self.has_repair_backlog(peer) {
+            return Err(ReplicaError::Overloaded);
         }
-        Ok(RepairAnswer::Slots(self.slots().apart(asked, SLOT_STREAMS_MAX)))
+        Ok(RepairResponse::Slots(self.slots().differing_slots(peer_digests, SLOT_STREAMS_MAX)))
     }
 }
 
@@ -38,28 +38,28 @@ impl Repairer {
     /// whether it came to the end.
     pub(crate) async fn compare_slots(&self, peer: NodeId) -> bool {
         let replica = &self.replica;
-        if replica.is_comparing_many(peer) {
+        if replica.has_repair_backlog(peer) {
             return false;
         }
-        let mut left = replica.slots().digests();
-        let layout = self.coordinator.layouts().now();
-        left.retain(|(at, _)| {
-            let view = layout.placement.view_of_slot(at.slot, at.copies.into());
-            view.has(replica.node()) && view.has(peer)
+        let mut remaining = replica.slots().digests();
+        let layout = self.coordinator.layouts().current();
+        remaining.retain(|(key, _)| {
+            let view = layout.placement.view_of_slot(key.slot, key.replicas.into());
+            view.contains(replica.node()) && view.contains(peer)
         });
-        while !left.is_empty() {
-            let question = RepairRequest::Slots(replica.node(), left.clone());
-            let Ok(RepairAnswer::Slots(apart)) = self.ask_repair(peer, question).await else {
+        while !remaining.is_empty() {
+            let request = RepairRequest::Slots(replica.node(), remaining.clone());
+            let Ok(RepairResponse::Slots(differing)) = self.call_peer(peer, request).await else {
                 return false;
             };
-            let Some((last, _)) = apart.last() else { break };
-            let Some(end) = left.iter().position(|(at, _)| at == last) else { return false };
-            for (at, theirs) in &apart {
-                for stream in replica.slots().differing(*at, theirs) {
-                    replica.unrepaired().note_for(peer, stream);
+            let Some((last, _)) = differing.last() else { break };
+            let Some(end) = remaining.iter().position(|(key, _)| key == last) else { return false };
+            for (key, peer_digests) in &differing {
+                for stream in replica.slots().differing_streams(*key, peer_digests) {
+                    replica.repair_queue().push_for(peer, stream);
                 }
             }
-            left.drain(..=end);
+            remaining.drain(..=end);
         }
         true
     }

@@ -6,14 +6,14 @@
 //! keyed messages, which are forgotten, nor of a topic, which gives its messages to later readers too.
 
 use super::Repairer;
-use crate::replica::damaged;
-use crate::replica::scan::{self, Walked};
+use crate::replica::corruption;
+use crate::replica::scan::{self, ScanCursor};
 use std::time::Duration;
+use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
-use tertulia_base::limits::SHED_ROWS;
+use tertulia_base::limits::DROP_BATCH_ROWS;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::seams::blocking;
-use tertulia_metadata::layouts::InForce;
+use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_protocol::stream::StreamKind;
 use tertulia_store::{RowOp, WriteClass};
 
@@ -31,34 +31,35 @@ impl Repairer {
     ///
     /// # Errors
     /// The obstacle, as a text for operators; what was removed stays so.
-    pub async fn shed(&self, layout: &InForce) -> Result<usize, &'static str> {
+    pub async fn drop_moved(&self, layout: &ActiveLayout) -> Result<usize, &'static str> {
         let (replica, mut count) = (&self.replica, 0);
-        for (stream, wanted) in replica.catalog().copies_wanted() {
-            let view = layout.placement.view_of(stream, wanted);
-            let is_old = view.is_back(replica.node()) && !layout.is_back;
-            if (view.before().has(replica.node()) && !is_old)
-                || !rule_on(Rule::FormerReplicasStartAnew)
+        for (stream, replicas) in replica.catalog().replication_factors() {
+            let view = layout.placement.view_of(stream, replicas);
+            let is_stale = view.is_rejoining(replica.node()) && !layout.is_rejoin_cleanup_done;
+            if (view.old_set_only().contains(replica.node()) && !is_stale)
+                || !rule_on(Rule::FormerReplicasStartEmpty)
             {
                 continue;
             }
-            if self.coordinator.layouts().now().id != layout.id {
+            if self.coordinator.layouts().current().id != layout.id {
                 return Err("the layout has changed meanwhile");
             }
             // Receivers that wait here have to wait at a replica, also if this node never had a message.
             if let Ok(Some(cell)) = replica.cell_if_loaded(stream).await {
-                cell.ring_all();
+                cell.notify_all();
             }
             let store = replica.store().clone();
-            let look = move || scan::deletions(&store, stream, 1).is_ok_and(|rows| rows.is_empty());
-            if blocking(&**replica.spawn(), look).await {
-                if replica.is_half_removed(stream) {
-                    replica.is_removed(stream).await?;
+            let is_empty =
+                move || scan::deletions(&store, stream, 1).is_ok_and(|rows| rows.is_empty());
+            if blocking(&**replica.spawn(), is_empty).await {
+                if replica.has_corruption_marker(stream) {
+                    replica.clear_corruption_marker(stream).await?;
                 }
                 continue;
             }
-            if !view.has(replica.node()) || !self.keep_numbered(stream).await? {
+            if !view.contains(replica.node()) || !self.retain_sequenced(stream).await? {
                 self.clear(stream).await?;
-                replica.is_removed(stream).await?;
+                replica.clear_corruption_marker(stream).await?;
             }
             count += 1;
         }
@@ -69,22 +70,22 @@ impl Repairer {
     ///
     /// # Errors
     /// The obstacle, as a text for operators.
-    async fn keep_numbered(&self, stream: Generation) -> Result<bool, &'static str> {
-        let (replica, _exclusive) = (&self.replica, self.rewriting.lock().await);
+    async fn retain_sequenced(&self, stream: Generation) -> Result<bool, &'static str> {
+        let (replica, _exclusive) = (&self.replica, self.rewrite_lock.lock().await);
         let is_queue = replica.bounds(stream).is_some_and(|(kind, _)| kind == StreamKind::Queue);
-        if !is_queue || replica.is_half_removed(stream) {
+        if !is_queue || replica.has_corruption_marker(stream) {
             return Ok(false);
         }
-        let mut walked: Option<Walked> = Some((0, None));
-        while let Some(from) = walked {
+        let mut cursor: Option<ScanCursor> = Some((0, None));
+        while let Some(from) = cursor {
             replica.store().barrier().await.map_err(|_| "the store has failed")?;
             let store = replica.store().clone();
-            let read = move || scan::short_lived(&store, stream, from, SHED_ROWS);
+            let read = move || scan::short_lived_deletions(&store, stream, from, DROP_BATCH_ROWS);
             let Ok((ops, next)) = blocking(&**replica.spawn(), read).await else {
                 return Ok(false);
             };
             self.delete_rows(ops).await?;
-            walked = next;
+            cursor = next;
         }
         replica.reload(stream).await.map_err(|_| "its rows cannot be read")?;
         Ok(true)
@@ -96,8 +97,8 @@ impl Repairer {
     /// # Errors
     /// The obstacle, as a text for operators.
     pub(crate) async fn clear(&self, stream: Generation) -> Result<(), &'static str> {
-        let (replica, _exclusive) = (&self.replica, self.rewriting.lock().await);
-        replica.loaded.keep_drawn(stream);
+        let (replica, _exclusive) = (&self.replica, self.rewrite_lock.lock().await);
+        replica.loaded.save_last_sequence(stream);
         self.remove_rows(stream, true).await?;
         replica.reload(stream).await.map_err(|_| "its rows cannot be read")
     }
@@ -110,24 +111,28 @@ impl Repairer {
         self.remove_rows(stream, false).await
     }
 
-    /// Removes all rows of a stream. If it `goes_on`, the first commit marks it as half removed.
-    async fn remove_rows(&self, stream: Generation, mut goes_on: bool) -> Result<(), &'static str> {
+    /// Removes all rows of a stream. If it `needs_marker`, the first commit marks it as half removed.
+    async fn remove_rows(
+        &self,
+        stream: Generation,
+        mut needs_marker: bool,
+    ) -> Result<(), &'static str> {
         let replica = &self.replica;
         let (store, mut is_swept) = (replica.store().clone(), false);
         // A stream that goes on lacks this replica until its old rows are gone.
-        let pause = if goes_on { Duration::ZERO } else { SWEEP_PAUSE };
+        let pause = if needs_marker { Duration::ZERO } else { SWEEP_PAUSE };
         loop {
             store.barrier().await.map_err(|_| "the store has failed")?;
             let reader = store.clone();
-            let read = move || scan::deletions(&reader, stream, SHED_ROWS);
+            let read = move || scan::deletions(&reader, stream, DROP_BATCH_ROWS);
             let ops = blocking(&**replica.spawn(), read).await;
             let mut ops = ops.map_err(|_| "its rows cannot be read")?;
             if ops.is_empty() {
                 return Ok(());
             }
-            let is_large = ops.len() >= SHED_ROWS;
-            if std::mem::take(&mut goes_on) {
-                ops.push(damaged::mark(stream));
+            let is_large = ops.len() >= DROP_BATCH_ROWS;
+            if std::mem::take(&mut needs_marker) {
+                ops.push(corruption::marker_op(stream));
             }
             self.delete_rows(ops).await?;
             // Only now: the mark is durable. For a few rows a commit is cheaper than a transaction of the tables.

@@ -1,7 +1,7 @@
 //! Taking over a replica's part: repair towards a new layout [R2, R49].
 
 use super::Repairer;
-use super::{ATTEMPTS_MAX, PeerCopy, RepairAnswer, RepairError, RepairRequest};
+use super::{ATTEMPTS_MAX, PeerCopy, RepairError, RepairRequest, RepairResponse};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
@@ -12,71 +12,78 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_protocol::layout::view::View;
-use tertulia_protocol::op::ReplicaRefusal;
-use tertulia_protocol::quorum::covers;
-use tertulia_protocol::stream::{Idle, Stream};
+use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::quorum::is_read_quorum;
+use tertulia_protocol::stream::{IdleSnapshot, Stream};
 use tertulia_store::WriteClass;
 
 /// Streams that are read from the disk at once for one answer.
-const LOADED_AT_ONCE: usize = 32;
+const CONCURRENT_LOADS_MAX: usize = 32;
 
 impl Replica {
     /// Answers what this replica knows of those streams in which nothing is open. All of it is durable
     /// here.
-    pub(crate) async fn tell_idle(
+    pub(crate) async fn handle_idle(
         &self,
         streams: Vec<Generation>,
-    ) -> Result<RepairAnswer, ReplicaRefusal> {
-        let telling = streams.into_iter().map(|stream| async move {
-            self.check_sound(stream).ok()?;
+    ) -> Result<RepairResponse, ReplicaError> {
+        let queries = streams.into_iter().map(|stream| async move {
+            self.check_healthy(stream).ok()?;
             let cell = self.cell(stream).await.ok()?;
-            let idle = self.look(&cell, |state, now_ms| state.idle(now_ms))?;
-            self.keep_digest(stream, idle.summary.clone().digest());
+            let idle = self.with_state(&cell, |state, now_ms| state.idle_snapshot(now_ms))?;
+            self.record_digest(stream, idle.summary.clone().digest());
             Some(idle)
         });
         // Streams that are not in memory are read from the disk.
-        let told = stream::iter(telling).buffered(LOADED_AT_ONCE).collect().await;
-        self.store().barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
-        Ok(RepairAnswer::Idle(told))
+        let states = stream::iter(queries).buffered(CONCURRENT_LOADS_MAX).collect().await;
+        self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        Ok(RepairResponse::Idle(states))
     }
 }
 
 impl Repairer {
-    /// Whether the nodes in `by` together have all that the replicas before a change of the layout have
+    /// Whether the nodes in `nodes` together have all that the replicas before a change of the layout have
     /// decided. Replicas whose disks are lost and given up do not count as missing.
     #[must_use]
-    pub fn is_all_told(&self, view: &View, by: &BTreeSet<NodeId>) -> bool {
-        covers(&view.before(), by) || self.is_none_left(view, |node| by.contains(node))
+    pub fn is_covered_by(&self, view: &View, nodes: &BTreeSet<NodeId>) -> bool {
+        is_read_quorum(&view.old_set_only(), nodes)
+            || self.all_queried_or_lost(view, |node| nodes.contains(node))
     }
 
     /// Whether this node has all of a stream that the replicas before a change have decided, after it has
     /// copied from these replicas. A damaged copy may lack what it voted for, so it counts only if no other
     /// replica is left to ask [R13].
     #[must_use]
-    pub fn is_all_copied(&self, stream: &StreamRef, from: &BTreeMap<NodeId, PeerCopy>) -> bool {
-        let is_whole = |node: &NodeId| match *node == self.replica.node() {
-            true => self.is_whole_here(stream.generation),
-            false => from[node] == PeerCopy::Whole,
+    pub fn is_fully_copied(
+        &self,
+        stream: &StreamRef,
+        sources: &BTreeMap<NodeId, PeerCopy>,
+    ) -> bool {
+        let is_complete = |node: &NodeId| match *node == self.replica.node() {
+            true => self.is_locally_intact(stream.generation),
+            false => sources[node] == PeerCopy::Complete,
         };
-        covers(&stream.view.before(), &from.keys().copied().filter(is_whole).collect())
-            || self.is_none_left(&stream.view, |node| from.contains_key(node))
+        is_read_quorum(
+            &stream.view.old_set_only(),
+            &sources.keys().copied().filter(is_complete).collect(),
+        ) || self.all_queried_or_lost(&stream.view, |node| sources.contains_key(node))
     }
 
     /// Whether each replica before a change was asked, or is lost and given up.
-    fn is_none_left(&self, view: &View, is_asked: impl Fn(&NodeId) -> bool) -> bool {
-        let now = self.coordinator.layouts().now();
+    fn all_queried_or_lost(&self, view: &View, was_queried: impl Fn(&NodeId) -> bool) -> bool {
+        let layout = self.coordinator.layouts().current();
         let is_lost = |node: &NodeId| {
-            let change = now.seats.change.as_ref();
+            let change = layout.layout.change.as_ref();
             change.is_some_and(|it| it.lost.contains(node)) && !self.coordinator.is_up(*node)
         };
-        view.before().replicas().iter().all(|node| is_asked(node) || is_lost(node))
+        view.old_set_only().replicas().iter().all(|node| was_queried(node) || is_lost(node))
     }
 
     /// Whether no damage is known in this node's copy of a stream.
-    fn is_whole_here(&self, stream: Generation) -> bool {
-        let is_whole = |state: &mut Stream| state.count_holes() == 0;
-        !self.replica.damaged().has(stream)
-            && self.replica.loaded_cell(stream).is_none_or(|cell| cell.decide(is_whole))
+    fn is_locally_intact(&self, stream: Generation) -> bool {
+        let is_complete = |state: &mut Stream| state.corrupt_count() == 0;
+        !self.replica.corruption().contains(stream)
+            && self.replica.loaded_cell(stream).is_none_or(|cell| cell.decide(is_complete))
     }
 
     /// Copies from another replica all that this node needs to become a replica of a stream: what repair
@@ -90,10 +97,10 @@ impl Repairer {
         from: NodeId,
     ) -> Result<PeerCopy, RepairError> {
         let cell = self.replica.cell(stream.generation).await?;
-        let (copy, is_same_set) = self.take_in_from(stream, from, false).await?;
+        let (copy, is_same_set) = self.sync_from(stream, from, false).await?;
         if !is_same_set {
             // Its settlements could not be compared [R36]. Repair brings it the newer set soon.
-            return Err(RepairError::NoAnswer);
+            return Err(RepairError::NoResponse);
         }
         for reader in cell.decide(|state| state.readers()) {
             self.take_over_leases(&cell, from, reader).await?;
@@ -115,36 +122,36 @@ impl Repairer {
             return Ok(streams);
         }
         let request = RepairRequest::Idle(streams.clone());
-        let RepairAnswer::Idle(told) = self.ask_repair(from, request).await? else {
-            return Err(RepairError::NoAnswer);
+        let RepairResponse::Idle(states) = self.call_peer(from, request).await? else {
+            return Err(RepairError::NoResponse);
         };
-        let taking = streams.into_iter().zip(told).filter_map(|(stream, idle)| {
+        let merges = streams.into_iter().zip(states).filter_map(|(stream, idle)| {
             let idle = idle?;
-            Some(async move { self.take_in_idle(stream, &idle).await.then_some(stream) })
+            Some(async move { self.apply_idle(stream, &idle).await.then_some(stream) })
         });
-        Ok(join_all(taking).await.into_iter().flatten().collect())
+        Ok(join_all(merges).await.into_iter().flatten().collect())
     }
 
-    async fn take_in_idle(&self, stream: Generation, idle: &Idle) -> bool {
+    async fn apply_idle(&self, stream: Generation, idle: &IdleSnapshot) -> bool {
         let replica = &self.replica;
         if idle.is_unused() && matches!(replica.cell_if_loaded(stream).await, Ok(None)) {
             // Neither side needs to compare what was never used.
             if !replica.has_digest(stream) {
-                replica.keep_digest(stream, idle.summary.clone().digest());
+                replica.record_digest(stream, idle.summary.clone().digest());
             }
             return true;
         }
         let Ok(cell) = replica.cell(stream).await else { return false };
-        let size = (WriteClass::Reserve, (2 + idle.tops.len()) * ROW_BYTES);
+        let size = (WriteClass::Reserve, (2 + idle.max_counters.len()) * ROW_BYTES);
         let merge = |state: &mut Stream, now_ms| match state.merge_idle(idle, now_ms) {
             Some(changes) => (true, changes),
             None => (false, Vec::new()),
         };
-        let is_taken = replica.take_in(&cell, size, merge).await.unwrap_or(false);
-        if is_taken {
+        let is_applied = replica.apply_repair(&cell, size, merge).await.unwrap_or(false);
+        if is_applied {
             replica.digest(&cell);
         }
-        is_taken
+        is_applied
     }
 
     async fn take_over_leases(
@@ -156,17 +163,19 @@ impl Repairer {
         let mut after = None;
         loop {
             let request = RepairRequest::Leases(cell.generation, reader, after);
-            let RepairAnswer::Leases(leases) = self.ask_repair(from, request).await? else {
-                return Err(RepairError::NoAnswer);
+            let RepairResponse::Leases(leases) = self.call_peer(from, request).await? else {
+                return Err(RepairError::NoResponse);
             };
             let size = (WriteClass::Reserve, (1 + leases.attempts.len()) * ROW_BYTES);
             self.replica
-                .take_in(cell, size, |state, now_ms| {
+                .apply_repair(cell, size, |state, now_ms| {
                     ((), state.merge_leases(reader, &leases, now_ms))
                 })
                 .await?;
             match leases.attempts.last() {
-                Some(last) if leases.attempts.len() >= ATTEMPTS_MAX => after = Some(last.place.1),
+                Some(last) if leases.attempts.len() >= ATTEMPTS_MAX => {
+                    after = Some(last.position.1)
+                }
                 _ => return Ok(()),
             }
         }

@@ -1,7 +1,7 @@
 //! Finds out which of two messages under one key the replicas hold [F2]. The protocol crate's `key_conflicts` has the
 //! rules.
 
-use super::{RepairAnswer, RepairError, RepairRequest, Repairer};
+use super::{RepairError, RepairRequest, RepairResponse, Repairer};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::crdt::dot::KeyedId;
-use tertulia_protocol::quorum::reached;
-use tertulia_protocol::stream::{Holders, KeyedFact, Resolution, Stream};
+use tertulia_protocol::quorum::is_quorum;
+use tertulia_protocol::stream::{KeyOccupants, KeyedSummary, Resolution, Stream};
 use tertulia_store::WriteClass;
 
 /// Rows that dropping one message changes, about.
-const ROWS: usize = 8;
+const ROWS_PER_MESSAGE: usize = 8;
 
 impl Repairer {
     /// Sends a request to all replicas, this one included. `None` for one that does not respond or has no vote.
@@ -24,11 +24,11 @@ impl Repairer {
         &'a self,
         stream: &'a StreamRef,
         request: &'a RepairRequest,
-    ) -> FuturesUnordered<impl Future<Output = Option<(NodeId, RepairAnswer)>>> {
+    ) -> FuturesUnordered<impl Future<Output = Option<(NodeId, RepairResponse)>>> {
         let query = move |node| async move {
             let response = match node == self.replica.node() {
-                true => self.replica.answer_repair(request.clone()).await,
-                false => self.ask_repair(node, request.clone()).await.ok()?,
+                true => self.replica.handle_repair(request.clone()).await,
+                false => self.call_peer(node, request.clone()).await.ok()?,
             };
             Some((node, response))
         };
@@ -42,20 +42,20 @@ impl Repairer {
         ids: &[KeyedId],
     ) -> BTreeSet<KeyedId> {
         // A topic with many links must not take all calls that repair may make at once.
-        let _turn = self.majority_checks.acquire().await;
+        let _permit = self.majority_checks.acquire().await;
         let mut holders = vec![BTreeSet::new(); ids.len()];
         let request = RepairRequest::Holds(stream.generation, ids.to_vec());
         let mut responses = self.query_all(stream, &request);
         // A replica that is down does not delay what the others agree on.
-        while !holders.iter().all(|nodes| reached(&stream.view, nodes)) {
+        while !holders.iter().all(|nodes| is_quorum(&stream.view, nodes)) {
             let Some(response) = responses.next().await else { break };
-            let Some((node, RepairAnswer::Settled(held))) = response else { continue };
+            let Some((node, RepairResponse::Settled(held))) = response else { continue };
             for (nodes, is_held) in holders.iter_mut().zip(held) {
                 nodes.extend(is_held.then_some(node));
             }
         }
-        let won = ids.iter().zip(&holders).filter(|(_, nodes)| reached(&stream.view, nodes));
-        won.map(|(id, _)| *id).collect()
+        let winners = ids.iter().zip(&holders).filter(|(_, nodes)| is_quorum(&stream.view, nodes));
+        winners.map(|(id, _)| *id).collect()
     }
 
     /// Resolves the conflicts between this replica's keyed messages and those of a peer.
@@ -63,9 +63,9 @@ impl Repairer {
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
-        facts: &[KeyedFact],
+        facts: &[KeyedSummary],
     ) -> Result<(), RepairError> {
-        let conflicts = cell.decide(|state| state.conflicts(facts));
+        let conflicts = cell.decide(|state| state.find_conflicts(facts));
         if conflicts.is_empty() {
             return Ok(());
         }
@@ -74,21 +74,22 @@ impl Repairer {
         let resolve = |state: &mut Stream, now_ms| {
             let mut changes = Vec::new();
             for (i, conflict) in conflicts.iter().enumerate() {
-                let holding = |(node, response): &(NodeId, RepairAnswer)| match response {
-                    RepairAnswer::Holdings(held) => Some((*node, *held.get(i)?)),
+                let holding = |(node, response): &(NodeId, RepairResponse)| match response {
+                    RepairResponse::Holdings(held) => Some((*node, *held.get(i)?)),
                     _ => None,
                 };
-                let holders: Holders = responses.iter().flatten().filter_map(holding).collect();
+                let holders: KeyOccupants =
+                    responses.iter().flatten().filter_map(holding).collect();
                 let resolution = conflict.resolve(&stream.view, &holders);
-                if resolution != Resolution::KeepOwn {
+                if resolution != Resolution::KeepLocal {
                     metrics::counter!("tertulia_key_conflicts_total").increment(1);
                 }
                 changes.extend(state.resolve_conflict(*conflict, resolution, now_ms));
             }
             ((), changes)
         };
-        let size = (WriteClass::Reserve, conflicts.len() * ROWS * ROW_BYTES);
-        Ok(self.replica.take_in(cell, size, resolve).await?)
+        let size = (WriteClass::Reserve, conflicts.len() * ROWS_PER_MESSAGE * ROW_BYTES);
+        Ok(self.replica.apply_repair(cell, size, resolve).await?)
     }
 
     /// Durably drops this replica's copies of messages whose keys a majority has given to others. Returns whether
@@ -99,7 +100,7 @@ impl Repairer {
         let discard = |state: &mut Stream, now_ms| {
             ((), ids.iter().flat_map(|id| state.discard(*id, now_ms)).collect())
         };
-        let size = (WriteClass::Reserve, ids.len() * ROWS * ROW_BYTES);
-        self.replica.take_in(&cell, size, discard).await.is_ok()
+        let size = (WriteClass::Reserve, ids.len() * ROWS_PER_MESSAGE * ROW_BYTES);
+        self.replica.apply_repair(&cell, size, discard).await.is_ok()
     }
 }

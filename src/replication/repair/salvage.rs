@@ -7,23 +7,23 @@
 use super::Repairer;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
-use crate::replica::damaged::mark;
+use crate::replica::corruption::marker_op;
 use crate::replica::rows::{
-    self, TAG, delete, identity_key, mark_key, marked_dot, message_key, open_key, open_of,
-    place_of, put, reason_of, set_key, sized_name, sizes_key,
+    self, TAG, delete, identity_key, message_key, meta_key, parse_message_key, parse_meta_key,
+    parse_reason_key, parse_sizes_key, parse_unsettled_key, put, set_key, sizes_key, unsettled_key,
 };
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::ops::Bound;
+use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, SubscriptionId};
-use tertulia_base::seams::blocking;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
-use tertulia_protocol::filter::{KnownKeys, Matcher};
+use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::lease::{Attempt, GrantRow};
-use tertulia_protocol::message::envelope::{Envelope, Kept};
+use tertulia_protocol::message::envelope::{Envelope, StoredMessage};
 use tertulia_protocol::stream::{
-    Identity, Mark, Place, ReaderMeta, Sizes, StreamKind, StreamMeta, SubscriptionSet,
+    DeliveryMeta, Identity, Position, ReaderMeta, Sizes, StreamKind, StreamMeta, SubscriptionSet,
 };
 use tertulia_store::{ReadError, Row, RowOp, Store, Table, WriteClass};
 
@@ -33,11 +33,11 @@ const MESSAGES_PER_READ: usize = 32;
 const ROWS_PER_STEP: usize = 1_024;
 
 /// The reason, as a text for operators.
-type Outcome<T = ()> = Result<T, &'static str>;
+type SalvageResult<T = ()> = Result<T, &'static str>;
 
 /// Whether other replicas will supply what is missing afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Copies {
+pub(super) enum Redundancy {
     /// They will. Nothing that is missing here counts as evidence of a settlement.
     Replicated,
     /// They will not. Settled keys and settled subscriptions stay as the intact rows have them.
@@ -50,33 +50,37 @@ impl Repairer {
         &self,
         replica: &Replica,
         stream: &StreamRef,
-        copies: Copies,
+        redundancy: Redundancy,
         set: SubscriptionSet,
-    ) -> Outcome {
+    ) -> SalvageResult {
         let generation = stream.generation;
         // The mark is durable first: from now on this replica may know less than it has voted for.
-        replica.write(mark(generation)).await?;
-        let _exclusive = self.rewriting.lock().await;
+        replica.write(marker_op(generation)).await?;
+        let _exclusive = self.rewrite_lock.lock().await;
         let (kind, _) = replica.bounds(generation).ok_or("it is deleted")?;
-        replica.loaded.keep_drawn(generation);
+        replica.loaded.save_last_sequence(generation);
         let mut rows = Rewriter { replica, stream: generation, pending: Vec::new() };
         rows.commit().await?;
         let set = match kind {
             StreamKind::Queue => None,
             StreamKind::Topic => Some(rows.restore_set(set).await?),
         };
-        let mut found = Inventory { stream, copies, set, ..Inventory::new(stream) };
-        found.read_indexes(&mut rows).await?;
-        rows.each(Table::Messages, |key, row, ops| found.add_message(key, row, ops)).await?;
-        let lost = found.write_sizes(&mut rows).await?;
-        found.drop_stale_rows(&mut rows).await?;
-        found.write_meta(&mut rows).await?;
+        let mut inventory = Inventory { stream, redundancy, set, ..Inventory::new(stream) };
+        inventory.read_indexes(&mut rows).await?;
+        rows.for_each(Table::Messages, |key, row, ops| inventory.add_message(key, row, ops))
+            .await?;
+        let lost = inventory.write_sizes(&mut rows).await?;
+        inventory.drop_stale_rows(&mut rows).await?;
+        inventory.write_meta(&mut rows).await?;
         replica.reload(generation).await.map_err(|_| "its rows cannot be read")?;
-        let (intact, unreadable) = (found.present.len(), found.holes.len());
+        let (intact, unreadable) = (inventory.present.len(), inventory.corrupt.len());
         tracing::warn!(stream = %generation, intact, unreadable, lost, "rebuilt a damaged stream from its messages");
-        replica.damaged().mark_salvaged(generation, self.coordinator.clock());
+        replica.corruption().mark_salvaged(generation, self.coordinator.clock());
         let cell = replica.cell(generation).await.map_err(|_| "its rows cannot be read")?;
-        found.holes.into_iter().for_each(|place| replica.note_hole(&cell, place));
+        inventory
+            .corrupt
+            .into_iter()
+            .for_each(|position| replica.mark_message_corrupt(&cell, position));
         Ok(())
     }
 }
@@ -91,12 +95,12 @@ struct Rewriter<'a> {
 impl Rewriter<'_> {
     /// Calls `visit` with each row of a table, and commits the writes that it adds. A row that is damaged or
     /// unreadable comes without a value.
-    async fn each(
+    async fn for_each(
         &mut self,
         table: Table,
         mut visit: impl FnMut(&[u8], Option<&Row>, &mut Vec<RowOp>),
-    ) -> Outcome {
-        let (first, last) = rows::whole(self.stream);
+    ) -> SalvageResult {
+        let (first, last) = rows::stream_range(self.stream);
         let mut from = Bound::Included(first);
         loop {
             let (store, range) = (self.replica.store().clone(), (from, last.clone()));
@@ -112,8 +116,12 @@ impl Rewriter<'_> {
     }
 
     /// Deletes the rows of a table for which `keep` does not hold, and the damaged ones.
-    async fn retain(&mut self, table: Table, mut keep: impl FnMut(&[u8], &Row) -> bool) -> Outcome {
-        self.each(table, |key, row, ops| {
+    async fn retain(
+        &mut self,
+        table: Table,
+        mut keep: impl FnMut(&[u8], &Row) -> bool,
+    ) -> SalvageResult {
+        self.for_each(table, |key, row, ops| {
             if !row.is_some_and(|row| keep(key, row)) {
                 ops.push(delete(table, key.to_vec()));
             }
@@ -122,7 +130,7 @@ impl Rewriter<'_> {
     }
 
     /// Makes the pending writes durable, and everything submitted before.
-    async fn commit(&mut self) -> Outcome {
+    async fn commit(&mut self) -> SalvageResult {
         let store = self.replica.store();
         for ops in std::mem::take(&mut self.pending).chunks(ROWS_PER_STEP) {
             let admission = store.admit(WriteClass::Reserve, ops.iter().map(RowOp::bytes).sum());
@@ -133,16 +141,16 @@ impl Rewriter<'_> {
     }
 
     /// Returns the topic's stored subscription set, or stores `fallback` if that is lost.
-    async fn restore_set(&mut self, fallback: SubscriptionSet) -> Outcome<SubscriptionSet> {
-        let (wanted, mut stored) = (set_key(self.stream), None);
-        self.each(Table::Streams, |key, row, _| {
-            if key == wanted {
+    async fn restore_set(&mut self, fallback: SubscriptionSet) -> SalvageResult<SubscriptionSet> {
+        let (target_key, mut stored) = (set_key(self.stream), None);
+        self.for_each(Table::Streams, |key, row, _| {
+            if key == target_key {
                 stored = row.and_then(decode);
             }
         })
         .await?;
         let set = stored.unwrap_or(fallback);
-        self.pending.push(put(Table::Streams, wanted, &set));
+        self.pending.push(put(Table::Streams, target_key, &set));
         self.commit().await.map(|()| set)
     }
 }
@@ -170,146 +178,161 @@ fn decode<T: DeserializeOwned>(row: &Row) -> Option<T> {
     postcard::from_bytes(&row.bytes).ok()
 }
 
-fn identity_of(key: &[u8]) -> Option<Dot> {
+fn parse_identity_key(key: &[u8]) -> Option<Dot> {
     Some(Dot::Keyed(KeyedId(key.get(16..)?.try_into().ok()?)))
 }
 
 /// What has been found of a stream so far.
 struct Inventory<'a> {
     stream: &'a StreamRef,
-    copies: Copies,
+    redundancy: Redundancy,
     /// The subscriptions of a topic; `None` for a queue.
     set: Option<SubscriptionSet>,
     /// Keyed messages whose identity is intact.
     identified: DotSet,
     /// Messages that some subscription has open.
-    open: DotSet,
+    unsettled: DotSet,
     /// The messages that stay, including holes.
     present: DotSet,
     sizes: Sizes,
-    holes: Vec<Place>,
+    corrupt: Vec<Position>,
 }
 
 impl<'a> Inventory<'a> {
     fn new(stream: &'a StreamRef) -> Self {
-        let (identified, open, present, sizes, holes) = Default::default();
-        let (copies, set) = (Copies::Replicated, None);
-        Self { stream, copies, set, identified, open, present, sizes, holes }
+        let (identified, unsettled, present, sizes, corrupt) = Default::default();
+        let (redundancy, set) = (Redundancy::Replicated, None);
+        Self { stream, redundancy, set, identified, unsettled, present, sizes, corrupt }
     }
 
     fn has_reader(&self, id: SubscriptionId) -> bool {
         self.set.as_ref().is_some_and(|set| set.filters.contains_key(&id))
     }
 
-    async fn read_indexes(&mut self, rows: &mut Rewriter<'_>) -> Outcome {
-        rows.retain(Table::Identities, |key, row| {
-            let dot = identity_of(key).filter(|_| Identity::from_bytes(&row.bytes).is_some());
+    async fn read_indexes(&mut self, rows: &mut Rewriter<'_>) -> SalvageResult {
+        rows.retain(Table::DedupKeys, |key, row| {
+            let dot =
+                parse_identity_key(key).filter(|_| Identity::from_bytes(&row.bytes).is_some());
             dot.map(|dot| self.identified.insert(dot)).is_some()
         })
         .await?;
-        rows.each(Table::Open, |key, row, ops| {
-            let Some((_, place)) = open_of(key).filter(|(id, _)| self.has_reader(*id)) else {
-                return ops.push(delete(Table::Open, key.to_vec()));
+        rows.for_each(Table::Pending, |key, row, ops| {
+            let Some((_, position)) =
+                parse_unsettled_key(key).filter(|(id, _)| self.has_reader(*id))
+            else {
+                return ops.push(delete(Table::Pending, key.to_vec()));
             };
-            self.open.insert(place.1);
+            self.unsettled.insert(position.1);
             // The key is all that such a row says, and keys are verified with their page.
-            ops.extend(row.is_none().then(|| put(Table::Open, key.to_vec(), &())));
+            ops.extend(row.is_none().then(|| put(Table::Pending, key.to_vec(), &())));
         })
         .await
     }
 
     /// Counts a stored message, and rewrites the rows that follow from it.
     fn add_message(&mut self, key: &[u8], row: Option<&Row>, ops: &mut Vec<RowOp>) {
-        let Some(place @ (hlc, dot)) = place_of(key) else {
+        let Some(position @ (hlc, dot)) = parse_message_key(key) else {
             return ops.push(delete(Table::Messages, key.to_vec()));
         };
-        let (stream, kept) =
-            (self.stream.generation, row.and_then(|it| Kept::from_bytes(&it.bytes)));
-        let reopened = self.to_reopen(dot, kept.as_ref().map(|kept| &*kept.envelope));
-        let is_wanted = self.set.is_none() || self.open.contains(dot) || !reopened.is_empty();
+        let (stream, message) =
+            (self.stream.generation, row.and_then(|it| StoredMessage::from_bytes(&it.bytes)));
+        let restored =
+            self.readers_to_restore(dot, message.as_ref().map(|message| &*message.envelope));
+        let is_needed = self.set.is_none() || self.unsettled.contains(dot) || !restored.is_empty();
         let unidentified = dot.key().filter(|_| !self.identified.contains(dot));
-        if !is_wanted || (unidentified.is_some() && kept.is_none()) {
-            return ops.push(delete(Table::Messages, message_key(stream, place)));
+        if !is_needed || (unidentified.is_some() && message.is_none()) {
+            return ops.push(delete(Table::Messages, message_key(stream, position)));
         }
         self.present.insert(dot);
         self.sizes.insert(dot, row.map_or(1, |row| row.bytes.len()));
         ops.extend(
-            reopened.into_iter().map(|id| put(Table::Open, open_key(stream, id, place), &())),
+            restored
+                .into_iter()
+                .map(|id| put(Table::Pending, unsettled_key(stream, id, position), &())),
         );
-        let Some(kept) = kept else { return self.holes.push(place) };
+        let Some(message) = message else { return self.corrupt.push(position) };
         // A keyed message stays under the stamp that this replica saw first.
-        if let Some(timers) = Mark::of(&kept) {
-            ops.push(put(Table::Marks, mark_key(stream, dot), &Mark { hlc, ..timers }));
+        if let Some(meta) = DeliveryMeta::from_message(&message) {
+            ops.push(put(
+                Table::DeliveryMeta,
+                meta_key(stream, dot),
+                &DeliveryMeta { hlc, ..meta },
+            ));
         }
         if let Some(id) = unidentified {
-            let identity = Identity { hlc, ..Identity::of(id, &kept.envelope) };
-            ops.push(put(Table::Identities, identity_key(stream, id), &identity));
+            let identity = Identity { hlc, ..Identity::from_envelope(id, &message.envelope) };
+            ops.push(put(Table::DedupKeys, identity_key(stream, id), &identity));
         }
     }
 
     /// The subscriptions for which a message has to be open again. A lost row would look like a settlement, so these
     /// are all that may have had it, until other replicas report which of them have settled it.
-    fn to_reopen(&self, dot: Dot, envelope: Option<&Envelope>) -> Vec<SubscriptionId> {
-        let is_trusted = self.copies == Copies::Single && self.open.contains(dot);
+    fn readers_to_restore(&self, dot: Dot, envelope: Option<&Envelope>) -> Vec<SubscriptionId> {
+        let is_trusted = self.redundancy == Redundancy::Single && self.unsettled.contains(dot);
         let Some(set) = self.set.as_ref().filter(|_| !is_trusted) else { return Vec::new() };
-        let all = set.filters.iter();
-        let Some(envelope) = envelope else { return all.map(|(id, _)| *id).collect() };
+        let filters = set.filters.iter();
+        let Some(envelope) = envelope else { return filters.map(|(id, _)| *id).collect() };
         // A subscription that began after the publish may have adopted the message.
         let is_older = envelope.header.set_version < set.version;
-        let content = is_older.then(|| self.stream.open(envelope)).flatten();
-        let passes = |filter| {
+        let content = is_older.then(|| self.stream.decrypt(envelope)).flatten();
+        let matches_filter = |filter| {
             content.as_ref().is_some_and(|it| {
-                let (key, known) = (it.routing_key.as_deref(), &mut KnownKeys::new());
-                !Matcher::new([filter]).passed(key, &it.attributes, known).is_empty()
+                let (key, known_keys) = (it.routing_key.as_deref(), &mut KeyCache::new());
+                !Matcher::new([filter]).matches(key, &it.attributes, known_keys).is_empty()
             })
         };
-        let wanted =
-            all.filter(|(id, filter)| envelope.header.matched.contains(id) || passes(*filter));
-        wanted.map(|(id, _)| *id).collect()
+        let matching = filters
+            .filter(|(id, filter)| envelope.header.matched.contains(id) || matches_filter(*filter));
+        matching.map(|(id, _)| *id).collect()
     }
 
     /// Replaces the rows of sizes. Returns how many messages they named that are gone.
-    async fn write_sizes(&self, rows: &mut Rewriter<'_>) -> Outcome<u64> {
-        let mut before = Sizes::default();
+    async fn write_sizes(&self, rows: &mut Rewriter<'_>) -> SalvageResult<u64> {
+        let mut old_sizes = Sizes::default();
         rows.retain(Table::Sizes, |key, row| {
-            let name = sized_name(key).filter(|name| before.read_row(*name, &row.bytes));
-            name.is_some_and(|name| self.sizes.row(name).is_some())
+            let row_id =
+                parse_sizes_key(key).filter(|row_id| old_sizes.decode_row(*row_id, &row.bytes));
+            row_id.is_some_and(|row_id| self.sizes.encode_row(row_id).is_some())
         })
         .await?;
-        let names: BTreeSet<Dot> = self.present.iter().map(Sizes::row_of).collect();
-        for (name, bytes) in names.into_iter().filter_map(|it| Some((it, self.sizes.row(it)?))) {
-            let key = sizes_key(rows.stream, name);
+        let row_ids: BTreeSet<Dot> = self.present.iter().map(Sizes::row_key).collect();
+        for (row_id, bytes) in
+            row_ids.into_iter().filter_map(|it| Some((it, self.sizes.encode_row(it)?)))
+        {
+            let key = sizes_key(rows.stream, row_id);
             rows.pending.push(RowOp::Put { table: Table::Sizes, key, tag: TAG, bytes });
         }
-        let mut lost = before.dots();
+        let mut lost = old_sizes.dots();
         lost.subtract(&self.present);
         rows.commit().await.map(|()| lost.len())
     }
 
     /// Deletes damaged rows, and those that describe a message which is not here.
-    async fn drop_stale_rows(&self, rows: &mut Rewriter<'_>) -> Outcome {
+    async fn drop_stale_rows(&self, rows: &mut Rewriter<'_>) -> SalvageResult {
         let is_present = |dot: Option<Dot>| dot.is_some_and(|dot| self.present.contains(dot));
-        rows.retain(Table::Marks, |key, row| {
-            is_present(marked_dot(key)) && decode::<Mark>(row).is_some()
+        rows.retain(Table::DeliveryMeta, |key, row| {
+            is_present(parse_meta_key(key)) && decode::<DeliveryMeta>(row).is_some()
         })
         .await?;
-        rows.retain(Table::Open, |key, _| is_present(open_of(key).map(|(_, place)| place.1)))
-            .await?;
-        if self.copies == Copies::Replicated {
+        rows.retain(Table::Pending, |key, _| {
+            is_present(parse_unsettled_key(key).map(|(_, position)| position.1))
+        })
+        .await?;
+        if self.redundancy == Redundancy::Replicated {
             // An identity without its message says that the message is settled.
-            rows.retain(Table::Identities, |key, _| is_present(identity_of(key))).await?;
+            rows.retain(Table::DedupKeys, |key, _| is_present(parse_identity_key(key))).await?;
         }
         rows.retain(Table::Grants, |_, row| decode::<GrantRow>(row).is_some()).await?;
         rows.retain(Table::Attempts, |key, row| {
-            reason_of(key).is_some() || decode::<Attempt>(row).is_some()
+            parse_reason_key(key).is_some() || decode::<Attempt>(row).is_some()
         })
         .await
     }
 
     /// Rewrites the context and the state of the readers.
-    async fn write_meta(&self, rows: &mut Rewriter<'_>) -> Outcome {
+    async fn write_meta(&self, rows: &mut Rewriter<'_>) -> SalvageResult {
         let (stream, mut meta) = (rows.stream, StreamMeta::default());
-        rows.each(Table::Streams, |key, row, ops| {
+        rows.for_each(Table::Streams, |key, row, ops| {
             if key == stream.0 {
                 meta = row.and_then(decode).unwrap_or_default();
             } else if key != set_key(stream) {
@@ -323,7 +346,7 @@ impl<'a> Inventory<'a> {
             }
         })
         .await?;
-        let meta = meta.after_damage(&self.present);
+        let meta = meta.after_corruption(&self.present);
         rows.pending.push(put(Table::Streams, stream.0.to_vec(), &meta));
         rows.commit().await
     }

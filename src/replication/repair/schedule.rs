@@ -3,7 +3,7 @@
 
 use super::Repairer;
 use super::pull::PeerCopy;
-use super::{RepairAnswer, RepairRequest};
+use super::{RepairRequest, RepairResponse};
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -11,91 +11,92 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
-use tertulia_base::limits::{COMPARE_PERIOD, COMPARE_SLOTS_PERIOD, COMPARE_STREAMS_MAX};
-use tertulia_base::roster::{Roster, Worker};
+use tertulia_base::limits::{COMPARE_INTERVAL, COMPARE_SLOTS_INTERVAL, COMPARE_STREAMS_MAX};
+use tertulia_base::tasks::{Task, TaskRegistry};
 use tertulia_protocol::layout::view::View;
-use tertulia_protocol::op::ReplicaRefusal;
-use tertulia_protocol::quorum::covers;
+use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::quorum::is_read_quorum;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 /// How long a peer has to compare digests.
-const COMPARE_TIME: Duration = Duration::from_secs(5);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest time between two rounds.
-const PAUSE: Duration = Duration::from_millis(100);
+const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 impl Repairer {
     /// Compares with all other nodes that the layout names, as it changes. Runs for ever.
-    pub(crate) async fn run_all_comparisons(&self, roster: &Roster) {
+    pub(crate) async fn run_all_comparisons(&self, tasks: &TaskRegistry) {
         let (layouts, replica) = (self.coordinator.layouts(), &self.replica);
-        let (mut comparing, mut met) = (FuturesUnordered::new(), BTreeSet::new());
+        let (mut comparisons, mut known_peers) = (FuturesUnordered::new(), BTreeSet::new());
         // Which comparisons were due is forgotten at a restart, so all streams are compared. Streams that
         // this node replicates later are copied, and other differences show in the digests of the slots.
         for generation in replica.catalog().streams() {
-            replica.unrepaired().note(generation);
+            replica.repair_queue().mark_changed(generation);
         }
         loop {
-            let others = layouts.others();
+            let peers = layouts.peers();
             // One loop per peer: a slow or dead one does not delay the others.
-            for peer in others.difference(&met).copied() {
-                let worker = roster.enter(format!("repair with {peer}"));
-                comparing.push(self.run_comparisons(peer, worker));
+            for peer in peers.difference(&known_peers).copied() {
+                let task = tasks.register(format!("repair with {peer}"));
+                comparisons.push(self.run_comparisons(peer, task));
             }
-            met = others;
-            let next = layouts.after(layouts.now().seats.version);
+            known_peers = peers;
+            let next = layouts.wait_for_newer(layouts.current().layout.version);
             tokio::pin!(next);
             loop {
                 tokio::select! {
                     _ = &mut next => break,
-                    Some(()) = comparing.next() => {}
+                    Some(()) = comparisons.next() => {}
                 }
             }
         }
     }
 
     /// Compares streams with one peer, for as long as the layout names it.
-    async fn run_comparisons(&self, peer: NodeId, worker: Worker) {
+    async fn run_comparisons(&self, peer: NodeId, task: Task) {
         let replica = &self.replica;
-        let (news, mut slots) = (replica.unrepaired().news_of(peer), None::<Instant>);
-        while self.coordinator.layouts().others().contains(&peer) {
+        let (signal, mut slots_compared_at) =
+            (replica.repair_queue().signal_for(peer), None::<Instant>);
+        while self.coordinator.layouts().peers().contains(&peer) {
             tokio::select! {
-                () = self.rest() => {}
-                () = news.notified() => tokio::time::sleep(PAUSE).await,
+                () = self.sleep_with_jitter() => {}
+                () = signal.notified() => tokio::time::sleep(ROUND_INTERVAL_MIN).await,
             }
             // Streams for whose messages a receiver waits are compared whether they have changed or not
             // [R26].
-            for generation in replica.awaited() {
-                replica.unrepaired().note(generation);
+            for generation in replica.awaited_streams() {
+                replica.repair_queue().mark_changed(generation);
             }
-            self.distribute();
-            worker.begins();
-            let obstacle = self.compare_with(peer).await;
-            replica.unrepaired().compared(peer);
-            let is_due = slots.is_none_or(|at| at.elapsed() >= COMPARE_SLOTS_PERIOD);
+            self.queue_changed_streams();
+            task.start_run();
+            let last_error = self.compare_with(peer).await;
+            replica.repair_queue().finish_round(peer);
+            let is_due = slots_compared_at.is_none_or(|at| at.elapsed() >= COMPARE_SLOTS_INTERVAL);
             // A peer that does not answer is asked as soon as it is back.
-            if is_due && obstacle.is_none() && self.compare_slots(peer).await {
-                slots = Some(Instant::now());
+            if is_due && last_error.is_none() && self.compare_slots(peer).await {
+                slots_compared_at = Some(Instant::now());
             }
-            worker.rests(replica.unrepaired().all_since(peer).len(), obstacle);
+            task.finish_run(replica.repair_queue().due_times(peer).len(), last_error);
         }
-        replica.unrepaired().leave(peer);
+        replica.repair_queue().remove_peer(peer);
     }
 
     /// Sleeps for a second, more or less.
-    pub(crate) async fn rest(&self) {
+    pub(crate) async fn sleep_with_jitter(&self) {
         let jitter = Duration::from_millis(self.coordinator.rng().below(200));
-        tokio::time::sleep(COMPARE_PERIOD - Duration::from_millis(100) + jitter).await;
+        tokio::time::sleep(COMPARE_INTERVAL - Duration::from_millis(100) + jitter).await;
     }
 
-    fn distribute(&self) {
-        let me = self.replica.node();
-        let (unrepaired, now) = (self.replica.unrepaired(), Instant::now());
-        for generation in unrepaired.take_changed() {
-            let Some(stream) = self.coordinator.stream_of(generation) else { continue };
+    fn queue_changed_streams(&self) {
+        let local_node = self.replica.node();
+        let (queue, now) = (self.replica.repair_queue(), Instant::now());
+        for generation in queue.take_changed() {
+            let Some(stream) = self.coordinator.find_stream(generation) else { continue };
             let replicas = stream.view.replicas();
-            if replicas.contains(&me) {
-                for peer in replicas.into_iter().filter(|node| *node != me) {
-                    unrepaired.put_back(peer, [(generation, now)]);
+            if replicas.contains(&local_node) {
+                for peer in replicas.into_iter().filter(|node| *node != local_node) {
+                    queue.requeue(peer, [(generation, now)]);
                 }
             }
         }
@@ -105,54 +106,54 @@ impl Repairer {
     /// was in the way.
     async fn compare_with(&self, peer: NodeId) -> Option<String> {
         let replica = &self.replica;
-        let unrepaired = replica.unrepaired();
-        let mut due = unrepaired.take_for(peer, COMPARE_STREAMS_MAX);
+        let queue = replica.repair_queue();
+        let mut due = queue.take_for(peer, COMPARE_STREAMS_MAX);
         // A peer that was down may not know yet that it no longer replicates a stream. What it has is old,
         // and may have been settled and forgotten.
         due.retain(|stream, _| {
-            self.coordinator.stream_of(*stream).is_none_or(|it| it.view.has(peer))
+            self.coordinator.find_stream(*stream).is_none_or(|it| it.view.contains(peer))
         });
         if due.is_empty() {
             return None;
         }
-        let (mut digests, mut holed) = (Vec::with_capacity(due.len()), Vec::new());
+        let (mut digests, mut with_corrupt) = (Vec::with_capacity(due.len()), Vec::new());
         for (generation, since) in &due {
             match replica.cell(*generation).await {
                 Ok(cell) => {
                     digests.push((*generation, replica.digest(&cell)));
-                    if cell.decide(|stream| stream.count_holes()) > 0 {
-                        holed.push(*generation);
+                    if cell.decide(|stream| stream.corrupt_count()) > 0 {
+                        with_corrupt.push(*generation);
                     }
                 }
                 // It is deleted.
-                Err(ReplicaRefusal::Sealed) => {}
-                Err(_) => unrepaired.put_back(peer, [(*generation, *since)]),
+                Err(ReplicaError::Sealed) => {}
+                Err(_) => queue.requeue(peer, [(*generation, *since)]),
             }
         }
         let request = RepairRequest::Compare(replica.node(), digests);
-        let answer = match self.coordinator.peers().get(peer) {
-            Some(peer) => super::wire::ask(&*peer, &request, COMPARE_TIME).await.ok(),
+        let response = match self.coordinator.peers().get(peer) {
+            Some(peer) => super::wire::call(&*peer, &request, COMPARE_TIMEOUT).await.ok(),
             None => None,
         };
-        let Some(RepairAnswer::Differ(mut differ)) = answer else {
-            unrepaired.put_back(peer, due);
+        let Some(RepairResponse::Differing(mut differing)) = response else {
+            queue.requeue(peer, due);
             return Some("the node does not answer".to_owned());
         };
         // A peer with the same digest may have a message undamaged that is a hole here.
-        holed.retain(|generation| !differ.contains(generation));
-        differ.extend(holed);
-        let mut obstacle = None;
-        for generation in differ {
-            if let Some(stream) = self.coordinator.stream_of(generation)
-                && let Err(error) = self.catch_up_calmly(&stream, peer).await
+        with_corrupt.retain(|generation| !differing.contains(generation));
+        differing.extend(with_corrupt);
+        let mut last_error = None;
+        for generation in differing {
+            if let Some(stream) = self.coordinator.find_stream(generation)
+                && let Err(error) = self.catch_up_in_background(&stream, peer).await
             {
                 tracing::debug!(%error, %peer, stream = %generation, "a comparison broke off");
-                obstacle = Some(error.to_string());
+                last_error = Some(error.to_string());
             }
             // The stream stays due until a comparison finds no difference.
-            unrepaired.put_back(peer, due.get(&generation).map(|since| (generation, *since)));
+            queue.requeue(peer, due.get(&generation).map(|since| (generation, *since)));
         }
-        obstacle
+        last_error
     }
 
     /// Compares a stream with a read quorum of its replicas, so that no message that a majority has can be
@@ -160,69 +161,73 @@ impl Repairer {
     /// if all peers have answered, there is nothing more to find.
     ///
     /// Returns whether it succeeded.
-    pub(crate) async fn confirm(&self, stream: &StreamRef, began: Instant) -> bool {
+    pub(crate) async fn sync_with_read_quorum(
+        &self,
+        stream: &StreamRef,
+        started_at: Instant,
+    ) -> bool {
         if stream.view.replicas() == [self.replica.node()] {
             return true;
         }
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
-        let failed = &AtomicBool::new(false);
-        let ask = |peer| async move {
-            let copy = self.take_in_from(stream, peer, false).await;
-            failed.fetch_or(copy.is_err(), Ordering::Relaxed);
-            matches!(copy, Ok((PeerCopy::Whole, _)))
+        let has_failed = &AtomicBool::new(false);
+        let query = |peer| async move {
+            let copy = self.sync_from(stream, peer, false).await;
+            has_failed.fetch_or(copy.is_err(), Ordering::Relaxed);
+            matches!(copy, Ok((PeerCopy::Complete, _)))
         };
 
-        self.ask_quorum(stream, &cell.confirmed, began, covers, ask).await
-            || !failed.load(Ordering::Relaxed)
+        self.query_quorum(stream, &cell.confirmed_at, started_at, is_read_quorum, query).await
+            || !has_failed.load(Ordering::Relaxed)
     }
 
     /// Asks every replica of a stream, this node included. `None` unless all of them answer.
-    pub(crate) async fn ask_every(
+    pub(crate) async fn query_all_strict(
         &self,
         stream: &StreamRef,
         request: RepairRequest,
-    ) -> Option<Vec<(NodeId, RepairAnswer)>> {
+    ) -> Option<Vec<(NodeId, RepairResponse)>> {
         let (replica, request) = (&self.replica, &request);
-        let ask = |node| async move {
+        let query = |node| async move {
             let request = request.clone();
-            let answer = match node == replica.node() {
-                true => replica.answer_repair(request).await,
-                false => self.ask_repair(node, request).await.ok()?,
+            let response = match node == replica.node() {
+                true => replica.handle_repair(request).await,
+                false => self.call_peer(node, request).await.ok()?,
             };
-            Some((node, answer))
+            Some((node, response))
         };
-        let answers = join_all(stream.view.replicas().into_iter().map(ask)).await;
-        answers.into_iter().collect()
+        let responses = join_all(stream.view.replicas().into_iter().map(query)).await;
+        responses.into_iter().collect()
     }
 
     /// Asks the other replicas until `is_quorum` holds for this node and those that have responded. One round serves
     /// all callers that waited when it began; `last` has that time.
-    pub(crate) async fn ask_quorum<F: Future<Output = bool> + Send>(
+    pub(crate) async fn query_quorum<F: Future<Output = bool> + Send>(
         &self,
         stream: &StreamRef,
         last: &Mutex<Option<Instant>>,
-        began: Instant,
+        started_at: Instant,
         is_quorum: fn(&View, &BTreeSet<NodeId>) -> bool,
-        ask: impl Fn(NodeId) -> F + Sync,
+        query: impl Fn(NodeId) -> F + Sync,
     ) -> bool {
         let mut last = last.lock().await;
-        if last.is_some_and(|at| at >= began) {
+        if last.is_some_and(|round_started_at| round_started_at >= started_at) {
             return true;
         }
-        let (me, at) = (self.replica.node(), Instant::now());
-        let others = stream.view.replicas().into_iter().filter(|node| *node != me);
-        let ask = &ask;
-        let mut asked: FuturesUnordered<_> =
-            others.map(|peer| async move { (peer, ask(peer).await) }).collect();
-        let mut voters = BTreeSet::from([me]);
+        let (local_node, round_started_at) = (self.replica.node(), Instant::now());
+        let peers = stream.view.replicas().into_iter().filter(|node| *node != local_node);
+        let query = &query;
+        let mut calls: FuturesUnordered<_> =
+            peers.map(|peer| async move { (peer, query(peer).await) }).collect();
+        let mut voters = BTreeSet::from([local_node]);
         while !is_quorum(&stream.view, &voters) {
-            match asked.next().await {
+            match calls.next().await {
                 Some((peer, true)) => _ = voters.insert(peer),
                 Some((_, false)) => {}
                 None => return false,
             }
         }
-        *last = Some(at);
+        *last = Some(round_started_at);
         true
     }
 }

@@ -1,71 +1,72 @@
 //! Reads all messages of a stream on this node, to find damaged ones before a consumer needs them.
 
 use super::Repairer;
-use super::{RepairAnswer, RepairError, RepairRequest};
+use super::{RepairError, RepairRequest, RepairResponse};
 use crate::replica::{Replica, scan};
+use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
-use tertulia_base::seams::blocking;
 use tertulia_protocol::crdt::context::DotSet;
-use tertulia_protocol::op::ReplicaRefusal;
-use tertulia_protocol::stream::Place;
+use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::stream::Position;
 
 /// Messages read in one go.
-const STRIDE: usize = 256;
+const BATCH_SIZE: usize = 256;
 
-/// The result of verifying up to [`STRIDE`] messages.
-pub(super) struct Stride {
+/// The result of verifying up to [`BATCH_SIZE`] messages.
+pub(super) struct ScrubBatch {
     /// The messages that could not be read, and are holes now.
-    holes: DotSet,
+    corrupt: DotSet,
     /// Bytes of the others.
     pub(super) bytes: u64,
     /// The place after which the next stride begins; `None`: this was the last one.
-    pub(super) next: Option<Place>,
+    pub(super) next: Option<Position>,
 }
 
 impl Replica {
     /// Reads the next messages of a stream. Damaged ones become holes, which repair pulls from another replica.
-    pub(super) async fn verify_stride(
+    pub(super) async fn verify_batch(
         &self,
         stream: Generation,
-        after: Option<Place>,
-    ) -> Result<Stride, ReplicaRefusal> {
+        after: Option<Position>,
+    ) -> Result<ScrubBatch, ReplicaError> {
         let store = self.store().clone();
-        store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
+        store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let read = move || {
-            let (places, next) =
-                scan::places(&store, stream, SubscriptionId::QUEUE, after, STRIDE)?;
-            let (mut unread, mut bytes) = (Vec::new(), 0);
-            for place in places {
-                match scan::message(&store, stream, place) {
-                    Ok(Some(kept)) => bytes += kept.envelope.sealed.len() as u64,
-                    _ => unread.push(place),
+            let (positions, next) =
+                scan::positions(&store, stream, SubscriptionId::QUEUE, after, BATCH_SIZE)?;
+            let (mut unreadable, mut bytes) = (Vec::new(), 0);
+            for position in positions {
+                match scan::message(&store, stream, position) {
+                    Ok(Some(message)) => bytes += message.envelope.ciphertext.len() as u64,
+                    _ => unreadable.push(position),
                 }
             }
-            Ok::<_, scan::LoadError>((unread, bytes, next))
+            Ok::<_, scan::LoadError>((unreadable, bytes, next))
         };
         let read = blocking(&**self.spawn(), read).await;
-        let (unread, bytes, next) = read.map_err(|error| self.note_unread(stream, &error))?;
-        let mut holes = DotSet::new();
-        for place in unread {
+        let (unreadable, bytes, next) =
+            read.map_err(|error| self.handle_read_error(stream, &error))?;
+        let mut corrupt = DotSet::new();
+        for position in unreadable {
             let cell = self.cell(stream).await?;
             // The message may only have been settled meanwhile.
-            self.note_hole(&cell, place);
-            if cell.decide(|state| state.is_hole(place)) {
-                holes.insert(place.1);
+            self.mark_message_corrupt(&cell, position);
+            if cell.decide(|state| state.is_corrupt(position)) {
+                corrupt.insert(position.1);
             }
         }
-        Ok(Stride { holes, bytes, next })
+        Ok(ScrubBatch { corrupt, bytes, next })
     }
 
-    /// Responds to [`RepairRequest::ReadBack`].
-    pub(super) async fn read_back_part(
+    /// Responds to [`RepairRequest::Verify`].
+    pub(super) async fn handle_verify(
         &self,
         stream: Generation,
-        after: Option<Place>,
-    ) -> Result<RepairAnswer, ReplicaRefusal> {
-        self.check_sound(stream)?;
-        let Stride { holes, next, .. } = self.verify_stride(stream, after).await?;
-        Ok(RepairAnswer::ReadBack(holes, next))
+        after: Option<Position>,
+    ) -> Result<RepairResponse, ReplicaError> {
+        self.check_healthy(stream)?;
+        let ScrubBatch { corrupt, next, .. } = self.verify_batch(stream, after).await?;
+        Ok(RepairResponse::Verify(corrupt, next))
     }
 }
 
@@ -73,13 +74,13 @@ impl Repairer {
     /// Reads every message of a stream, and returns how many holes there are. Takes as long as reading the disk does.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`], when the stream is gone or cannot be read.
-    pub async fn scrub(&self, stream: Generation) -> Result<usize, ReplicaRefusal> {
+    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    pub async fn scrub(&self, stream: Generation) -> Result<usize, ReplicaError> {
         let (cell, mut after) = (self.replica.cell(stream).await?, None);
         loop {
-            after = self.replica.verify_stride(stream, after).await?.next;
+            after = self.replica.verify_batch(stream, after).await?.next;
             if after.is_none() {
-                return Ok(cell.decide(|state| state.count_holes()));
+                return Ok(cell.decide(|state| state.corrupt_count()));
             }
         }
     }
@@ -89,26 +90,26 @@ impl Repairer {
     ///
     /// # Errors
     /// [`RepairError`].
-    pub async fn read_back_at(
+    pub async fn verify_on_peer(
         &self,
         stream: Generation,
         peer: NodeId,
     ) -> Result<bool, RepairError> {
-        let (mut damaged, mut after) = (DotSet::new(), None);
+        let (mut peer_corrupt, mut after) = (DotSet::new(), None);
         loop {
-            let request = RepairRequest::ReadBack(stream, after);
-            let RepairAnswer::ReadBack(holes, next) = self.ask_repair(peer, request).await? else {
-                return Err(RepairError::NoAnswer);
+            let request = RepairRequest::Verify(stream, after);
+            let RepairResponse::Verify(corrupt, next) = self.call_peer(peer, request).await? else {
+                return Err(RepairError::NoResponse);
             };
-            damaged.merge(&holes);
+            peer_corrupt.merge(&corrupt);
             after = next;
             if after.is_none() {
                 break;
             }
         }
         Ok(self.replica.cell(stream).await?.decide(|state| {
-            damaged.subtract(&state.holes());
-            !damaged.iter().any(|dot| state.is_present(dot))
+            peer_corrupt.subtract(&state.corrupt_dots());
+            !peer_corrupt.iter().any(|dot| state.is_present(dot))
         }))
     }
 
@@ -116,8 +117,8 @@ impl Repairer {
     /// up. Damaged messages become holes.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`], when the stream is gone or cannot be read.
-    pub async fn read_back(&self, stream: Generation) -> Result<(), ReplicaRefusal> {
+    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    pub async fn verify_stream(&self, stream: Generation) -> Result<(), ReplicaError> {
         // The scrub loads a stream that is not in memory, which reads its rows.
         if self.replica.loaded_cell(stream).is_some() {
             self.replica.verify_rows(stream).await?;
@@ -130,7 +131,7 @@ impl Repairer {
     ///
     /// # Errors
     /// [`RepairError`].
-    pub async fn still_lacks(
+    pub async fn count_missing(
         &self,
         stream: Generation,
         peer: NodeId,
@@ -138,18 +139,20 @@ impl Repairer {
         let replica = &self.replica;
         let cell = replica.cell(stream).await?;
         let request = RepairRequest::Summary(stream);
-        let RepairAnswer::Summary(theirs) = self.ask_repair(peer, request).await? else {
-            return Err(RepairError::NoAnswer);
+        let RepairResponse::Summary(summary) = self.call_peer(peer, request).await? else {
+            return Err(RepairError::NoResponse);
         };
-        let (lacking, own) = replica.look(&cell, |state, now_ms| {
-            let damaged = theirs.holes.iter().filter(|dot| !state.is_known(*dot)).count();
-            (state.lacks(&theirs).iter().count() + damaged, state.keyed_digests(now_ms))
+        let (missing, own) = replica.with_state(&cell, |state, now_ms| {
+            let corrupt = summary.corrupt.iter().filter(|dot| !state.is_known(*dot)).count();
+            (state.missing_messages(&summary).iter().count() + corrupt, state.keyed_digests(now_ms))
         });
-        let mut count = lacking;
-        for bucket in theirs.keyed.iter().filter(|(at, digest)| own.get(at) != Some(digest)) {
+        let mut count = missing;
+        for bucket in
+            summary.keyed.iter().filter(|(bucket_id, digest)| own.get(bucket_id) != Some(digest))
+        {
             let request = RepairRequest::Keyed(stream, *bucket.0, None);
-            if let RepairAnswer::Keyed(_, facts) = self.ask_repair(peer, request).await? {
-                count += cell.decide(|state| state.lacks_keyed(&facts).len());
+            if let RepairResponse::Keyed(_, facts) = self.call_peer(peer, request).await? {
+                count += cell.decide(|state| state.missing_keyed(&facts).len());
             }
         }
         Ok(count)

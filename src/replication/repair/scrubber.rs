@@ -5,10 +5,10 @@ use super::Repairer;
 use std::ops::Bound;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
+use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
-use tertulia_base::roster::Worker;
-use tertulia_base::seams::blocking;
-use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_base::tasks::Task;
+use tertulia_protocol::op::ReplicaError;
 use tertulia_store::{CacheCheck, RowOp, Table, WriteClass};
 
 /// No pass begins earlier after a start, which has enough to read, unless the interval is shorter.
@@ -46,21 +46,21 @@ impl ScrubSettings {
 
 impl Repairer {
     /// Worker: runs a pass after every interval, which goes on across restarts. Runs for ever.
-    pub async fn run_scrubber(&self, settings: ScrubSettings, worker: Worker) {
+    pub async fn run_scrubber(&self, settings: ScrubSettings, task: Task) {
         let store = self.replica.store().clone();
         let row = blocking(&**self.replica.spawn(), move || store.get(Table::Node, LAST_PASS_KEY));
         let row = row.await.ok().flatten();
         let last_ms = row.and_then(|it| it.bytes[..].try_into().ok()).map_or(0, u64::from_le_bytes);
-        self.replica.damaged().set_last_scrub(last_ms);
+        self.replica.corruption().set_last_scrub(last_ms);
         let age = Duration::from_millis(self.coordinator.clock().wall_ms().saturating_sub(last_ms));
         let due_in = settings.interval.saturating_sub(age);
         tokio::time::sleep(due_in.max(START_DELAY.min(settings.interval))).await;
         loop {
-            worker.begins();
+            task.start_run();
             let skipped = self.scrub_all(settings).await;
             let error =
                 (skipped > 0).then(|| format!("{skipped} queues and topics could not be read"));
-            worker.rests(skipped, error);
+            task.finish_run(skipped, error);
             tokio::time::sleep(settings.interval).await;
         }
     }
@@ -71,27 +71,27 @@ impl Repairer {
         let replica = &self.replica;
         let mut streams = replica.catalog().streams();
         streams.retain(|stream| replica.check_replica(*stream).is_ok());
-        replica.damaged().set_scrub_remaining(streams.len());
+        replica.corruption().set_scrub_remaining(streams.len());
         for table in [Table::Node, Table::Records, Table::Acceptors] {
             self.scrub_table(table, settings).await;
         }
         let mut skipped = 0;
         while let Some(stream) = streams.pop() {
             // Other errors mean that the stream was deleted or moved meanwhile.
-            let scrubbed = self.scrub_slowly(stream, settings).await;
-            skipped += usize::from(scrubbed == Err(ReplicaRefusal::Damaged));
-            replica.damaged().set_scrub_remaining(streams.len());
+            let result = self.scrub_throttled(stream, settings).await;
+            skipped += usize::from(result == Err(ReplicaError::Corrupt));
+            replica.corruption().set_scrub_remaining(streams.len());
         }
         if !self.verify_cached(Some(settings)).await {
             return skipped;
         }
         let now_ms = self.coordinator.clock().wall_ms();
-        replica.damaged().set_last_scrub(now_ms);
+        replica.corruption().set_last_scrub(now_ms);
         let (key, bytes) = (LAST_PASS_KEY.to_vec(), now_ms.to_le_bytes().to_vec());
         let row = RowOp::Put { table: Table::Node, key, tag: 1, bytes };
         // Without this row, the next start only scrubs earlier than necessary.
         if let Ok(admission) = replica.store().admit(WriteClass::Reserve, row.bytes()) {
-            drop(replica.store().note(admission, vec![row]));
+            drop(replica.store().submit_internal(admission, vec![row]));
         }
         skipped
     }
@@ -105,11 +105,11 @@ impl Repairer {
             match blocking(&**self.replica.spawn(), move || store.verify_cached(from)).await {
                 CacheCheck::Done => return true,
                 // The cache may have the only good copy of the page, and a restart would drop it.
-                CacheCheck::Damaged if self.coordinator.layouts().is_alone() => {
-                    self.replica.damaged().report_loss();
+                CacheCheck::Corrupt if self.coordinator.layouts().is_single_node() => {
+                    self.replica.corruption().report_loss();
                 }
-                CacheCheck::Damaged => {
-                    self.replica.damaged().request_restart();
+                CacheCheck::Corrupt => {
+                    self.replica.corruption().request_restart();
                     return false;
                 }
                 CacheCheck::More { bytes, next } => {
@@ -139,19 +139,19 @@ impl Repairer {
         }
     }
 
-    async fn scrub_slowly(
+    async fn scrub_throttled(
         &self,
         stream: Generation,
         settings: ScrubSettings,
-    ) -> Result<(), ReplicaRefusal> {
+    ) -> Result<(), ReplicaError> {
         let (replica, mut after) = (&self.replica, None);
-        replica.check_sound(stream)?;
+        replica.check_healthy(stream)?;
         replica.verify_rows(stream).await?;
         loop {
-            let stride = replica.verify_stride(stream, after).await?;
-            replica.check_sound(stream)?;
-            settings.pause_after(stride.bytes).await;
-            after = stride.next;
+            let batch = replica.verify_batch(stream, after).await?;
+            replica.check_healthy(stream)?;
+            settings.pause_after(batch.bytes).await;
+            after = batch.next;
             if after.is_none() {
                 return Ok(());
             }

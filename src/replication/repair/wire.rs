@@ -1,7 +1,7 @@
 //! What replicas ask each other about their streams, to agree on them.
 
 use crate::quorum::peers::{CallError, Peer, REPAIR_CALL};
-use crate::replica::slot_digests::{Digests, Placed};
+use crate::replica::slot_digests::{Digests, SlotKey};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
@@ -9,10 +9,10 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::DedupWindow;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId, Origin};
 use tertulia_protocol::lease::Attempt;
-use tertulia_protocol::stream::{Conflict, Holding};
+use tertulia_protocol::stream::{Conflict, KeyOccupant};
 use tertulia_protocol::stream::{
-    CopyPath, Idle, Journey, KeyedFact, Leases, Lives, Place, Repaired, SetMark, SubscriptionSet,
-    Summary,
+    CopyPath, IdleSnapshot, IncarnationRanges, KeyedSummary, LeaseSnapshot, Position,
+    ReaderProgress, RepairMessage, SetFingerprint, SubscriptionSet, Summary,
 };
 
 /// What a replica asks another about their streams. Sent as postcard: only appended to.
@@ -26,7 +26,7 @@ pub enum RepairRequest {
     /// Which keyed messages of this bucket do you know, after this one?
     Keyed(Generation, u8, Option<KeyedId>),
     /// Send me these of your messages, those after this place first.
-    Pull(Generation, DotSet, Option<Place>),
+    Pull(Generation, DotSet, Option<Position>),
     /// Which readers does this topic have?
     Set(Generation),
     /// Which of these keyed messages are settled for all readers at your side?
@@ -44,37 +44,37 @@ pub enum RepairRequest {
     /// What do you remember of the leases of this reader, after this message?
     Leases(Generation, SubscriptionId, Option<Dot>),
     /// How far is this reader with what each node has sent?
-    Journey(Generation, SubscriptionId),
+    Progress(Generation, SubscriptionId),
     /// Which numbers of these origins, up to these, have you never seen?
     Gaps(Generation, Vec<(Origin, u64)>),
     /// Which boots of nodes do you remember, of messages that were sent here or were copied along this
     /// path?
-    Lives(Generation, CopyPath),
+    Incarnations(Generation, CopyPath),
     /// Which of these slots have another digest at your side? The asker is named.
-    Slots(NodeId, Vec<(Placed, u64)>),
+    Slots(NodeId, Vec<(SlotKey, u64)>),
     /// Which of these keyed messages may I forget?
-    AreOver(Generation, Vec<(KeyedId, DedupWindow)>),
+    CanForget(Generation, Vec<(KeyedId, DedupWindow)>),
     /// Which of these messages are not open at your side for this reader?
-    HaveLeft(Generation, SubscriptionId, Vec<Dot>),
+    NotPending(Generation, SubscriptionId, Vec<Dot>),
     /// What do you know of these streams, as far as nothing is open in them?
     Idle(Vec<Generation>),
     /// Verify your next messages on disk, after this place.
-    ReadBack(Generation, Option<Place>),
+    Verify(Generation, Option<Position>),
 }
 
 /// The answer to a [`RepairRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum RepairAnswer {
+pub enum RepairResponse {
     /// Not now, or no such stream.
-    Refused,
+    Rejected,
     /// These differ.
-    Differ(Vec<Generation>),
+    Differing(Vec<Generation>),
     /// What is known.
     Summary(Box<Summary>),
     /// The mark of the set of readers, and keyed messages, rising; fewer than fit: there are no more.
-    Keyed(SetMark, Vec<KeyedFact>),
+    Keyed(SetFingerprint, Vec<KeyedSummary>),
     /// Messages, and after which place to go on; none: there are no more.
-    Messages(Vec<Repaired>, Option<Place>),
+    Messages(Vec<RepairMessage>, Option<Position>),
     /// Readers.
     Set(SubscriptionSet),
     /// One answer per message.
@@ -82,33 +82,33 @@ pub enum RepairAnswer {
     /// Attempts.
     Attempts(Vec<Attempt>),
     /// One answer per conflict.
-    Holdings(Vec<Holding>),
+    Holdings(Vec<KeyOccupant>),
     /// A version.
     SetVersion(u64),
     /// Leases.
-    Leases(Leases),
+    Leases(LeaseSnapshot),
     /// How far a reader is.
-    Journey(Journey),
+    Progress(ReaderProgress),
     /// Numbers never seen.
     Gaps(DotSet),
     /// The boots that are remembered.
-    Lives(Lives),
+    Incarnations(IncarnationRanges),
     /// Slots that differ, in the order in which they were asked for, with their streams. An answer that
     /// is full leaves the last ones out.
-    Slots(Vec<(Placed, Digests)>),
+    Slots(Vec<(SlotKey, Digests)>),
     /// What is known, stream by stream; `None`: there is more to tell, or it cannot be told.
-    Idle(Vec<Option<Idle>>),
+    Idle(Vec<Option<IdleSnapshot>>),
     /// The damaged messages among those read, and after which place to go on; none: there are no more.
-    ReadBack(DotSet, Option<Place>),
+    Verify(DotSet, Option<Position>),
 }
 
 /// Asks another replica, within a deadline.
-pub(super) async fn ask(
+pub(super) async fn call(
     peer: &dyn Peer,
     request: &RepairRequest,
     deadline: Duration,
-) -> Result<RepairAnswer, CallError> {
-    let body = postcard::to_stdvec(request).map_err(|_| CallError::NotAsked)?;
-    let answer = peer.ask(REPAIR_CALL, body.into(), deadline).await?;
-    postcard::from_bytes(&answer).map_err(|_| CallError::Lost)
+) -> Result<RepairResponse, CallError> {
+    let body = postcard::to_stdvec(request).map_err(|_| CallError::NotSent)?;
+    let response = peer.call_raw(REPAIR_CALL, body.into(), deadline).await?;
+    postcard::from_bytes(&response).map_err(|_| CallError::Lost)
 }

@@ -12,7 +12,7 @@ use tertulia_base::ids::Generation;
 use tokio::sync::OnceCell;
 
 /// Streams considered for eviction when there is one too many.
-const LOOKS: usize = 8;
+const EVICTION_SCAN_MAX: usize = 8;
 
 /// Holds a stream once it is loaded.
 pub(crate) type CacheSlot = Arc<OnceCell<Arc<StreamCell>>>;
@@ -25,12 +25,12 @@ struct CachedStream {
 
 #[derive(Default)]
 struct CachedStreams {
-    of: BTreeMap<Generation, CachedStream>,
+    streams: BTreeMap<Generation, CachedStream>,
     /// The stream that was last considered for eviction; the next one in order follows.
-    hand: Option<Generation>,
+    cursor: Option<Generation>,
     /// The greatest numbers that this node has drawn since its start for streams that were evicted or
     /// cleared. Bounded by the streams there are.
-    drawn: BTreeMap<Generation, u64>,
+    last_sequences: BTreeMap<Generation, u64>,
 }
 
 /// The streams in memory: at most `max`, unless more are in use.
@@ -44,114 +44,116 @@ impl LoadedStreams {
         Self { entries: Mutex::default(), max }
     }
 
-    /// The slot of a stream; if there is none, it is made when `may_be` allows it. A stream is not evicted
+    /// The slot of a stream; if there is none, it is made when `may_create` allows it. A stream is not evicted
     /// while its slot or its cell is held.
     pub(crate) fn slot(
         &self,
         generation: Generation,
-        may_be: impl FnOnce() -> bool,
+        may_create: impl FnOnce() -> bool,
     ) -> Option<CacheSlot> {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(entry) = entries.of.get_mut(&generation) {
+        if let Some(entry) = entries.streams.get_mut(&generation) {
             entry.is_used = true;
             return Some(entry.slot.clone());
         }
-        if !may_be() {
+        if !may_create() {
             return None;
         }
         let slot = CacheSlot::default();
-        entries.of.insert(generation, CachedStream { slot: slot.clone(), is_used: true });
-        let gone = entries.make_room(self.max);
-        show(entries.of.len());
+        entries.streams.insert(generation, CachedStream { slot: slot.clone(), is_used: true });
+        let evicted = entries.evict(self.max);
+        update_gauge(entries.streams.len());
         drop(entries);
         // Outside of the lock: a long queue takes a while to drop.
-        drop(gone);
+        drop(evicted);
         Some(slot)
     }
 
     /// The greatest number that this node has drawn since its start for a stream that it had in memory
     /// before.
-    pub(crate) fn drawn(&self, generation: Generation) -> u64 {
+    pub(crate) fn last_sequence(&self, generation: Generation) -> u64 {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.drawn.get(&generation).copied().unwrap_or(0)
+        entries.last_sequences.get(&generation).copied().unwrap_or(0)
     }
 
     /// Remembers the numbers drawn for a stream whose rows are about to be removed. If one were drawn
     /// again, other replicas would take the new message for the old one [R10].
-    pub(crate) fn keep_drawn(&self, generation: Generation) {
+    pub(crate) fn save_last_sequence(&self, generation: Generation) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let cell = entries.of.get(&generation).and_then(|entry| entry.slot.get().cloned());
-        cell.into_iter().for_each(|cell| entries.note_drawn(&cell));
+        let cell = entries.streams.get(&generation).and_then(|entry| entry.slot.get().cloned());
+        cell.into_iter().for_each(|cell| entries.record_sequence(&cell));
     }
 
     /// The stream, if it is loaded.
     pub(crate) fn get(&self, generation: Generation) -> Option<Arc<StreamCell>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.of.get(&generation)?.slot.get().cloned()
+        entries.streams.get(&generation)?.slot.get().cloned()
     }
 
     /// Whether another stream can be loaded without evicting one.
-    pub(crate) fn has_room(&self) -> bool {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).of.len() < self.max
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).streams.len() < self.max
     }
 
     /// All that are loaded.
-    pub(crate) fn all(&self) -> Vec<Arc<StreamCell>> {
+    pub(crate) fn cells(&self) -> Vec<Arc<StreamCell>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.of.values().filter_map(|entry| entry.slot.get().cloned()).collect()
+        entries.streams.values().filter_map(|entry| entry.slot.get().cloned()).collect()
     }
 
     /// Forgets a stream whose data was dropped.
     pub(crate) fn forget(&self, generation: Generation) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.of.remove(&generation);
-        entries.drawn.remove(&generation);
-        show(entries.of.len());
+        entries.streams.remove(&generation);
+        entries.last_sequences.remove(&generation);
+        update_gauge(entries.streams.len());
     }
 }
 
 #[allow(clippy::cast_precision_loss, reason = "a gauge")]
-fn show(streams: usize) {
+fn update_gauge(streams: usize) {
     metrics::gauge!("tertulia_streams_loaded").set(streams as f64);
 }
 
 impl CachedStreams {
-    fn note_drawn(&mut self, cell: &StreamCell) {
-        let drawn = cell.decide(|stream| stream.minted());
-        if drawn > 0 {
-            self.drawn.insert(cell.generation, drawn);
+    fn record_sequence(&mut self, cell: &StreamCell) {
+        let sequence = cell.decide(|stream| stream.last_sequence());
+        if sequence > 0 {
+            self.last_sequences.insert(cell.generation, sequence);
         }
     }
 
     /// Evicts streams that are idle and were not used since they were last considered, until there are few
-    /// enough or [`LOOKS`] were considered.
-    fn make_room(&mut self, max: usize) -> Vec<StreamCell> {
-        let mut gone = Vec::new();
-        for _ in 0..LOOKS {
-            if self.of.len() <= max {
+    /// enough or [`EVICTION_SCAN_MAX`] were considered.
+    fn evict(&mut self, max: usize) -> Vec<StreamCell> {
+        let mut evicted = Vec::new();
+        for _ in 0..EVICTION_SCAN_MAX {
+            if self.streams.len() <= max {
                 break;
             }
-            let behind = self.hand.map_or(Bound::Unbounded, Bound::Excluded);
-            let next = self.of.range((behind, Bound::Unbounded)).next();
-            let Some((&generation, _)) = next.or_else(|| self.of.first_key_value()) else { break };
-            self.hand = Some(generation);
-            let Some(mut entry) = self.of.remove(&generation) else { break };
+            let start = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
+            let next = self.streams.range((start, Bound::Unbounded)).next();
+            let Some((&generation, _)) = next.or_else(|| self.streams.first_key_value()) else {
+                break;
+            };
+            self.cursor = Some(generation);
+            let Some(mut entry) = self.streams.remove(&generation) else { break };
             if std::mem::take(&mut entry.is_used) {
-                self.of.insert(generation, entry);
+                self.streams.insert(generation, entry);
                 continue;
             }
             match take_idle(entry.slot) {
                 Ok(cell) => {
                     metrics::counter!("tertulia_streams_let_go_total").increment(1);
-                    cell.iter().for_each(|cell| self.note_drawn(cell));
-                    gone.extend(cell);
+                    cell.iter().for_each(|cell| self.record_sequence(cell));
+                    evicted.extend(cell);
                 }
                 Err(slot) => {
-                    drop(self.of.insert(generation, CachedStream { slot, is_used: false }))
+                    drop(self.streams.insert(generation, CachedStream { slot, is_used: false }))
                 }
             }
         }
-        gone
+        evicted
     }
 }
 

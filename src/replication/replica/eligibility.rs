@@ -10,85 +10,88 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_metadata::layouts::InForce;
+use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::message::envelope::Envelope;
-use tertulia_protocol::op::{OpHeader, ReplicaRefusal, StoreOp};
+use tertulia_protocol::op::{OpHeader, ReplicaError, StoreOp};
 
 impl Replica {
     /// Refuses if this node has no vote at all: a gateway decides nothing about streams.
-    pub(crate) fn check_member(&self) -> Result<(), ReplicaRefusal> {
-        if self.parts.layouts.votes() { Ok(()) } else { Err(ReplicaRefusal::NotMember) }
+    pub(crate) fn check_member(&self) -> Result<(), ReplicaError> {
+        if self.deps.layouts.is_voter() { Ok(()) } else { Err(ReplicaError::NotMember) }
     }
 
     /// Refuses if this node is no replica of the stream: it has neither votes nor evidence to give.
-    pub(crate) fn check_replica(&self, stream: Generation) -> Result<(), ReplicaRefusal> {
+    pub(crate) fn check_replica(&self, stream: Generation) -> Result<(), ReplicaError> {
         self.check_member()?;
-        let (layout, me) = (self.parts.layouts.now(), self.parts.node);
+        let (layout, local_node) = (self.deps.layouts.current(), self.deps.node);
         let is_replica = match self.view_in(&layout, stream) {
-            Some(view) => layout.is_in(&view, me),
-            None => layout.seats.has(me),
+            Some(view) => layout.can_vote_in(&view, local_node),
+            None => layout.layout.is_member(local_node),
         };
         if is_replica || !rule_on(Rule::OnlyReplicasGiveEvidence) {
             Ok(())
         } else {
-            Err(ReplicaRefusal::NotMember)
+            Err(ReplicaError::NotMember)
         }
     }
 
     /// Refuses if this node is no replica of the stream, or its copy is damaged [R8].
-    pub(crate) fn check_sound(&self, stream: Generation) -> Result<(), ReplicaRefusal> {
+    pub(crate) fn check_healthy(&self, stream: Generation) -> Result<(), ReplicaError> {
         self.check_replica(stream)?;
-        if self.is_sound(stream) { Ok(()) } else { Err(ReplicaRefusal::Damaged) }
+        if self.is_healthy(stream) { Ok(()) } else { Err(ReplicaError::Corrupt) }
     }
 
-    pub(crate) fn check_view(&self, header: &OpHeader) -> Result<(), ReplicaRefusal> {
-        self.check_sound(header.stream)?;
-        let votes_in = self.parts.layouts.now().votes_in;
-        if header.view == votes_in { Ok(()) } else { Err(ReplicaRefusal::ViewChanged) }
+    pub(crate) fn check_view(&self, header: &OpHeader) -> Result<(), ReplicaError> {
+        self.check_healthy(header.stream)?;
+        let votes_in = self.deps.layouts.current().voting_view;
+        if header.view == votes_in { Ok(()) } else { Err(ReplicaError::ViewChanged) }
     }
 
     /// The stream of an operation, for one of its replicas.
-    pub(crate) async fn cell_of(
+    pub(crate) async fn cell_for(
         &self,
         header: &OpHeader,
-    ) -> Result<Arc<StreamCell>, ReplicaRefusal> {
+    ) -> Result<Arc<StreamCell>, ReplicaError> {
         self.check_view(header)?;
         self.cell(header.stream).await
     }
 
     /// Refuses messages whose numbers were not drawn by a replica [R17]. Messages that come by repair or
     /// with a lease were checked when they were first stored.
-    pub(crate) fn check_minters(&self, op: &StoreOp) -> Result<(), ReplicaRefusal> {
-        let minter = |envelope: &Arc<Envelope>| match envelope.header.dot {
-            Dot::Minted { node, .. } => Some(node),
+    pub(crate) fn check_origins(&self, op: &StoreOp) -> Result<(), ReplicaError> {
+        let origin = |envelope: &Arc<Envelope>| match envelope.header.dot {
+            Dot::Sequenced { node, .. } => Some(node),
             Dot::Keyed(_) | Dot::Derived { .. } => None,
         };
         // All messages of a batch are numbered by one node.
-        let minters: BTreeSet<NodeId> = op.envelopes.iter().filter_map(minter).collect();
-        let layout = self.parts.layouts.now();
+        let origins: BTreeSet<NodeId> = op.envelopes.iter().filter_map(origin).collect();
+        let layout = self.deps.layouts.current();
         let view = self.view_in(&layout, op.header.stream);
         let is_replica = |node: NodeId| match &view {
-            Some(view) => view.has(node),
-            None => layout.seats.has(node),
+            Some(view) => view.contains(node),
+            None => layout.layout.is_member(node),
         };
-        let may = minters.into_iter().all(is_replica);
-        if may { Ok(()) } else { Err(ReplicaRefusal::NotMember) }
+        let are_replicas = origins.into_iter().all(is_replica);
+        if are_replicas { Ok(()) } else { Err(ReplicaError::NotMember) }
     }
 
     /// Whether no other node has a complete copy of a stream.
     pub(crate) fn is_only_copy(&self, stream: Generation) -> bool {
-        let layout = self.parts.layouts.now();
+        let layout = self.deps.layouts.current();
         let view = self.view_in(&layout, stream);
-        view.map_or(layout.seats.len() == 1, |view| view.before().replicas() == [self.parts.node])
+        view.map_or(layout.layout.len() == 1, |view| {
+            view.old_set_only().replicas() == [self.deps.node]
+        })
     }
 
     /// The view of a stream; `None` when every member replicates it. Also `None` when no record of it is
     /// here: [`Replica::cell`] refuses such a stream.
-    fn view_in(&self, layout: &InForce, stream: Generation) -> Option<View> {
-        let wanted = settings::replicas(&self.parts.catalog, stream)?;
-        let is_everywhere = wanted >= layout.seats.len() && layout.seats.is_plain();
-        (!is_everywhere).then(|| layout.placement.view_of(stream, wanted))
+    fn view_in(&self, layout: &ActiveLayout, stream: Generation) -> Option<View> {
+        let replication_factor = settings::replication_factor(&self.deps.catalog, stream)?;
+        let is_on_all_members =
+            replication_factor >= layout.layout.len() && layout.layout.is_stable();
+        (!is_on_all_members).then(|| layout.placement.view_of(stream, replication_factor))
     }
 }

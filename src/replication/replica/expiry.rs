@@ -1,12 +1,12 @@
 //! When a message has expired, as this replica sees it.
 
-use super::reading::MessageRow;
+use super::read::MessageRow;
 use super::stream_cell::StreamCell;
 use super::{Replica, settings};
 use tertulia_base::ids::SubscriptionId;
-use tertulia_protocol::message::envelope::Kept;
-use tertulia_protocol::op::{LeaseOp, ReplicaRefusal};
-use tertulia_protocol::stream::{Place, Stream};
+use tertulia_protocol::message::envelope::StoredMessage;
+use tertulia_protocol::op::{LeaseOp, ReplicaError};
+use tertulia_protocol::stream::{Position, Stream};
 
 impl Replica {
     /// Whether a message has expired for a reader with that retention, in ms.
@@ -14,30 +14,33 @@ impl Replica {
         &self,
         cell: &StreamCell,
         (reader, retention_ms): (SubscriptionId, u64),
-        kept: &Kept,
+        message: &StoredMessage,
     ) -> bool {
-        self.look(cell, |state, now_ms| state.expires_ms(reader, kept, retention_ms) <= now_ms)
+        self.with_state(cell, |state, now_ms| {
+            state.expires_at_ms(reader, message, retention_ms) <= now_ms
+        })
     }
 
     /// Which messages of a lease request have expired here. The replica grants a lease to drop a message
     /// only for these, so one fast clock expires nothing [F18].
-    pub(super) async fn are_over(
+    pub(super) async fn check_expired(
         &self,
         cell: &StreamCell,
         op: &LeaseOp,
-    ) -> Result<Vec<bool>, ReplicaRefusal> {
-        let rules = settings::reader(&self.parts.catalog, cell.generation, op.reader);
-        self.parts.store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
+    ) -> Result<Vec<bool>, ReplicaError> {
+        let rules = settings::reader_rules(&self.deps.catalog, cell.generation, op.reader);
+        self.deps.store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         // When sends under one key race, each replica keeps the stamp that it saw first.
-        let own = |state: &Stream| op.dots.iter().map(|dot| state.own_place(dot.place)).collect();
-        let places: Vec<Place> = cell.decide(|state| own(state));
-        let rows = self.read_messages(cell.generation, places).await?;
-        let is_over = |row: &MessageRow| match row {
-            MessageRow::Intact(kept) => {
-                self.has_expired(cell, (op.reader, rules.retention_ms), kept)
+        let local_positions =
+            |state: &Stream| op.dots.iter().map(|dot| state.local_position(dot.position)).collect();
+        let positions: Vec<Position> = cell.decide(|state| local_positions(state));
+        let rows = self.read_messages(cell.generation, positions).await?;
+        let is_expired = |row: &MessageRow| match row {
+            MessageRow::Intact(message) => {
+                self.has_expired(cell, (op.reader, rules.retention_ms), message)
             }
-            MessageRow::Absent | MessageRow::Damaged => false,
+            MessageRow::Absent | MessageRow::Corrupt => false,
         };
-        Ok(rows.iter().map(is_over).collect())
+        Ok(rows.iter().map(is_expired).collect())
     }
 }

@@ -5,10 +5,10 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use tertulia_base::encode::encode;
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::{Boot, Generation, LinkId, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, RequesterId, SubscriptionId};
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::Change;
-use tertulia_protocol::stream::{Place, Sizes, Stream};
+use tertulia_protocol::stream::{Position, Sizes, Stream};
 use tertulia_store::{RowOp, Table};
 
 /// Format tag of today's rows.
@@ -20,31 +20,31 @@ const KEY_BYTES: usize = 112;
 /// Bytes of the rows that come with each message: its times, its lease.
 const SMALL_ROW_BYTES: usize = 96;
 
-const MINTED: u8 = 0;
+const SEQUENCED: u8 = 0;
 const KEYED: u8 = 1;
 const DERIVED: u8 = 2;
 
 /// `dot` in an order-preserving form.
 fn push_dot(key: &mut Vec<u8>, dot: Dot) {
-    let numbers = |node: NodeId, boot: Boot, seq: u64, key: &mut Vec<u8>| {
+    let push_numbers = |node: NodeId, incarnation: Incarnation, seq: u64, key: &mut Vec<u8>| {
         key.extend(node.0.to_be_bytes());
-        key.extend(boot.0.to_be_bytes());
+        key.extend(incarnation.0.to_be_bytes());
         key.extend(seq.to_be_bytes());
     };
     match dot {
-        Dot::Minted { node, boot, seq } => {
-            key.push(MINTED);
-            numbers(node, boot, seq, key);
+        Dot::Sequenced { node, incarnation, seq } => {
+            key.push(SEQUENCED);
+            push_numbers(node, incarnation, seq, key);
         }
         Dot::Keyed(id) => {
             key.push(KEYED);
             key.extend(id.0);
         }
-        Dot::Derived { link, hop, node, boot, seq } => {
+        Dot::Derived { link, hop, node, incarnation, seq } => {
             key.push(DERIVED);
             key.extend(link.0);
             key.push(hop);
-            numbers(node, boot, seq, key);
+            push_numbers(node, incarnation, seq, key);
         }
     }
 }
@@ -66,21 +66,21 @@ impl KeyParser<'_> {
     fn dot(&mut self) -> Option<Dot> {
         let [kind] = self.take()?;
         match kind {
-            MINTED => {
-                let (node, boot) = (NodeId(self.number()?), Boot(self.number()?));
-                Some(Dot::Minted { node, boot, seq: self.number()? })
+            SEQUENCED => {
+                let (node, incarnation) = (NodeId(self.number()?), Incarnation(self.number()?));
+                Some(Dot::Sequenced { node, incarnation, seq: self.number()? })
             }
             KEYED => Some(Dot::Keyed(KeyedId(self.take()?))),
             DERIVED => {
                 let (link, [hop]) = (LinkId(self.take()?), self.take()?);
-                let (node, boot) = (NodeId(self.number()?), Boot(self.number()?));
-                Some(Dot::Derived { link, hop, node, boot, seq: self.number()? })
+                let (node, incarnation) = (NodeId(self.number()?), Incarnation(self.number()?));
+                Some(Dot::Derived { link, hop, node, incarnation, seq: self.number()? })
             }
             _ => None,
         }
     }
 
-    fn place(&mut self) -> Option<Place> {
+    fn position(&mut self) -> Option<Position> {
         let wall_ms = self.number()?;
         let logical = u32::from_be_bytes(self.take()?);
         let hlc = Hlc { wall_ms, logical, node: NodeId(self.number()?) };
@@ -88,7 +88,7 @@ impl KeyParser<'_> {
     }
 }
 
-fn push_place(key: &mut Vec<u8>, (hlc, dot): Place) {
+fn push_position(key: &mut Vec<u8>, (hlc, dot): Position) {
     key.extend(hlc.wall_ms.to_be_bytes());
     key.extend(hlc.logical.to_be_bytes());
     key.extend(hlc.node.0.to_be_bytes());
@@ -96,58 +96,58 @@ fn push_place(key: &mut Vec<u8>, (hlc, dot): Place) {
 }
 
 /// The key of a message.
-pub fn message_key(stream: Generation, place: Place) -> Vec<u8> {
+pub fn message_key(stream: Generation, position: Position) -> Vec<u8> {
     let mut key = Vec::with_capacity(KEY_BYTES);
     key.extend(stream.0);
-    push_place(&mut key, place);
+    push_position(&mut key, position);
     key
 }
 
 /// The key of a message that a reader of a topic is not done with.
-pub fn open_key(stream: Generation, reader: SubscriptionId, place: Place) -> Vec<u8> {
+pub fn unsettled_key(stream: Generation, reader: SubscriptionId, position: Position) -> Vec<u8> {
     let mut key = Vec::with_capacity(KEY_BYTES);
     key.extend(stream.0);
     key.extend(reader.0);
-    push_place(&mut key, place);
+    push_position(&mut key, position);
     key
 }
 
 /// The place that follows a key's first bytes; `None` when they name none.
-fn place_after(key: &[u8], skip: usize) -> Option<Place> {
-    let mut rest = KeyParser(key.get(skip..)?);
-    let place = rest.place()?;
-    rest.0.is_empty().then_some(place)
+fn parse_position_after(key: &[u8], skip: usize) -> Option<Position> {
+    let mut parser = KeyParser(key.get(skip..)?);
+    let position = parser.position()?;
+    parser.0.is_empty().then_some(position)
 }
 
 /// The place that a message's key names; `None` when it names none.
-pub fn place_of(key: &[u8]) -> Option<Place> {
-    place_after(key, 16)
+pub fn parse_message_key(key: &[u8]) -> Option<Position> {
+    parse_position_after(key, 16)
 }
 
 /// The reader and place that an open message's key names; `None` when it names none.
-pub fn open_of(key: &[u8]) -> Option<(SubscriptionId, Place)> {
-    Some((reader_of(key)?, place_after(key, 32)?))
+pub fn parse_unsettled_key(key: &[u8]) -> Option<(SubscriptionId, Position)> {
+    Some((parse_reader(key)?, parse_position_after(key, 32)?))
 }
 
 /// The reader that a key names after its stream.
-pub fn reader_of(key: &[u8]) -> Option<SubscriptionId> {
+pub fn parse_reader(key: &[u8]) -> Option<SubscriptionId> {
     key.get(16..32)?.try_into().ok().map(SubscriptionId)
 }
 
 /// The dot that a mark's key names.
-pub fn marked_dot(key: &[u8]) -> Option<Dot> {
-    let mut rest = KeyParser(key.get(16..)?);
-    let dot = rest.dot()?;
-    rest.0.is_empty().then_some(dot)
+pub fn parse_meta_key(key: &[u8]) -> Option<Dot> {
+    let mut parser = KeyParser(key.get(16..)?);
+    let dot = parser.dot()?;
+    parser.0.is_empty().then_some(dot)
 }
 
 /// The dot that the key of a row of sizes names.
-pub fn sized_name(key: &[u8]) -> Option<Dot> {
-    marked_dot(key)
+pub fn parse_sizes_key(key: &[u8]) -> Option<Dot> {
+    parse_meta_key(key)
 }
 
 /// The key of a message's times and group.
-pub fn mark_key(stream: Generation, dot: Dot) -> Vec<u8> {
+pub fn meta_key(stream: Generation, dot: Dot) -> Vec<u8> {
     let mut key = Vec::with_capacity(KEY_BYTES);
     key.extend(stream.0);
     push_dot(&mut key, dot);
@@ -155,8 +155,8 @@ pub fn mark_key(stream: Generation, dot: Dot) -> Vec<u8> {
 }
 
 /// The key of a row of sizes.
-pub fn sizes_key(stream: Generation, name: Dot) -> Vec<u8> {
-    mark_key(stream, name)
+pub fn sizes_key(stream: Generation, dot: Dot) -> Vec<u8> {
+    meta_key(stream, dot)
 }
 
 /// The key of a keyed message's identity.
@@ -189,10 +189,10 @@ pub fn reason_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u
 }
 
 /// The reader and message that a reason's key names; `None`: it is an attempt's.
-pub fn reason_of(key: &[u8]) -> Option<(SubscriptionId, Dot)> {
-    let mut rest = KeyParser(key.get(32..)?);
-    let dot = rest.dot()?;
-    (rest.0 == [REASON]).then_some((reader_of(key)?, dot))
+pub fn parse_reason_key(key: &[u8]) -> Option<(SubscriptionId, Dot)> {
+    let mut parser = KeyParser(key.get(32..)?);
+    let dot = parser.dot()?;
+    (parser.0 == [REASON]).then_some((parse_reader(key)?, dot))
 }
 
 /// The key of what is kept of a reader.
@@ -211,22 +211,22 @@ pub fn set_key(stream: Generation) -> Vec<u8> {
 pub fn is_short_lived(table: Table, key: &[u8]) -> bool {
     let is_keyed = |dot: Option<Dot>| dot.is_some_and(|dot| dot.key().is_some());
     match table {
-        Table::Messages => is_keyed(place_of(key).map(|place| place.1)),
-        Table::Sizes | Table::Marks => is_keyed(marked_dot(key)),
-        Table::Identities | Table::Grants | Table::Attempts => true,
+        Table::Messages => is_keyed(parse_message_key(key).map(|position| position.1)),
+        Table::Sizes | Table::DeliveryMeta => is_keyed(parse_meta_key(key)),
+        Table::DedupKeys | Table::Grants | Table::Attempts => true,
         _ => false,
     }
 }
 
 /// The bounds of all rows of a stream in a table keyed by it.
-pub fn whole(stream: Generation) -> (Vec<u8>, Vec<u8>) {
+pub fn stream_range(stream: Generation) -> (Vec<u8>, Vec<u8>) {
     let mut end = stream.0.to_vec();
     end.extend([0xff; 96]);
     (stream.0.to_vec(), end)
 }
 
 /// The bounds of all rows of a reader in a table keyed by stream and reader.
-pub fn whole_of_reader(stream: Generation, reader: SubscriptionId) -> (Vec<u8>, Vec<u8>) {
+pub fn reader_range(stream: Generation, reader: SubscriptionId) -> (Vec<u8>, Vec<u8>) {
     let first = reader_key(stream, reader);
     let mut end = first.clone();
     end.extend([0xff; 80]);
@@ -246,41 +246,45 @@ pub fn delete(table: Table, key: Vec<u8>) -> RowOp {
 
 /// The writes of a decision.
 pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) -> Vec<RowOp> {
-    let none = Vec::new();
+    let empty = Vec::new();
     // A commit that stores or removes a message updates its size too [R13].
-    let of_size = |change: &Change| match change {
+    let size_row = |change: &Change| match change {
         Change::PutMessage((_, dot), _) | Change::DeleteMessage((_, dot)) => {
-            Some(Sizes::row_of(*dot))
+            Some(Sizes::row_key(*dot))
         }
         _ => None,
     };
-    let sizes: BTreeSet<Dot> = changes.iter().filter_map(of_size).collect();
-    let size_op = |name| {
-        let key = sizes_key(generation, name);
-        match stream.sizes().row(name) {
+    let sizes: BTreeSet<Dot> = changes.iter().filter_map(size_row).collect();
+    let size_op = |dot| {
+        let key = sizes_key(generation, dot);
+        match stream.sizes().encode_row(dot) {
             Some(bytes) => RowOp::Put { table: Table::Sizes, key, tag: TAG, bytes },
             None => delete(Table::Sizes, key),
         }
     };
     let op = |change| match change {
-        Change::PutMessage(place, bytes) => {
-            let key = message_key(generation, place);
+        Change::PutMessage(position, bytes) => {
+            let key = message_key(generation, position);
             RowOp::Put { table: Table::Messages, key, tag: TAG, bytes }
         }
-        Change::DeleteMessage(place) => delete(Table::Messages, message_key(generation, place)),
-        Change::PutOpen(reader, place) => {
-            let (key, bytes) = (open_key(generation, reader, place), none.clone());
-            RowOp::Put { table: Table::Open, key, tag: TAG, bytes }
+        Change::DeleteMessage(position) => {
+            delete(Table::Messages, message_key(generation, position))
         }
-        Change::DeleteOpen(reader, place) => {
-            delete(Table::Open, open_key(generation, reader, place))
+        Change::PutPending(reader, position) => {
+            let (key, bytes) = (unsettled_key(generation, reader, position), empty.clone());
+            RowOp::Put { table: Table::Pending, key, tag: TAG, bytes }
         }
-        Change::PutMark(dot, mark) => put(Table::Marks, mark_key(generation, dot), &mark),
-        Change::DeleteMark(dot) => delete(Table::Marks, mark_key(generation, dot)),
+        Change::DeletePending(reader, position) => {
+            delete(Table::Pending, unsettled_key(generation, reader, position))
+        }
+        Change::PutDeliveryMeta(dot, meta) => {
+            put(Table::DeliveryMeta, meta_key(generation, dot), &meta)
+        }
+        Change::DeleteDeliveryMeta(dot) => delete(Table::DeliveryMeta, meta_key(generation, dot)),
         Change::PutIdentity(id, identity) => {
-            put(Table::Identities, identity_key(generation, id), &identity)
+            put(Table::DedupKeys, identity_key(generation, id), &identity)
         }
-        Change::DeleteIdentity(id) => delete(Table::Identities, identity_key(generation, id)),
+        Change::DeleteIdentity(id) => delete(Table::DedupKeys, identity_key(generation, id)),
         Change::PutGrant(reader, requester, row) => {
             put(Table::Grants, grant_key(generation, reader, requester), &row)
         }
@@ -293,8 +297,8 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         Change::DeleteAttempt(reader, dot) => {
             delete(Table::Attempts, attempt_key(generation, reader, dot))
         }
-        Change::PutReason(reader, dot, sealed) => {
-            let (key, bytes) = (reason_key(generation, reader, dot), sealed.into());
+        Change::PutReason(reader, dot, ciphertext) => {
+            let (key, bytes) = (reason_key(generation, reader, dot), ciphertext.into());
             RowOp::Put { table: Table::Attempts, key, tag: TAG, bytes }
         }
         Change::DeleteReason(reader, dot) => {
@@ -305,7 +309,7 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
             put(Table::Streams, reader_key(generation, reader), &stream.reader_meta(reader))
         }
         Change::DeleteReader(reader) => delete(Table::Streams, reader_key(generation, reader)),
-        Change::PutSet => put(Table::Streams, set_key(generation), &**stream.set()),
+        Change::PutSet => put(Table::Streams, set_key(generation), &**stream.subscriptions()),
     };
     changes.into_iter().map(op).chain(sizes.into_iter().map(size_op)).collect()
 }
@@ -315,14 +319,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn place() -> impl Strategy<Value = Place> {
+    fn any_position() -> impl Strategy<Value = Position> {
         let hlc = (any::<u64>(), any::<u32>(), any::<u64>());
         (hlc, any::<(u64, u64, u64)>()).prop_map(|((wall_ms, logical, node), (n, b, seq))| {
             let hlc = Hlc { wall_ms, logical, node: NodeId(node) };
-            let minted = Dot::Minted { node: NodeId(n), boot: Boot(b), seq };
+            let sequenced = Dot::Sequenced { node: NodeId(n), incarnation: Incarnation(b), seq };
             let dot = match seq % 3 {
-                0 => minted,
-                1 => minted.copied_by(LinkId([u8::try_from(n % 256).unwrap_or(0); 16]), 1),
+                0 => sequenced,
+                1 => sequenced.derive_copy(LinkId([u8::try_from(n % 256).unwrap_or(0); 16]), 1),
                 _ => Dot::Keyed(KeyedId([u8::try_from(n % 256).unwrap_or(0); 16])),
             };
             (hlc, dot)
@@ -331,23 +335,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_order_of_keys_is_the_dispatch_order(a in place(), b in place()) {
+        fn key_order_matches_dispatch_order(a in any_position(), b in any_position()) {
             let stream = Generation([7; 16]);
             let (x, y) = (message_key(stream, a), message_key(stream, b));
             prop_assert_eq!(x.cmp(&y), a.cmp(&b));
-            prop_assert_eq!(place_of(&x), Some(a));
+            prop_assert_eq!(parse_message_key(&x), Some(a));
             let reader = SubscriptionId([9; 16]);
-            prop_assert_eq!(open_of(&open_key(stream, reader, a)), Some((reader, a)));
-            prop_assert_eq!(marked_dot(&mark_key(stream, a.1)), Some(a.1));
-            prop_assert_eq!(reason_of(&reason_key(stream, reader, a.1)), Some((reader, a.1)));
-            prop_assert_eq!(reason_of(&attempt_key(stream, reader, a.1)), None);
-            let (from, to) = whole(stream);
+            prop_assert_eq!(parse_unsettled_key(&unsettled_key(stream, reader, a)), Some((reader, a)));
+            prop_assert_eq!(parse_meta_key(&meta_key(stream, a.1)), Some(a.1));
+            prop_assert_eq!(parse_reason_key(&reason_key(stream, reader, a.1)), Some((reader, a.1)));
+            prop_assert_eq!(parse_reason_key(&attempt_key(stream, reader, a.1)), None);
+            let (from, to) = stream_range(stream);
             prop_assert!(from <= x && x <= to);
         }
 
         #[test]
-        fn a_damaged_key_names_no_place(a in place(), cut in 0..53usize) {
-            prop_assert_eq!(place_of(&message_key(Generation([7; 16]), a)[..cut]), None);
+        fn truncated_key_has_no_position(a in any_position(), cut in 0..53usize) {
+            prop_assert_eq!(parse_message_key(&message_key(Generation([7; 16]), a)[..cut]), None);
         }
     }
 }

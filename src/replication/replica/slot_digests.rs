@@ -9,11 +9,11 @@ use tertulia_base::ids::Generation;
 
 /// Streams that have the same replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Placed {
+pub struct SlotKey {
     /// Their placement slot.
     pub slot: u16,
     /// How many replicas their settings ask for.
-    pub copies: u8,
+    pub replicas: u8,
 }
 
 /// Streams, and what the digest of each was when it was last compared.
@@ -21,9 +21,9 @@ pub type Digests = BTreeMap<Generation, u64>;
 
 /// The digests of this node's streams by slot. Bounded by the streams there are.
 #[derive(Debug, Default)]
-pub(crate) struct Slots {
-    of: BTreeMap<Placed, SlotDigest>,
-    placed: BTreeMap<Generation, Placed>,
+pub(crate) struct SlotDigests {
+    slots: BTreeMap<SlotKey, SlotDigest>,
+    slot_keys: BTreeMap<Generation, SlotKey>,
 }
 
 #[derive(Debug, Default)]
@@ -33,52 +33,60 @@ struct SlotDigest {
     streams: Digests,
 }
 
-impl Slots {
-    fn keep(&mut self, at: Placed, stream: Generation, digest: u64) {
+impl SlotDigests {
+    fn insert(&mut self, key: SlotKey, stream: Generation, digest: u64) {
         // Its settings may ask for another number of replicas now.
-        self.forget(stream);
-        let slot = self.of.entry(at).or_default();
+        self.remove(stream);
+        let slot = self.slots.entry(key).or_default();
         slot.digest ^= mix(stream, digest);
         slot.streams.insert(stream, digest);
-        self.placed.insert(stream, at);
+        self.slot_keys.insert(stream, key);
     }
 
-    pub(crate) fn forget(&mut self, stream: Generation) {
-        let Some(at) = self.placed.remove(&stream) else { return };
-        let Some(slot) = self.of.get_mut(&at) else { return };
+    pub(crate) fn remove(&mut self, stream: Generation) {
+        let Some(key) = self.slot_keys.remove(&stream) else { return };
+        let Some(slot) = self.slots.get_mut(&key) else { return };
         if let Some(digest) = slot.streams.remove(&stream) {
             slot.digest ^= mix(stream, digest);
         }
         if slot.streams.is_empty() {
-            self.of.remove(&at);
+            self.slots.remove(&key);
         }
     }
 
-    pub(crate) fn digests(&self) -> Vec<(Placed, u64)> {
-        self.of.iter().map(|(at, slot)| (*at, slot.digest)).collect()
+    pub(crate) fn digests(&self) -> Vec<(SlotKey, u64)> {
+        self.slots.iter().map(|(key, slot)| (*key, slot.digest)).collect()
     }
 
     /// The slots that have another digest here than at the asker, with their streams. Once the answer has
     /// `max` streams, further slots are left out.
-    pub(crate) fn apart(&self, asked: &[(Placed, u64)], max: usize) -> Vec<(Placed, Digests)> {
-        let (mut apart, mut told) = (Vec::new(), 0);
-        for (at, theirs) in asked {
-            let slot = self.of.get(at);
-            if slot.map_or(0, |slot| slot.digest) != *theirs && told < max {
+    pub(crate) fn differing_slots(
+        &self,
+        peer_digests: &[(SlotKey, u64)],
+        max: usize,
+    ) -> Vec<(SlotKey, Digests)> {
+        let (mut differing, mut count) = (Vec::new(), 0);
+        for (key, peer_digest) in peer_digests {
+            let slot = self.slots.get(key);
+            if slot.map_or(0, |slot| slot.digest) != *peer_digest && count < max {
                 let streams = slot.map(|slot| slot.streams.clone()).unwrap_or_default();
-                told += streams.len().max(1);
-                apart.push((*at, streams));
+                count += streams.len().max(1);
+                differing.push((*key, streams));
             }
         }
-        apart
+        differing
     }
 
     /// The streams of a slot whose digests differ here and at a peer, or that only one of the two has.
-    pub(crate) fn differing(&self, at: Placed, theirs: &Digests) -> BTreeSet<Generation> {
-        static NONE: Digests = Digests::new();
-        let own = self.of.get(&at).map_or(&NONE, |slot| &slot.streams);
-        let all = own.keys().chain(theirs.keys());
-        all.filter(|stream| own.get(stream) != theirs.get(stream)).copied().collect()
+    pub(crate) fn differing_streams(
+        &self,
+        key: SlotKey,
+        peer_digests: &Digests,
+    ) -> BTreeSet<Generation> {
+        static EMPTY: Digests = Digests::new();
+        let own = self.slots.get(&key).map_or(&EMPTY, |slot| &slot.streams);
+        let streams = own.keys().chain(peer_digests.keys());
+        streams.filter(|stream| own.get(stream) != peer_digests.get(stream)).copied().collect()
     }
 }
 
@@ -88,24 +96,24 @@ fn mix(stream: Generation, digest: u64) -> u64 {
 }
 
 impl Replica {
-    pub(crate) fn slots(&self) -> MutexGuard<'_, Slots> {
+    pub(crate) fn slots(&self) -> MutexGuard<'_, SlotDigests> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether a digest of the stream is kept.
     pub(crate) fn has_digest(&self, stream: Generation) -> bool {
-        self.slots().placed.contains_key(&stream)
+        self.slots().slot_keys.contains_key(&stream)
     }
 
     /// Keeps a digest that was just computed.
-    pub(crate) fn keep_digest(&self, stream: Generation, digest: u64) {
-        let slot = self.parts.layouts.now().placement.slot_of(stream);
+    pub(crate) fn record_digest(&self, stream: Generation, digest: u64) {
+        let slot = self.deps.layouts.current().placement.slot_of(stream);
         let mut slots = self.slots();
         // Checked under the lock: if the record goes after this, `forget` comes later and removes the
         // digest.
-        if let Some(copies) = settings::replicas(&self.parts.catalog, stream) {
-            let copies = u8::try_from(copies).unwrap_or(u8::MAX);
-            slots.keep(Placed { slot, copies }, stream, digest);
+        if let Some(replicas) = settings::replication_factor(&self.deps.catalog, stream) {
+            let replicas = u8::try_from(replicas).unwrap_or(u8::MAX);
+            slots.insert(SlotKey { slot, replicas }, stream, digest);
         }
     }
 }
@@ -114,47 +122,47 @@ impl Replica {
 mod tests {
     use super::*;
 
-    const AT: Placed = Placed { slot: 7, copies: 3 };
-    const NEXT: Placed = Placed { slot: 8, copies: 3 };
+    const SLOT: SlotKey = SlotKey { slot: 7, replicas: 3 };
+    const NEXT_SLOT: SlotKey = SlotKey { slot: 8, replicas: 3 };
 
     fn stream(n: u8) -> Generation {
         Generation([n; 16])
     }
 
     #[test]
-    fn the_digest_of_a_slot_tells_what_its_streams_are_whatever_they_were() {
-        let (mut one, mut other) = (Slots::default(), Slots::default());
+    fn slot_digest_depends_only_on_current_streams() {
+        let (mut local, mut peer) = (SlotDigests::default(), SlotDigests::default());
         for n in 0..9 {
-            one.keep(AT, stream(n), 5);
-            other.keep(AT, stream(8 - n), 4);
+            local.insert(SLOT, stream(n), 5);
+            peer.insert(SLOT, stream(8 - n), 4);
         }
-        assert_ne!(one.digests(), other.digests());
-        (0..9).for_each(|n| other.keep(AT, stream(n), 5));
-        assert_eq!(one.digests(), other.digests());
+        assert_ne!(local.digests(), peer.digests());
+        (0..9).for_each(|n| peer.insert(SLOT, stream(n), 5));
+        assert_eq!(local.digests(), peer.digests());
         // Its settings ask for more replicas now.
-        other.keep(Placed { copies: 5, ..AT }, stream(1), 5);
-        assert_ne!(one.digests(), other.digests());
-        other.forget(stream(1));
-        one.forget(stream(1));
-        assert_eq!((one.digests(), one.digests().len()), (other.digests(), 1));
-        (0..9).for_each(|n| one.forget(stream(n)));
-        assert!(one.digests().is_empty() && one.placed.is_empty());
+        peer.insert(SlotKey { replicas: 5, ..SLOT }, stream(1), 5);
+        assert_ne!(local.digests(), peer.digests());
+        peer.remove(stream(1));
+        local.remove(stream(1));
+        assert_eq!((local.digests(), local.digests().len()), (peer.digests(), 1));
+        (0..9).for_each(|n| local.remove(stream(n)));
+        assert!(local.digests().is_empty() && local.slot_keys.is_empty());
     }
 
     #[test]
-    fn slots_that_are_apart_are_told_until_the_answer_is_full() {
-        let (mut one, mut other) = (Slots::default(), Slots::default());
-        for (at, n) in [(AT, 1), (AT, 2), (NEXT, 3)] {
-            one.keep(at, stream(n), 5);
-            other.keep(at, stream(n), if n == 2 { 5 } else { 6 });
+    fn differing_slots_are_reported_up_to_the_limit() {
+        let (mut local, mut peer) = (SlotDigests::default(), SlotDigests::default());
+        for (key, n) in [(SLOT, 1), (SLOT, 2), (NEXT_SLOT, 3)] {
+            local.insert(key, stream(n), 5);
+            peer.insert(key, stream(n), if n == 2 { 5 } else { 6 });
         }
-        let theirs = other.apart(&one.digests(), 1);
-        assert_eq!(theirs.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [AT]);
-        assert_eq!(one.differing(AT, &theirs[0].1), BTreeSet::from([stream(1)]));
-        assert_eq!(other.apart(&one.digests(), 3).len(), 2);
-        assert!(one.apart(&one.digests(), 3).is_empty());
+        let peer_slots = peer.differing_slots(&local.digests(), 1);
+        assert_eq!(peer_slots.iter().map(|(key, _)| *key).collect::<Vec<_>>(), [SLOT]);
+        assert_eq!(local.differing_streams(SLOT, &peer_slots[0].1), BTreeSet::from([stream(1)]));
+        assert_eq!(peer.differing_slots(&local.digests(), 3).len(), 2);
+        assert!(local.differing_slots(&local.digests(), 3).is_empty());
         // A replica without any streams differs in all of them.
-        let nothing = Slots::default().apart(&one.digests(), 3);
-        assert_eq!(one.differing(AT, &nothing[0].1).len(), 2);
+        let empty_slots = SlotDigests::default().differing_slots(&local.digests(), 3);
+        assert_eq!(local.differing_streams(SLOT, &empty_slots[0].1).len(), 2);
     }
 }

@@ -4,7 +4,7 @@
 //! nothing, since any holder of the secret can issue another one, and a node whose clock is wrong must
 //! still be talked to. So no clock is asked in these handshakes at all.
 
-use super::{CaKey, TlsError, authority, leaf, named};
+use super::{CaKey, TlsError, build_ca, distinguished_name, new_leaf};
 use crate::keys::Keys;
 use p256::pkcs8::EncodePrivateKey as _;
 use rcgen::{ExtendedKeyUsagePurpose, Issuer, SanType, date_time_ymd};
@@ -22,11 +22,11 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use zeroize::Zeroizing;
 
 /// What stands before a node's id in its certificate.
-const URI: &str = "tertulia:node:";
+const URI_PREFIX: &str = "tertulia:node:";
 /// The name under which every node is connected to: which one it is, its URI tells.
 const HOST: &str = "node.tertulia.internal";
 /// Spoken on these connections.
-const PROTOCOL: &[u8] = b"tertulia-peer/1";
+const ALPN_PROTOCOL: &[u8] = b"tertulia-peer/1";
 
 /// Both sides of the handshakes of one node.
 #[derive(Clone)]
@@ -47,7 +47,7 @@ impl PeerTls {
         rng: &dyn Rng,
     ) -> Result<Self, TlsError> {
         let (issuer, root) =
-            authority(&keys.node_ca, &format!("Tertulia node CA {cluster_name}"), None);
+            build_ca(&keys.node_ca, &format!("Tertulia node CA {cluster_name}"), None);
         let (leaf, key) = issue(&issuer, node, rng)?;
         let mut roots = RootCertStore::empty();
         roots.add(root.der().clone())?;
@@ -80,7 +80,7 @@ impl PeerTls {
 /// The node that a certificate names; the handshake has found it genuine. `None` when it names
 /// none, or more than one.
 #[must_use]
-pub fn node_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
+pub fn node_id_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let names = certificate.subject_alternative_name().ok()??;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
@@ -88,7 +88,7 @@ pub fn node_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
         _ => None,
     });
     let (Some(uri), None) = (uris.next(), uris.next()) else { return None };
-    let digits = uri.strip_prefix(URI)?;
+    let digits = uri.strip_prefix(URI_PREFIX)?;
     let node = NodeId(u64::from_str_radix(digits, 16).ok()?);
     // One way to write an id: no signs, no capitals, no digits left out.
     (node.to_string() == digits).then_some(node)
@@ -99,10 +99,10 @@ fn issue(
     node: NodeId,
     rng: &dyn Rng,
 ) -> Result<(CertificateDer<'static>, Zeroizing<Vec<u8>>), TlsError> {
-    let (secret, public, mut params) = leaf(rng);
-    params.distinguished_name = named(&format!("Tertulia node {node}"));
+    let (secret, public, mut params) = new_leaf(rng);
+    params.distinguished_name = distinguished_name(&format!("Tertulia node {node}"));
     params.subject_alt_names = vec![
-        SanType::URI(format!("{URI}{node}").as_str().try_into()?),
+        SanType::URI(format!("{URI_PREFIX}{node}").as_str().try_into()?),
         SanType::DnsName(HOST.try_into()?),
     ];
     params.not_before = date_time_ymd(2020, 1, 1);
@@ -120,11 +120,11 @@ fn client_config(
     key: PrivateKeyDer<'static>,
 ) -> Result<ClientConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let mut config = ClientConfig::builder_with_details(provider, Arc::new(NoClock))
+    let mut config = ClientConfig::builder_with_details(provider, Arc::new(FixedTime))
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![leaf], key)?;
-    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
     // Every connection shows certificates anew.
     config.resumption = Resumption::disabled();
     Ok(config)
@@ -139,11 +139,11 @@ fn server_config(
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
         .build()
         .map_err(|error| rustls::Error::General(error.to_string()))?;
-    let mut config = ServerConfig::builder_with_details(provider, Arc::new(NoClock))
+    let mut config = ServerConfig::builder_with_details(provider, Arc::new(FixedTime))
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(vec![leaf], key)?;
-    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
@@ -151,9 +151,9 @@ fn server_config(
 
 /// A moment within the authority's life, always the same one.
 #[derive(Debug)]
-struct NoClock;
+struct FixedTime;
 
-impl TimeProvider for NoClock {
+impl TimeProvider for FixedTime {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000)))
     }
@@ -164,117 +164,117 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::keys::tests::golden_keys;
-    use crate::{Certificate, ClientCa, ClusterSecret, ShownCertificate};
+    use crate::{Certificate, ClientCa, ClusterSecret, ServingCert};
     use rustls_pki_types::pem::PemObject as _;
     use tertulia_base::rng::SystemRng;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
-    fn of(keys: &Keys, node: u64) -> PeerTls {
+    fn peer_tls(keys: &Keys, node: u64) -> PeerTls {
         PeerTls::new(keys, "prod", NodeId(node), &SystemRng).unwrap()
     }
 
     /// Shakes hands over a stream and sends a byte each way; answers which node each end saw.
-    async fn meet(
+    async fn handshake(
         client: Arc<ClientConfig>,
         server: Arc<ServerConfig>,
     ) -> std::io::Result<(Option<NodeId>, Option<NodeId>)> {
-        let (here, there) = duplex(1 << 14);
-        let connecting = async {
+        let (client_io, server_io) = duplex(1 << 14);
+        let client_task = async {
             let connector = tokio_rustls::TlsConnector::from(client);
-            let mut tls = connector.connect(PeerTls::host(), here).await?;
+            let mut tls = connector.connect(PeerTls::host(), client_io).await?;
             tls.write_u8(1).await?;
             tls.read_u8().await?;
-            let shown = tls.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-            Ok(shown.and_then(node_of))
+            let peer_cert = tls.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+            Ok(peer_cert.and_then(node_id_of))
         };
-        let accepting = async {
-            let mut tls = tokio_rustls::TlsAcceptor::from(server).accept(there).await?;
+        let server_task = async {
+            let mut tls = tokio_rustls::TlsAcceptor::from(server).accept(server_io).await?;
             tls.read_u8().await?;
             tls.write_u8(2).await?;
             tls.flush().await?;
-            let shown = tls.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-            Ok::<_, std::io::Error>(shown.and_then(node_of))
+            let peer_cert = tls.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+            Ok::<_, std::io::Error>(peer_cert.and_then(node_id_of))
         };
-        tokio::try_join!(connecting, accepting)
+        tokio::try_join!(client_task, server_task)
     }
 
     #[tokio::test]
-    async fn two_nodes_of_a_cluster_know_each_other_by_their_certificates() {
+    async fn nodes_identify_each_other_by_certificate() {
         let keys = golden_keys();
-        let (one, two) = (of(&keys, 1), of(&keys, 0xfeed));
-        let seen = meet(one.client_config(), two.server_config()).await.unwrap();
-        assert_eq!(seen, (Some(NodeId(0xfeed)), Some(NodeId(1))));
+        let (first, second) = (peer_tls(&keys, 1), peer_tls(&keys, 0xfeed));
+        let peer_ids = handshake(first.client_config(), second.server_config()).await.unwrap();
+        assert_eq!(peer_ids, (Some(NodeId(0xfeed)), Some(NodeId(1))));
     }
 
     #[tokio::test]
-    async fn a_node_of_another_secret_or_cluster_is_refused() {
+    async fn node_with_another_secret_is_rejected() {
         let keys = golden_keys();
-        let others = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
-        let (one, stranger) = (of(&keys, 1), of(&others, 2));
-        assert!(meet(one.client_config(), stranger.server_config()).await.is_err());
-        assert!(meet(stranger.client_config(), one.server_config()).await.is_err());
+        let other_keys = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
+        let (first, foreign) = (peer_tls(&keys, 1), peer_tls(&other_keys, 2));
+        assert!(handshake(first.client_config(), foreign.server_config()).await.is_err());
+        assert!(handshake(foreign.client_config(), first.server_config()).await.is_err());
     }
 
     #[tokio::test]
-    async fn f30_a_certificate_of_the_authority_for_clients_is_refused_by_nodes() {
+    async fn f30_nodes_reject_certificate_from_client_ca() {
         let keys = golden_keys();
-        let node = of(&keys, 1);
+        let node = peer_tls(&keys, 1);
         let ca = ClientCa::derive(&keys, "prod", &Default::default());
         let issued = ca.issue(&[HOST.to_owned()], 1_800_000_000_000, &SystemRng).unwrap();
-        let shown =
+        let certificate =
             Certificate::parse(issued.chain_pem.as_bytes(), issued.key_pem.as_bytes()).unwrap();
-        let mut web = super::super::server_config(ShownCertificate::new(&shown)).unwrap();
-        web.alpn_protocols = vec![PROTOCOL.to_vec()];
-        let refused = meet(node.client_config(), Arc::new(web)).await.unwrap_err();
-        assert!(refused.to_string().contains("UnknownIssuer"), "{refused}");
+        let mut https_config = super::super::server_config(ServingCert::new(&certificate)).unwrap();
+        https_config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+        let error = handshake(node.client_config(), Arc::new(https_config)).await.unwrap_err();
+        assert!(error.to_string().contains("UnknownIssuer"), "{error}");
 
         let leaf = CertificateDer::from_pem_slice(issued.chain_pem.as_bytes()).unwrap();
         let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
         let mut roots = RootCertStore::empty();
-        let (_, root) = authority(&keys.node_ca, "Tertulia node CA prod", None);
+        let (_, root) = build_ca(&keys.node_ca, "Tertulia node CA prod", None);
         roots.add(root.der().clone()).unwrap();
-        let guest = client_config(Arc::new(roots), leaf, key).unwrap();
-        assert!(meet(Arc::new(guest), node.server_config()).await.is_err());
+        let client = client_config(Arc::new(roots), leaf, key).unwrap();
+        assert!(handshake(Arc::new(client), node.server_config()).await.is_err());
     }
 
     #[tokio::test]
-    async fn f30_a_node_certificate_is_refused_by_clients() {
+    async fn f30_clients_reject_node_certificate() {
         let keys = golden_keys();
-        let node = of(&keys, 1);
+        let node = peer_tls(&keys, 1);
         let mut roots = RootCertStore::empty();
         let ca = ClientCa::derive(&keys, "prod", &Default::default()).pem();
         roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).unwrap()).unwrap();
-        let (issuer, _) = authority(&keys.node_ca, "Tertulia node CA prod", None);
+        let (issuer, _) = build_ca(&keys.node_ca, "Tertulia node CA prod", None);
         let (leaf, key) = issue(&issuer, NodeId(2), &SystemRng).unwrap();
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.to_vec()));
         let client = client_config(Arc::new(roots), leaf, key).unwrap();
-        let refused = meet(Arc::new(client), node.server_config()).await.unwrap_err();
-        assert!(refused.to_string().contains("UnknownIssuer"), "{refused}");
+        let error = handshake(Arc::new(client), node.server_config()).await.unwrap_err();
+        assert!(error.to_string().contains("UnknownIssuer"), "{error}");
     }
 
     #[tokio::test]
-    async fn a_node_that_shows_no_certificate_is_refused() {
+    async fn peer_without_certificate_is_rejected() {
         let keys = golden_keys();
-        let node = of(&keys, 1);
+        let node = peer_tls(&keys, 1);
         let mut roots = RootCertStore::empty();
-        let (_, root) = authority(&keys.node_ca, "Tertulia node CA prod", None);
+        let (_, root) = build_ca(&keys.node_ca, "Tertulia node CA prod", None);
         roots.add(root.der().clone()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let mut bare = ClientConfig::builder_with_details(provider, Arc::new(NoClock))
+        let mut no_cert_client = ClientConfig::builder_with_details(provider, Arc::new(FixedTime))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
-        bare.alpn_protocols = vec![PROTOCOL.to_vec()];
-        assert!(meet(Arc::new(bare), node.server_config()).await.is_err());
+        no_cert_client.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+        assert!(handshake(Arc::new(no_cert_client), node.server_config()).await.is_err());
     }
 
     #[test]
-    fn a_certificate_of_no_node_names_none() {
+    fn non_node_certificate_has_no_node_id() {
         let ca = ClientCa::derive(&golden_keys(), "prod", &Default::default());
         let issued = ca.issue(&["a".to_owned()], 1_800_000_000_000, &SystemRng).unwrap();
         let leaf = CertificateDer::from_pem_slice(issued.chain_pem.as_bytes()).unwrap();
-        assert_eq!(node_of(&leaf), None);
-        assert_eq!(node_of(&CertificateDer::from(vec![1, 2, 3])), None);
+        assert_eq!(node_id_of(&leaf), None);
+        assert_eq!(node_id_of(&CertificateDer::from(vec![1, 2, 3])), None);
     }
 }

@@ -27,24 +27,24 @@ fn der(pem: &str) -> CertificateDer<'static> {
 /// A whole handshake in memory. Returns the protocol and the TLS version agreed on.
 fn handshake(
     ca_pem: &str,
-    issued: &Issued,
+    issued: &IssuedCert,
     host: &str,
     versions: &[&'static rustls::SupportedProtocolVersion],
 ) -> Result<(Vec<u8>, rustls::ProtocolVersion), rustls::Error> {
     let mut roots = RootCertStore::empty();
     roots.add(der(ca_pem)).unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let mut config = ClientConfig::builder_with_provider(provider)
+    let mut parse_error = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
+    parse_error.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     let name = ServerName::try_from(host.to_owned()).unwrap();
-    let mut client = ClientConnection::new(Arc::new(config), name)?;
+    let mut client = ClientConnection::new(Arc::new(parse_error), name)?;
     let certificate =
         Certificate::parse(issued.chain_pem.as_bytes(), issued.key_pem.as_bytes()).unwrap();
-    let server = server_config(ShownCertificate::new(&certificate)).unwrap();
+    let server = server_config(ServingCert::new(&certificate)).unwrap();
     let mut server = ServerConnection::new(Arc::new(server))?;
     while client.is_handshaking() || server.is_handshaking() {
         let mut wire = Vec::new();
@@ -67,25 +67,26 @@ fn handshake(
 }
 
 #[test]
-fn every_node_has_the_same_authority() {
+fn ca_is_identical_on_every_node() {
     assert_eq!(ca().pem(), ca().pem());
     let secret = ClusterSecret::parse(&format!("{}=", "A".repeat(43))).unwrap();
-    let of = |name: &str| ClientCa::derive(&Keys::derive(&secret, name), name, &Default::default());
-    assert_eq!(of("a").issuer.key().public, of("a").issuer.key().public);
-    assert_ne!(of("a").issuer.key().public, of("b").issuer.key().public);
-    assert_ne!(of("a").issuer.key().public, ca().issuer.key().public);
+    let derive_ca =
+        |name: &str| ClientCa::derive(&Keys::derive(&secret, name), name, &Default::default());
+    assert_eq!(derive_ca("a").issuer.key().public, derive_ca("a").issuer.key().public);
+    assert_ne!(derive_ca("a").issuer.key().public, derive_ca("b").issuer.key().public);
+    assert_ne!(derive_ca("a").issuer.key().public, ca().issuer.key().public);
 }
 
 /// Changing the derivation makes clients distrust their cluster.
 #[test]
-fn the_authority_is_as_it_was() {
+fn ca_key_matches_golden_value() {
     assert_eq!(hex(&ca().issuer.key().public), GOLDEN_CA_PUBLIC);
-    let scalar = secret_of(&[0xff; 48]);
+    let scalar = secret_key_from(&[0xff; 48]);
     assert_eq!(hex(&scalar.to_bytes()), GOLDEN_SCALAR);
 }
 
 #[test]
-fn the_authority_says_what_it_is() {
+fn ca_certificate_has_expected_fields() {
     let der = der(&ca().pem());
     let (_, certificate) = X509Certificate::from_der(&der).unwrap();
     assert_eq!(certificate.subject().to_string(), "CN=Tertulia client CA prod");
@@ -119,7 +120,7 @@ fn authority_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn an_issued_certificate_has_what_strict_clients_ask_for() {
+fn issued_certificate_satisfies_strict_clients() {
     let ca = ca();
     let now_ms = 1_800_000_000_123;
     let names = hosts(&["localhost", "127.0.0.1", "::1", "node-a.example", "localhost"]);
@@ -154,75 +155,75 @@ fn an_issued_certificate_has_what_strict_clients_ask_for() {
 }
 
 #[test]
-fn clients_that_trust_the_authority_accept_what_it_issues() {
+fn clients_trusting_ca_accept_issued_certificate() {
     let ca = ca();
     let names = hosts(&["localhost", "127.0.0.1", "::1"]);
     let issued = ca.issue(&names, SystemClock.wall_ms(), &SystemRng).unwrap();
     for host in ["localhost", "127.0.0.1", "::1"] {
         for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-            let agreed = handshake(&ca.pem(), &issued, host, &[version]).unwrap();
-            assert_eq!(agreed, (b"h2".to_vec(), version.version));
+            let negotiated = handshake(&ca.pem(), &issued, host, &[version]).unwrap();
+            assert_eq!(negotiated, (b"h2".to_vec(), version.version));
         }
     }
-    let both = [&rustls::version::TLS13, &rustls::version::TLS12];
-    let elsewhere = handshake(&ca.pem(), &issued, "example.com", &both);
-    assert!(matches!(elsewhere, Err(rustls::Error::InvalidCertificate(_))));
+    let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
+    let wrong_host = handshake(&ca.pem(), &issued, "example.com", &versions);
+    assert!(matches!(wrong_host, Err(rustls::Error::InvalidCertificate(_))));
     let secret = ClusterSecret::generate(&SystemRng);
     let other = ClientCa::derive(&Keys::derive(&secret, "prod"), "prod", &Default::default());
-    let distrusted = handshake(&other.pem(), &issued, "localhost", &both);
-    assert!(matches!(distrusted, Err(rustls::Error::InvalidCertificate(_))));
+    let untrusted = handshake(&other.pem(), &issued, "localhost", &versions);
+    assert!(matches!(untrusted, Err(rustls::Error::InvalidCertificate(_))));
 }
 
 #[test]
-fn an_expired_certificate_is_not_accepted() {
+fn expired_certificate_is_rejected() {
     let ca = ca();
-    let long_ago = SystemClock.wall_ms() - 91 * 86_400_000;
-    let issued = ca.issue(&hosts(&["localhost"]), long_ago, &SystemRng).unwrap();
-    let refused = handshake(&ca.pem(), &issued, "localhost", &[&rustls::version::TLS13]);
-    assert!(matches!(refused, Err(rustls::Error::InvalidCertificate(_))));
+    let issued_at_ms = SystemClock.wall_ms() - 91 * 86_400_000;
+    let issued = ca.issue(&hosts(&["localhost"]), issued_at_ms, &SystemRng).unwrap();
+    let result = handshake(&ca.pem(), &issued, "localhost", &[&rustls::version::TLS13]);
+    assert!(matches!(result, Err(rustls::Error::InvalidCertificate(_))));
 }
 
 #[test]
-fn keys_come_from_the_entropy_given() {
-    struct Ones;
-    impl Rng for Ones {
+fn keys_use_the_provided_rng() {
+    struct ConstantRng;
+    impl Rng for ConstantRng {
         fn fill(&self, buffer: &mut [u8]) {
             buffer.fill(1);
         }
     }
     let issue = |rng: &dyn Rng| ca().issue(&hosts(&["localhost"]), 1_800_000_000_000, rng).unwrap();
-    assert_eq!(*issue(&Ones).key_pem, *issue(&Ones).key_pem);
-    assert_eq!(issue(&Ones).chain_pem, issue(&Ones).chain_pem);
+    assert_eq!(*issue(&ConstantRng).key_pem, *issue(&ConstantRng).key_pem);
+    assert_eq!(issue(&ConstantRng).chain_pem, issue(&ConstantRng).chain_pem);
     assert_ne!(*issue(&SystemRng).key_pem, *issue(&SystemRng).key_pem);
 }
 
 #[test]
-fn what_is_no_host_gets_no_certificate() {
+fn invalid_host_or_time_is_rejected() {
     let issue = |names: &[&str], now_ms| ca().issue(&hosts(names), now_ms, &SystemRng).err();
     assert!(matches!(issue(&[], 0), Some(TlsError::NoHosts)));
     for bad in ["", "a b", "host:7070", "[::1]", "ü.example", "*.example"] {
         assert!(
-            matches!(issue(&["localhost", bad], 0), Some(TlsError::BadHost(host)) if host == bad)
+            matches!(issue(&["localhost", bad], 0), Some(TlsError::InvalidHost(host)) if host == bad)
         );
     }
-    assert!(matches!(issue(&["a"], u64::MAX), Some(TlsError::BadTime { .. })));
+    assert!(matches!(issue(&["a"], u64::MAX), Some(TlsError::InvalidTime { .. })));
 }
 
 #[test]
-fn what_cannot_serve_is_refused_with_the_reason() {
+fn unusable_certificate_or_key_returns_specific_error() {
     let ca = ca();
     let issue = || ca.issue(&hosts(&["a"]), 1_800_000_000_000, &SystemRng).unwrap();
     let (issued, other) = (issue(), issue());
-    let config =
+    let parse_error =
         |chain: &str, key: &str| Certificate::parse(chain.as_bytes(), key.as_bytes()).err();
-    assert!(matches!(config("", &issued.key_pem), Some(TlsError::CertificateUnreadable)));
-    assert!(matches!(config(&issued.chain_pem, ""), Some(TlsError::KeyUnreadable)));
-    assert!(matches!(config(&issued.chain_pem, &other.key_pem), Some(TlsError::Refused(_))));
+    assert!(matches!(parse_error("", &issued.key_pem), Some(TlsError::CertificateUnreadable)));
+    assert!(matches!(parse_error(&issued.chain_pem, ""), Some(TlsError::KeyUnreadable)));
+    assert!(matches!(parse_error(&issued.chain_pem, &other.key_pem), Some(TlsError::Unusable(_))));
     // Half of a file, as if it were still being written.
     let half = &issued.chain_pem[..issued.chain_pem.len() / 2];
-    assert!(matches!(config(half, &issued.key_pem), Some(TlsError::CertificateUnreadable)));
-    let whole = Certificate::parse(issued.chain_pem.as_bytes(), issued.key_pem.as_bytes());
-    assert_eq!(whole.unwrap().not_after_ms(), issued.not_after_ms);
+    assert!(matches!(parse_error(half, &issued.key_pem), Some(TlsError::CertificateUnreadable)));
+    let complete = Certificate::parse(issued.chain_pem.as_bytes(), issued.key_pem.as_bytes());
+    assert_eq!(complete.unwrap().not_after_ms(), issued.not_after_ms);
 }
 
 const GOLDEN_CA_PUBLIC: &str = "04433d3c5035d96e9580af40741d53a0c9dd25f00ba5b69b8a750cd0b55dc0eea0b5917e7c63d236e73f385b1cedfecdb524b727e05996cccc188122237826e526";
@@ -230,11 +231,11 @@ const GOLDEN_SCALAR: &str = "431905529c0166ce652e96b7ccca0a99679b73e19ad16947f01
 
 /// Whoever has the cluster's secret can issue these, and no client accepts them.
 #[test]
-fn the_authority_speaks_for_no_host_outside_its_names() {
+fn clients_enforce_name_constraints() {
     let ca = ca();
     for (host, is_valid) in [("a.example", true), ("www.bank.test", false), ("192.0.2.1", false)] {
         let issued = ca.issue(&hosts(&[host]), SystemClock.wall_ms(), &SystemRng).unwrap();
-        let shaken = handshake(&ca.pem(), &issued, host, &[&rustls::version::TLS13]);
-        assert_eq!(shaken.is_ok(), is_valid, "{host}: {shaken:?}");
+        let result = handshake(&ca.pem(), &issued, host, &[&rustls::version::TLS13]);
+        assert_eq!(result.is_ok(), is_valid, "{host}: {result:?}");
     }
 }

@@ -2,11 +2,11 @@
 //! machine. Each cell has a cluster of its own and writes its result as a line into a file; a cell that is
 //! in that file is not run again.
 
-use crate::cluster::{CLOCK, Cluster, NODES, Place};
-use crate::common::check::laws::Counts;
-use crate::common::one::Dice;
+use crate::cluster::{CLOCK_FILE, Cluster, Endpoint, NODES};
+use crate::common::check::invariants::Counts;
+use crate::common::single_node::SeededRng;
 use crate::load::{Load, MIXES, Mix};
-use crate::{TURN, Window, grow, judge};
+use crate::{CLUSTER_LOCK, Window, check_history, grow};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Write as _;
@@ -61,59 +61,59 @@ const SECONDS: u64 = 20;
 const DISK_MIB: u64 = 512;
 /// The file system writes nothing by itself for so long, nor does the kernel (`netns.sh`): what a node does
 /// not sync is lost with the power.
-const UNSYNCED: &str = "loop,commit=600";
+const MOUNT_OPTIONS: &str = "loop,commit=600";
 /// Below that much free disk, and a commit's, a node takes no messages.
 const RESERVE_BYTES: &str = "33554432";
 
-fn number(name: &str, otherwise: u64) -> u64 {
-    std::env::var(name).map_or(otherwise, |text| text.parse().unwrap())
+fn env_number(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
 fn run(program: &str, args: &[&str]) {
-    let done = Command::new(program).args(args).output().unwrap();
-    assert!(done.status.success(), "{program} {args:?}: {done:?}");
+    let output = Command::new(program).args(args).output().unwrap();
+    assert!(output.status.success(), "{program} {args:?}: {output:?}");
 }
 
-fn host(at: usize) -> String {
-    format!("10.77.0.{}", at + 1)
+fn host(node: usize) -> String {
+    format!("10.77.0.{}", node + 1)
 }
 
 /// Drops the packets that match this.
-fn mute(which: &[&str]) {
+fn drop_packets(selector: &[&str]) {
     let rule = ["add", "rule", "bridge", "fault", "forward", "ip"];
-    run("nft", &[&rule[..], which, &["drop"]].concat());
+    run("nft", &[&rule[..], selector, &["drop"]].concat());
 }
 
-fn cut(at: usize, is_both_ways: bool) {
-    mute(&["saddr", &host(at)]);
+fn isolate(node: usize, is_both_ways: bool) {
+    drop_packets(&["saddr", &host(node)]);
     if is_both_ways {
-        mute(&["daddr", &host(at)]);
+        drop_packets(&["daddr", &host(node)]);
     }
 }
 
 /// Drops what one node sends to another.
-fn deafen(from: usize, to: usize) {
-    mute(&["saddr", &host(from % NODES), "ip", "daddr", &host(to % NODES)]);
+fn cut_one_way(from: usize, to: usize) {
+    drop_packets(&["saddr", &host(from % NODES), "ip", "daddr", &host(to % NODES)]);
 }
 
-fn join() {
+fn heal_network() {
     run("nft", &["flush", "chain", "bridge", "fault", "forward"]);
 }
 
 /// A disk in a file, with a file system that keeps what was synced.
-fn mount_image(folder: &Path) {
-    let (image, data) = (folder.join("disk"), folder.join("data"));
-    run("mount", &["-o", UNSYNCED, &image.display().to_string(), &data.display().to_string()]);
+fn mount_image(dir: &Path) {
+    let (image, data) = (dir.join("disk"), dir.join("data"));
+    run("mount", &["-o", MOUNT_OPTIONS, &image.display().to_string(), &data.display().to_string()]);
 }
 
 /// The power goes: the next start finds what lies in the file now. What the kernel still has in memory is
 /// written when the file system is unmounted, and thrown away.
-fn lose_power(folder: &Path) {
-    let (image, kept, data) = (folder.join("disk"), folder.join("kept"), folder.join("data"));
-    run("cp", &["--sparse=always", &image.display().to_string(), &kept.display().to_string()]);
+fn lose_power(dir: &Path) {
+    let (image, snapshot, data) = (dir.join("disk"), dir.join("kept"), dir.join("data"));
+    run("cp", &["--sparse=always", &image.display().to_string(), &snapshot.display().to_string()]);
     run("umount", &[&data.display().to_string()]);
-    std::fs::rename(kept, image).unwrap();
-    mount_image(folder);
+    std::fs::rename(snapshot, image).unwrap();
+    mount_image(dir);
 }
 
 /// Writes until nothing more fits.
@@ -123,11 +123,11 @@ fn fill(path: &Path) {
 }
 
 /// Three hosts whose clocks can be set, and whose disks are small; they are file systems in a file where
-/// the power goes. With `grown` the first node is a cluster of its own, and the others are no members yet.
-async fn hosts(fault: Fault, grown: bool) -> Cluster {
-    let place = |at: usize| Place {
-        namespace: Some(format!("tertulia-{}-{at}", number("CHAOS_LANE", 0))),
-        address: SocketAddr::new(host(at).parse().unwrap(), 7420),
+/// the power goes. With `is_grown` the first node is a cluster of its own, and the others are no members yet.
+async fn start_hosts(fault: Fault, is_grown: bool) -> Cluster {
+    let endpoint = |node: usize| Endpoint {
+        namespace: Some(format!("tertulia-{}-{node}", env_number("CHAOS_LANE", 0))),
+        address: SocketAddr::new(host(node).parse().unwrap(), 7420),
     };
     let settings = [
         ("TERTULIA_HTTP__CERTIFICATE_NAMES", "10.0.0.0/8"),
@@ -137,156 +137,167 @@ async fn hosts(fault: Fault, grown: bool) -> Cluster {
         ("FAKETIME_CACHE_DURATION", "1"),
     ];
     let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-    let mut cluster = Cluster::unborn((0..NODES).map(place).collect(), settings);
-    for at in 0..NODES {
-        let folder = cluster.folder(at);
-        let disk = folder.join("data");
+    let mut cluster = Cluster::new((0..NODES).map(endpoint).collect(), settings);
+    for node in 0..NODES {
+        let dir = cluster.node_dir(node);
+        let disk = dir.join("data");
         std::fs::create_dir(&disk).unwrap();
         if fault == Fault::PowerLoss {
-            let image = folder.join("disk");
+            let image = dir.join("disk");
             File::create(&image).unwrap().set_len(DISK_MIB << 20).unwrap();
             run("mkfs.ext4", &["-q", "-F", &image.display().to_string()]);
-            mount_image(&folder);
+            mount_image(&dir);
         } else {
             let size = format!("size={DISK_MIB}m");
             run("mount", &["-t", "tmpfs", "-o", &size, "tmpfs", &disk.display().to_string()]);
         }
-        std::fs::write(folder.join(CLOCK), "+0").unwrap();
+        std::fs::write(dir.join(CLOCK_FILE), "+0").unwrap();
     }
-    match grown {
-        true => cluster.start_alone().await,
+    match is_grown {
+        true => cluster.start_single_node().await,
         false => cluster.start_all().await,
     }
     cluster
 }
 
 /// A fault at a node, and its end.
-struct Strike {
+struct FaultInjection {
     fault: Fault,
-    at: usize,
-    dice: Dice,
+    node: usize,
+    rng: SeededRng,
 }
 
-impl Strike {
+impl FaultInjection {
     async fn run(&mut self, cluster: &mut Cluster) {
-        let Self { fault, at, .. } = *self;
-        let clock = cluster.folder(at).join(CLOCK);
-        let filler = cluster.folder(at).join("data/filler");
+        let Self { fault, node, .. } = *self;
+        let clock = cluster.node_dir(node).join(CLOCK_FILE);
+        let filler = cluster.node_dir(node).join("data/filler");
         match fault {
-            Fault::Halves => cut(at, true),
+            Fault::Halves => isolate(node, true),
             Fault::Bridge => {
-                deafen(at, at + 1);
-                deafen(at + 1, at);
+                cut_one_way(node, node + 1);
+                cut_one_way(node + 1, node);
             }
-            Fault::Ring => (0..NODES).for_each(|from| deafen(from, from + NODES - 1)),
-            Fault::OneWay => cut(at, false),
-            Fault::Cable => run("ip", &["link", "set", &format!("port-{at}"), "down"]),
+            Fault::Ring => (0..NODES).for_each(|from| cut_one_way(from, from + NODES - 1)),
+            Fault::OneWay => isolate(node, false),
+            Fault::Cable => run("ip", &["link", "set", &format!("port-{node}"), "down"]),
             Fault::Flapping => {
                 for _ in 0..10 {
-                    cut(at, true);
+                    isolate(node, true);
                     self.pause(50, 400).await;
-                    join();
+                    heal_network();
                     self.pause(50, 400).await;
                 }
             }
             Fault::DiskFull => fill(&filler),
             Fault::ClockStep => {
-                let hours = 1 + self.dice.roll(30);
-                let sign = ["+", "-"][self.dice.roll(2) as usize];
+                let hours = 1 + self.rng.below(30);
+                let sign = ["+", "-"][self.rng.below(2) as usize];
                 std::fs::write(&clock, format!("{sign}{hours}h")).unwrap();
             }
-            Fault::Kill => cluster.node(at).kill(),
+            Fault::Kill => cluster.node(node).kill(),
             Fault::PowerLoss => {
-                cluster.node(at).kill();
-                lose_power(&cluster.folder(at));
+                cluster.node(node).kill();
+                lose_power(&cluster.node_dir(node));
             }
-            Fault::Freeze => cluster.node(at).freeze(),
+            Fault::Freeze => cluster.node(node).freeze(),
         }
         self.pause(1_000, 4_000).await;
         match fault {
-            Fault::Halves | Fault::Bridge | Fault::Ring | Fault::OneWay | Fault::Flapping => join(),
-            Fault::Cable => run("ip", &["link", "set", &format!("port-{at}"), "up"]),
+            Fault::Halves | Fault::Bridge | Fault::Ring | Fault::OneWay | Fault::Flapping => {
+                heal_network()
+            }
+            Fault::Cable => run("ip", &["link", "set", &format!("port-{node}"), "up"]),
             Fault::DiskFull => _ = std::fs::remove_file(&filler),
             Fault::ClockStep => std::fs::write(&clock, "+0").unwrap(),
-            Fault::Kill | Fault::PowerLoss => cluster.start(at).await,
-            Fault::Freeze => cluster.node(at).thaw(),
+            Fault::Kill | Fault::PowerLoss => cluster.start(node).await,
+            Fault::Freeze => cluster.node(node).thaw(),
         }
         self.pause(500, 1_500).await;
     }
 
     async fn pause(&mut self, from_ms: u64, to_ms: u64) {
-        let ms = from_ms + self.dice.roll(to_ms - from_ms);
+        let ms = from_ms + self.rng.below(to_ms - from_ms);
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 }
 
 /// Runs one cell; returns its line of the results.
-async fn cell(mix: Mix, fault: Fault, time: Duration, grown: bool) -> Value {
-    let mut cluster = hosts(fault, grown).await;
+async fn run_cell(mix: Mix, fault: Fault, duration: Duration, is_grown: bool) -> Value {
+    let mut cluster = start_hosts(fault, is_grown).await;
     let load = Load::new(&cluster).await;
-    let clients = load.begin(mix);
-    if grown {
+    let clients = load.start_clients(mix);
+    if is_grown {
         grow(&cluster, &load).await;
     }
-    let (mut dice, began) = (Dice::new(fault as u64 + 1), Instant::now());
-    let (mut windows, mut ended) = (Vec::new(), 0);
-    while began.elapsed() < time {
-        let at = usize::try_from(dice.roll(NODES as u64)).unwrap();
-        let mut strike = Strike { fault, at, dice: Dice::new(dice.roll(u64::MAX)) };
+    let (mut rng, started_at) = (SeededRng::new(fault as u64 + 1), Instant::now());
+    let (mut windows, mut exited) = (Vec::new(), 0);
+    while started_at.elapsed() < duration {
+        let node = usize::try_from(rng.below(NODES as u64)).unwrap();
+        let mut injection =
+            FaultInjection { fault, node, rng: SeededRng::new(rng.below(u64::MAX)) };
         let from_ns = load.now_ns();
-        strike.run(&mut cluster).await;
-        windows.push(Window { what: format!("{fault:?} {at}"), from_ns, to_ns: load.now_ns() });
+        injection.run(&mut cluster).await;
+        windows.push(Window {
+            description: format!("{fault:?} {node}"),
+            from_ns,
+            to_ns: load.now_ns(),
+        });
         // A node may end rather than go on with a disk that failed it [R7].
-        if !cluster.node(at).runs() {
-            ended += 1;
-            cluster.start(at).await;
+        if !cluster.node(node).is_running() {
+            exited += 1;
+            cluster.start(node).await;
         }
     }
     load.drain(clients, load.now_ns()).await;
     cluster.kill_all();
-    for at in 0..NODES {
-        run("umount", &[&cluster.folder(at).join("data").display().to_string()]);
+    for node in 0..NODES {
+        run("umount", &[&cluster.node_dir(node).join("data").display().to_string()]);
     }
     let history = load.history();
-    let findings = judge(&history);
-    let least = windows.iter().map(|window| window.acknowledged(&history)).min();
-    let Counts { sent, delivered, acked, recovered, holds, .. } = findings.counts;
+    let findings = check_history(&history);
+    let min_acknowledged = windows.iter().map(|window| window.acknowledged(&history)).min();
+    let Counts { sent, delivered, acked, recovered, lease_intervals, .. } = findings.counts;
     json!({
-        "workload": mix.name, "fault": format!("{fault:?}"), "grown": grown, "faults": windows.len(),
-        "nodes_ended": ended, "sent": sent, "delivered": delivered, "acked": acked,
-        "recovered": recovered, "holds": holds, "least_acknowledged_in_a_fault": least,
-        "wrong": findings.wrong().iter().map(|(law, them)| (*law, them.len())).collect::<Vec<_>>(),
+        "workload": mix.name, "fault": format!("{fault:?}"), "grown": is_grown, "faults": windows.len(),
+        "nodes_ended": exited, "sent": sent, "delivered": delivered, "acked": acked,
+        "recovered": recovered, "holds": lease_intervals, "least_acknowledged_in_a_fault": min_acknowledged,
+        "wrong": findings.violations().iter().map(|(invariant, messages)| (*invariant, messages.len())).collect::<Vec<_>>(),
     })
 }
 
 /// Whether a line of the results is about this cell.
-fn is_of(line: &str, mix: Mix, fault: Fault, grown: bool) -> bool {
+fn is_result_of(line: &str, mix: Mix, fault: Fault, is_grown: bool) -> bool {
     let line: Value = serde_json::from_str(line).unwrap();
-    line["workload"] == mix.name && line["fault"] == format!("{fault:?}") && line["grown"] == grown
+    line["workload"] == mix.name
+        && line["fault"] == format!("{fault:?}")
+        && line["grown"] == is_grown
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cells() {
     let Some(results) = std::env::var_os("CHAOS_RESULTS") else { return };
-    let _turn = TURN.lock().await;
-    let time = Duration::from_secs(number("CHAOS_SECONDS", SECONDS));
+    let _guard = CLUSTER_LOCK.lock().await;
+    let duration = Duration::from_secs(env_number("CHAOS_SECONDS", SECONDS));
     // Several processes run this test at once, and share the cells.
-    let (lane, lanes) = (number("CHAOS_LANE", 0), number("CHAOS_LANES", 1));
+    let (lane, lanes) = (env_number("CHAOS_LANE", 0), env_number("CHAOS_LANES", 1));
     run("nft", &["add", "table", "bridge", "fault"]);
     let hook = "{ type filter hook forward priority 0; }";
     run("nft", &["add", "chain", "bridge", "fault", "forward", hook]);
-    let only = std::env::var("CHAOS_ONLY").unwrap_or_default();
-    let grown = number("CHAOS_GROWN", 0) == 1;
+    let filter = std::env::var("CHAOS_ONLY").unwrap_or_default();
+    let is_grown = env_number("CHAOS_GROWN", 0) == 1;
     let mut failed = Vec::new();
-    let all = MIXES.into_iter().flat_map(|mix| FAULTS.map(|fault| (mix, fault)));
-    for (mix, fault) in (0..).zip(all).filter(|(at, _)| at % lanes == lane).map(|(_, cell)| cell) {
-        let known = std::fs::read_to_string(&results).unwrap_or_default();
+    let combinations = MIXES.into_iter().flat_map(|mix| FAULTS.map(|fault| (mix, fault)));
+    for (mix, fault) in
+        (0..).zip(combinations).filter(|(index, _)| index % lanes == lane).map(|(_, cell)| cell)
+    {
+        let existing = std::fs::read_to_string(&results).unwrap_or_default();
         let name = format!("{} {fault:?}", mix.name);
-        let is_meant = only.split(' ').all(|word| name.contains(word));
-        if !is_meant || known.lines().any(|line| is_of(line, mix, fault, grown)) {
+        let is_selected = filter.split(' ').all(|word| name.contains(word));
+        if !is_selected || existing.lines().any(|line| is_result_of(line, mix, fault, is_grown)) {
             continue;
         }
-        let line = cell(mix, fault, time, grown).await;
+        let line = run_cell(mix, fault, duration, is_grown).await;
         println!("chaos: {line}");
         let mut file = File::options().create(true).append(true).open(&results).unwrap();
         file.write_all(format!("{line}\n").as_bytes()).unwrap();

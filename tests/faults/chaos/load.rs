@@ -3,8 +3,8 @@
 
 use crate::common::check::{Line, Op, Outcome};
 use crate::common::eventually::eventually;
-use crate::common::one::{Dice, PASSWORD};
-use crate::common::reply::{Reply, is_empty, outcomes};
+use crate::common::reply::{Reply, is_empty, send_outcomes};
+use crate::common::single_node::{PASSWORD, SeededRng};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 pub const QUEUES: [&str; 2] = ["jobs", "turns"];
 const CLIENTS: u64 = 10;
 /// The longest a client waits for an answer, beside what it asked to wait.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// For how long queues may take to run empty after the last fault.
-pub const DRAIN: Duration = Duration::from_secs(60);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A workload: how often clients do what.
 #[derive(Clone, Copy, Debug)]
@@ -34,11 +34,11 @@ pub struct Mix {
     /// Messages in one send, and in one receive, at most.
     batch: u64,
     /// Of ten receives, how many take a message without a lease.
-    takes: u64,
+    auto_acks: u64,
     /// Of twenty leases, how many are left to lapse.
-    lapses: u64,
+    expirations: u64,
     /// Of three operations, how many are done at the queue that keeps the order of groups.
-    turns: u64,
+    ordered: u64,
     /// For how many seconds a receiver waits at most.
     wait_s: u64,
 }
@@ -50,9 +50,9 @@ pub const MIXED: Mix = Mix {
     keyed: 2,
     published: 0,
     batch: 4,
-    takes: 0,
-    lapses: 2,
-    turns: 1,
+    auto_acks: 0,
+    expirations: 2,
+    ordered: 1,
     wait_s: 2,
 };
 
@@ -61,9 +61,9 @@ pub const MIXES: [Mix; 8] = [
     MIXED,
     Mix { name: "keyed", sends: 6, keyed: 6, ..MIXED },
     Mix { name: "batches", keyed: 0, batch: 50, ..MIXED },
-    Mix { name: "without leases", takes: 8, ..MIXED },
-    Mix { name: "lapsing", lapses: 12, ..MIXED },
-    Mix { name: "groups", keyed: 0, turns: 3, ..MIXED },
+    Mix { name: "without leases", auto_acks: 8, ..MIXED },
+    Mix { name: "lapsing", expirations: 12, ..MIXED },
+    Mix { name: "groups", keyed: 0, ordered: 3, ..MIXED },
     Mix { name: "topics", published: 4, keyed: 0, ..MIXED },
     // More clients wait than there are messages.
     Mix { name: "waiting", senders: 3, sends: 0, keyed: 0, batch: 1, wait_s: 5, ..MIXED },
@@ -71,7 +71,7 @@ pub const MIXES: [Mix; 8] = [
 
 /// What is sent under a key.
 #[derive(Clone)]
-struct Keyed {
+struct KeyedSend {
     queue: &'static str,
     key: String,
     body: String,
@@ -82,14 +82,14 @@ pub struct Load {
     client: reqwest::Client,
     urls: Vec<String>,
     token: String,
-    began: Instant,
+    started_at: Instant,
     history: Mutex<Vec<Line>>,
-    keyed: Mutex<Vec<Keyed>>,
-    is_over: AtomicBool,
+    keyed: Mutex<Vec<KeyedSend>>,
+    is_stopped: AtomicBool,
 }
 
 /// A message under a lease.
-struct Taken {
+struct Leased {
     queue: &'static str,
     body: String,
     receipt: String,
@@ -100,28 +100,30 @@ impl Load {
     /// Registers a user, logs in and makes the queues, each at another node.
     pub async fn new(cluster: &crate::cluster::Cluster) -> Arc<Self> {
         let mut load = Self::without_session(cluster.client(), cluster.urls());
-        let who = json!({ "username": "alice", "password": PASSWORD });
+        let credentials = json!({ "username": "alice", "password": PASSWORD });
         // The token of the last node that has started is valid at the first.
-        let token = (0..3).rev().map(|at| cluster.folder(at).join("data/setup-token"));
+        let token = (0..3).rev().map(|node| cluster.node_dir(node).join("data/setup-token"));
         let token = token.filter_map(|file| std::fs::read_to_string(file).ok()).next().unwrap();
-        let first = json!({ "username": "alice", "password": PASSWORD, "setup_token": token });
-        assert_eq!(load.must(0, Method::POST, "users", first).await.0, 201);
-        let (status, session) = load.must(1, Method::POST, "sessions", who).await;
+        let registration =
+            json!({ "username": "alice", "password": PASSWORD, "setup_token": token });
+        assert_eq!(load.call_ok(0, Method::POST, "users", registration).await.0, 201);
+        let (status, session) = load.call_ok(1, Method::POST, "sessions", credentials).await;
         assert_eq!(status, 201);
         load.token = session["token"].as_str().unwrap().to_owned();
         // No message dies here: for a moment a dead one is in none of a queue's counts.
-        let few = json!({ "max_failures": 0, "backoff_max_seconds": 1, "lease_seconds": 5 });
-        let turns = json!({ "max_failures": 0, "backoff_max_seconds": 1, "lease_seconds": 5, "ordering": "group" });
-        for (queue, config) in QUEUES.into_iter().zip([few, turns]) {
+        let unordered_config =
+            json!({ "max_failures": 0, "backoff_max_seconds": 1, "lease_seconds": 5 });
+        let ordered_config = json!({ "max_failures": 0, "backoff_max_seconds": 1, "lease_seconds": 5, "ordering": "group" });
+        for (queue, config) in QUEUES.into_iter().zip([unordered_config, ordered_config]) {
             let path = format!("queues/{queue}");
-            assert_eq!(load.must(2, Method::PUT, &path, config).await.0, 201);
+            assert_eq!(load.call_ok(2, Method::PUT, &path, config).await.0, 201);
         }
         // A published message comes to both queues.
-        assert_eq!(load.must(0, Method::PUT, "topics/news", json!({})).await.0, 201);
+        assert_eq!(load.call_ok(0, Method::PUT, "topics/news", json!({})).await.0, 201);
         for queue in QUEUES {
             let path = format!("topics/news/subscriptions/to-{queue}");
             let link = json!({ "deliver_to": queue });
-            assert_eq!(load.must(1, Method::PUT, &path, link).await.0, 201);
+            assert_eq!(load.call_ok(1, Method::PUT, &path, link).await.0, 201);
         }
         Arc::new(load)
     }
@@ -131,40 +133,40 @@ impl Load {
             client,
             urls,
             token: String::new(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             history: Mutex::default(),
             keyed: Mutex::default(),
-            is_over: AtomicBool::new(false),
+            is_stopped: AtomicBool::new(false),
         }
     }
 
     /// Logs in once more at a node, where the sessions from before have ended.
-    pub async fn again(&self, at: usize) -> Self {
-        let ask = (None, Duration::from_secs(40));
-        let refused = self.call(at, Method::GET, "queues", None, ask).await;
-        assert!(matches!(refused, Reply::Answer(401, _)), "the session goes on");
+    pub async fn log_in_again(&self, node: usize) -> Self {
+        let options = (None, Duration::from_secs(40));
+        let reply = self.call(node, Method::GET, "queues", None, options).await;
+        assert!(matches!(reply, Reply::Response(401, _)), "the session goes on");
         let mut load = Self::without_session(self.client.clone(), self.urls.clone());
-        let who = json!({ "username": "alice", "password": PASSWORD });
-        let (_, session) = load.must(at, Method::POST, "sessions", who).await;
+        let credentials = json!({ "username": "alice", "password": PASSWORD });
+        let (_, session) = load.call_ok(node, Method::POST, "sessions", credentials).await;
         load.token = session["token"].as_str().unwrap().to_owned();
         load
     }
 
     pub fn now_ns(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap()
+        u64::try_from(self.started_at.elapsed().as_nanos()).unwrap()
     }
 
     /// Sends one request to a node, at a path below `/v1`.
     pub async fn call(
         &self,
-        at: usize,
+        node: usize,
         method: Method,
         path: &str,
         body: Option<Value>,
-        (key, patience): (Option<&str>, Duration),
+        (key, timeout): (Option<&str>, Duration),
     ) -> Reply {
-        let url = format!("{}/v1/{path}", self.urls[at]);
-        let mut request = self.client.request(method, url).timeout(patience);
+        let url = format!("{}/v1/{path}", self.urls[node]);
+        let mut request = self.client.request(method, url).timeout(timeout);
         if !self.token.is_empty() {
             request = request.bearer_auth(&self.token);
         }
@@ -174,71 +176,80 @@ impl Load {
         if let Some(body) = body {
             request = request.json(&body);
         }
-        let answer = match request.send().await {
-            Ok(answer) => answer,
+        let response = match request.send().await {
+            Ok(response) => response,
             Err(error) if error.is_connect() => return Reply::NotSent,
             Err(_) => return Reply::Lost,
         };
-        let status = answer.status().as_u16();
-        match answer.bytes().await {
-            Ok(bytes) => Reply::Answer(status, serde_json::from_slice(&bytes).unwrap_or_default()),
+        let status = response.status().as_u16();
+        match response.bytes().await {
+            Ok(bytes) => {
+                Reply::Response(status, serde_json::from_slice(&bytes).unwrap_or_default())
+            }
             Err(_) => Reply::Lost,
         }
     }
 
     /// Sends a request that has to succeed.
-    pub async fn must(&self, at: usize, method: Method, path: &str, body: Value) -> (u16, Value) {
-        let patience = (None, Duration::from_secs(40));
-        match self.call(at, method, path, Some(body), patience).await {
-            Reply::Answer(status @ 200..300, body) => (status, body),
-            Reply::Answer(_, problem) => panic!("node {at}, {path}: {problem}"),
-            _ => panic!("node {at} does not answer {path}"),
+    pub async fn call_ok(
+        &self,
+        node: usize,
+        method: Method,
+        path: &str,
+        body: Value,
+    ) -> (u16, Value) {
+        let options = (None, Duration::from_secs(40));
+        match self.call(node, method, path, Some(body), options).await {
+            Reply::Response(status @ 200..300, body) => (status, body),
+            Reply::Response(_, problem) => panic!("node {node}, {path}: {problem}"),
+            _ => panic!("node {node} does not answer {path}"),
         }
     }
 
     /// The id of a node.
-    pub async fn id_of(&self, at: usize) -> String {
-        let (_, cluster) = self.must(at, Method::GET, "cluster", json!({})).await;
+    pub async fn node_id(&self, node: usize) -> String {
+        let (_, cluster) = self.call_ok(node, Method::GET, "cluster", json!({})).await;
         cluster["node"].as_str().unwrap().to_owned()
     }
 
     /// Orders that a new node takes the place of a lost one.
-    pub async fn replace(&self, old: &str, new: &str) {
-        let order = json!({ "kind": "replace", "node": old, "new_node": new });
-        let (status, change) = self.must(0, Method::POST, "cluster/layout/changes", order).await;
+    pub async fn replace(&self, old_id: &str, new_id: &str) {
+        let change = json!({ "kind": "replace", "node": old_id, "new_node": new_id });
+        let (status, change) =
+            self.call_ok(0, Method::POST, "cluster/layout/changes", change).await;
         assert_eq!(status, 202, "{change}");
     }
 
     /// Orders that a new node becomes a member. A member that was just started again may not be reached
     /// yet: the order is repeated, as the answer says.
-    pub async fn join(&self, new: &str) {
-        let order = json!({ "kind": "join", "node": new });
-        let ordered = async || {
-            let (path, patience) = ("cluster/layout/changes", (None, Duration::from_secs(40)));
-            match self.call(0, Method::POST, path, Some(order.clone()), patience).await {
-                Reply::Answer(202, _) => true,
-                Reply::Answer(503, _) => false,
-                Reply::Answer(status, problem) => panic!("{status}: {problem}"),
+    pub async fn join(&self, node_id: &str) {
+        let change = json!({ "kind": "join", "node": node_id });
+        let is_accepted = async || {
+            let (path, options) = ("cluster/layout/changes", (None, Duration::from_secs(40)));
+            match self.call(0, Method::POST, path, Some(change.clone()), options).await {
+                Reply::Response(202, _) => true,
+                Reply::Response(503, _) => false,
+                Reply::Response(status, problem) => panic!("{status}: {problem}"),
                 Reply::NotSent | Reply::Lost => panic!("the first node does not answer"),
             }
         };
-        eventually("the order is taken", Duration::from_secs(60), ordered).await;
+        eventually("the order is taken", Duration::from_secs(60), is_accepted).await;
     }
 
     fn line(&self, process: u64, op: Op, queue: &str, body: &str) -> Line {
-        let mut line = Line::open(op, process, self.now_ns(), body);
+        let mut line = Line::pending(op, process, self.now_ns(), body);
         line.queue = Some(queue.to_owned());
         line
     }
 
-    fn enter(&self, lines: Vec<Line>, outcomes: &[Outcome]) {
+    fn record(&self, lines: Vec<Line>, outcomes: &[Outcome]) {
         let now_ns = self.now_ns();
-        let ended = lines.into_iter().zip(outcomes).map(|(mut line, outcome)| {
+        let completed = lines.into_iter().zip(outcomes).map(|(mut line, outcome)| {
             line.outcome = *outcome;
             line.returned_ns = (*outcome != Outcome::Unknown).then_some(now_ns);
             line
         });
-        self.history.lock().unwrap().extend(ended);
+        self.history.lock().unwrap().extend(completed);
     }
 
     /// All that the clients have recorded.
@@ -247,12 +258,12 @@ impl Load {
     }
 
     fn client(self: &Arc<Self>, process: u64) -> Client {
-        let (load, dice) = (self.clone(), Dice::new(process + 1));
-        Client { load, process, dice, count: 0, avoided: None }
+        let (load, rng) = (self.clone(), SeededRng::new(process + 1));
+        Client { load, process, rng, count: 0, avoided: None }
     }
 
     /// Sets the clients to work.
-    pub fn begin(self: &Arc<Self>, mix: Mix) -> JoinSet<()> {
+    pub fn start_clients(self: &Arc<Self>, mix: Mix) -> JoinSet<()> {
         let mut clients = JoinSet::new();
         for process in 0..CLIENTS {
             clients.spawn(self.client(process).run(mix));
@@ -263,12 +274,12 @@ impl Load {
     /// Ends the clients, then takes all that is left out of the queues. `healed_ns`: when the last fault
     /// was over.
     pub async fn drain(self: &Arc<Self>, mut clients: JoinSet<()>, healed_ns: u64) {
-        self.is_over.store(true, Ordering::SeqCst);
-        while let Some(ended) = clients.join_next().await {
-            ended.unwrap();
+        self.is_stopped.store(true, Ordering::SeqCst);
+        while let Some(result) = clients.join_next().await {
+            result.unwrap();
         }
-        let drain = |(at, queue): (usize, &'static str)| {
-            self.client(100 + at as u64).drain(queue, healed_ns)
+        let drain = |(index, queue): (usize, &'static str)| {
+            self.client(100 + index as u64).drain(queue, healed_ns)
         };
         futures_util::future::join_all(QUEUES.into_iter().enumerate().map(drain)).await;
     }
@@ -278,7 +289,7 @@ impl Load {
 struct Client {
     load: Arc<Load>,
     process: u64,
-    dice: Dice,
+    rng: SeededRng,
     count: u64,
     /// A node that did not answer, and until when it is avoided: as a load balancer does.
     avoided: Option<(usize, Instant)>,
@@ -294,14 +305,14 @@ impl Client {
         wait_s: u64,
     ) -> Reply {
         let nodes = self.load.urls.len();
-        let mut at = usize::try_from(self.dice.roll(nodes as u64)).unwrap();
-        if self.avoided.is_some_and(|(node, until)| node == at && Instant::now() < until) {
-            at = (at + 1) % nodes;
+        let mut target = usize::try_from(self.rng.below(nodes as u64)).unwrap();
+        if self.avoided.is_some_and(|(node, until)| node == target && Instant::now() < until) {
+            target = (target + 1) % nodes;
         }
-        let patience = PATIENCE + Duration::from_secs(wait_s);
-        let reply = self.load.call(at, method, path, body, (key, patience)).await;
+        let timeout = REQUEST_TIMEOUT + Duration::from_secs(wait_s);
+        let reply = self.load.call(target, method, path, body, (key, timeout)).await;
         if matches!(reply, Reply::Lost | Reply::NotSent) {
-            self.avoided = Some((at, Instant::now() + PATIENCE));
+            self.avoided = Some((target, Instant::now() + REQUEST_TIMEOUT));
         }
         reply
     }
@@ -312,21 +323,22 @@ impl Client {
 
     async fn send(&mut self, queue: &'static str, batch: u64) {
         let (mut messages, mut lines) = (Vec::new(), Vec::new());
-        for _ in 0..=self.dice.roll(batch) {
+        for _ in 0..=self.rng.below(batch) {
             self.count += 1;
             let body = format!("c{}-{}", self.process, self.count);
             let mut message = json!({ "body": body });
-            if queue == "turns" && self.dice.roll(4) > 0 {
-                message["group"] = json!(format!("g{}", self.dice.roll(8)));
+            if queue == "turns" && self.rng.below(4) > 0 {
+                message["group"] = json!(format!("g{}", self.rng.below(8)));
             }
             messages.push(message);
             lines.push(self.line(Op::Send, queue, &body));
         }
-        let wish = json!({ "messages": messages });
-        let reply =
-            self.call(Method::POST, &format!("queues/{queue}/messages"), Some(wish), None, 0).await;
-        let outcomes = outcomes(&reply, lines.len());
-        self.load.enter(lines, &outcomes);
+        let request = json!({ "messages": messages });
+        let reply = self
+            .call(Method::POST, &format!("queues/{queue}/messages"), Some(request), None, 0)
+            .await;
+        let outcomes = send_outcomes(&reply, lines.len());
+        self.load.record(lines, &outcomes);
     }
 
     /// One message for both queues.
@@ -334,49 +346,51 @@ impl Client {
         self.count += 1;
         let body = format!("p{}-{}", self.process, self.count);
         let lines: Vec<Line> = QUEUES.map(|queue| self.line(Op::Send, queue, &body)).into();
-        let wish = json!({ "messages": [{ "body": body }] });
-        let reply = self.call(Method::POST, "topics/news/messages", Some(wish), None, 0).await;
-        let outcome = outcomes(&reply, 1)[0];
-        self.load.enter(lines, &[outcome; QUEUES.len()]);
+        let request = json!({ "messages": [{ "body": body }] });
+        let reply = self.call(Method::POST, "topics/news/messages", Some(request), None, 0).await;
+        let outcome = send_outcomes(&reply, 1)[0];
+        self.load.record(lines, &[outcome; QUEUES.len()]);
     }
 
     /// Takes one message without a lease.
-    async fn take(&mut self, queue: &'static str, wait_s: u64) {
-        let wish = json!({ "max_messages": 1, "auto_ack": true, "wait_seconds": wait_s });
+    async fn receive_auto_ack(&mut self, queue: &'static str, wait_s: u64) {
+        let request = json!({ "max_messages": 1, "auto_ack": true, "wait_seconds": wait_s });
         let mut line = self.line(Op::Take, queue, "");
         let path = format!("queues/{queue}/leases");
-        match self.call(Method::POST, &path, Some(wish), None, wait_s).await {
-            Reply::Answer(200, answer) => {
-                let Some(message) = answer["messages"].as_array().unwrap().first() else { return };
+        match self.call(Method::POST, &path, Some(request), None, wait_s).await {
+            Reply::Response(200, response) => {
+                let Some(message) = response["messages"].as_array().unwrap().first() else {
+                    return;
+                };
                 line.message = message["body"].as_str().unwrap().to_owned();
                 line.id = message["id"].as_str().map(str::to_owned);
                 line.fence = message["fence"].as_i64();
-                self.load.enter(vec![line], &[Outcome::Delivered]);
+                self.load.record(vec![line], &[Outcome::Delivered]);
             }
-            Reply::Answer(503, problem) if problem["outcome"] == "not_stored" => {}
-            Reply::Answer(400..500, _) | Reply::NotSent => {}
-            _ => self.load.enter(vec![line], &[Outcome::Unknown]),
+            Reply::Response(503, problem) if problem["outcome"] == "not_stored" => {}
+            Reply::Response(400..500, _) | Reply::NotSent => {}
+            _ => self.load.record(vec![line], &[Outcome::Unknown]),
         }
     }
 
     /// Sends under a new key, or repeats one of the last keyed sends, which may still be under way.
     async fn send_keyed(&mut self, queue: &'static str) {
-        let it = {
+        let send = {
             let mut keyed = self.load.keyed.lock().unwrap();
-            if keyed.is_empty() || self.dice.roll(3) == 0 {
+            if keyed.is_empty() || self.rng.below(3) == 0 {
                 self.count += 1;
                 let body = format!("k{}-{}", self.process, self.count);
-                keyed.push(Keyed { queue, key: format!("key-{body}"), body });
+                keyed.push(KeyedSend { queue, key: format!("key-{body}"), body });
             }
-            let back = 1 + usize::try_from(self.dice.roll(8)).unwrap();
-            keyed[keyed.len().saturating_sub(back)].clone()
+            let age = 1 + usize::try_from(self.rng.below(8)).unwrap();
+            keyed[keyed.len().saturating_sub(age)].clone()
         };
-        let mut line = self.line(Op::Send, it.queue, &it.body);
-        line.key = Some(it.key.clone());
-        let wish = json!({ "messages": [{ "body": it.body }] });
-        let path = format!("queues/{}/messages", it.queue);
-        let reply = self.call(Method::POST, &path, Some(wish), Some(&it.key), 0).await;
-        self.load.enter(vec![line], &outcomes(&reply, 1));
+        let mut line = self.line(Op::Send, send.queue, &send.body);
+        line.key = Some(send.key.clone());
+        let request = json!({ "messages": [{ "body": send.body }] });
+        let path = format!("queues/{}/messages", send.queue);
+        let reply = self.call(Method::POST, &path, Some(request), Some(&send.key), 0).await;
+        self.load.record(vec![line], &send_outcomes(&reply, 1));
     }
 
     async fn receive(
@@ -384,67 +398,68 @@ impl Client {
         queue: &'static str,
         max: u64,
         (lease_s, wait_s): (u64, u64),
-    ) -> Vec<Taken> {
-        let wish = json!({ "max_messages": max, "lease_seconds": lease_s, "wait_seconds": wait_s });
-        let began = self.line(Op::Receive, queue, "");
+    ) -> Vec<Leased> {
+        let request =
+            json!({ "max_messages": max, "lease_seconds": lease_s, "wait_seconds": wait_s });
+        let template = self.line(Op::Receive, queue, "");
         let path = format!("queues/{queue}/leases");
-        let reply = self.call(Method::POST, &path, Some(wish), None, wait_s).await;
-        let Reply::Answer(200, answer) = reply else { return Vec::new() };
-        let messages = answer["messages"].as_array().unwrap();
-        let (mut lines, mut taken) = (Vec::new(), Vec::new());
+        let reply = self.call(Method::POST, &path, Some(request), None, wait_s).await;
+        let Reply::Response(200, response) = reply else { return Vec::new() };
+        let messages = response["messages"].as_array().unwrap();
+        let (mut lines, mut leases) = (Vec::new(), Vec::new());
         for message in messages {
             let text = |field: &str| message[field].as_str().unwrap().to_owned();
             let (body, fence) = (text("body"), message["fence"].as_i64().unwrap());
-            let line = Line { message: body.clone(), id: Some(text("id")), ..began.clone() };
+            let line = Line { message: body.clone(), id: Some(text("id")), ..template.clone() };
             lines.push(Line { fence: Some(fence), lease_ms: Some(lease_s * 1_000), ..line });
-            taken.push(Taken { queue, body, receipt: text("receipt"), fence });
+            leases.push(Leased { queue, body, receipt: text("receipt"), fence });
         }
-        self.load.enter(lines, &vec![Outcome::Delivered; taken.len()]);
-        taken
+        self.load.record(lines, &vec![Outcome::Delivered; leases.len()]);
+        leases
     }
 
-    async fn settle(&mut self, taken: &Taken, op: Op, lease_s: u64) {
-        let mut line = self.line(op, taken.queue, &taken.body);
-        line.fence = Some(taken.fence);
-        let lease = format!("queues/{}/leases/{}", taken.queue, taken.receipt);
+    async fn settle(&mut self, leased: &Leased, op: Op, lease_s: u64) {
+        let mut line = self.line(op, leased.queue, &leased.body);
+        line.fence = Some(leased.fence);
+        let lease = format!("queues/{}/leases/{}", leased.queue, leased.receipt);
         let reply = match op {
             Op::Extend => {
                 line.lease_ms = Some(lease_s * 1_000);
-                let wish = json!({ "lease_seconds": lease_s });
-                self.call(Method::PATCH, &lease, Some(wish), None, 0).await
+                let request = json!({ "lease_seconds": lease_s });
+                self.call(Method::PATCH, &lease, Some(request), None, 0).await
             }
             Op::Release => {
                 let outcome = ["failed", "handed_back"][lease_s as usize % 2];
-                let wish = json!({ "outcome": outcome });
-                self.call(Method::POST, &format!("{lease}/releases"), Some(wish), None, 0).await
+                let request = json!({ "outcome": outcome });
+                self.call(Method::POST, &format!("{lease}/releases"), Some(request), None, 0).await
             }
             _ => self.call(Method::DELETE, &lease, None, None, 0).await,
         };
-        self.load.enter(vec![line], &[reply.settled()]);
+        self.load.record(vec![line], &[reply.settle_outcome()]);
     }
 
-    async fn work(&mut self, queue: &'static str, mix: Mix) {
-        let (max, lease_s) = (1 + self.dice.roll(mix.batch), 1 + self.dice.roll(6));
-        let wait_s = self.dice.roll(mix.wait_s + 1);
-        if self.dice.roll(10) < mix.takes {
-            return self.take(queue, wait_s).await;
+    async fn consume(&mut self, queue: &'static str, mix: Mix) {
+        let (max, lease_s) = (1 + self.rng.below(mix.batch), 1 + self.rng.below(6));
+        let wait_s = self.rng.below(mix.wait_s + 1);
+        if self.rng.below(10) < mix.auto_acks {
+            return self.receive_auto_ack(queue, wait_s).await;
         }
-        for taken in self.receive(queue, max, (lease_s, wait_s)).await {
-            match self.dice.roll(20) {
+        for leased in self.receive(queue, max, (lease_s, wait_s)).await {
+            match self.rng.below(20) {
                 // A consumer that is gone, or outlives its lease.
-                n if n < mix.lapses => {
+                n if n < mix.expirations => {
                     if n % 2 == 1 {
                         tokio::time::sleep(Duration::from_secs(lease_s)).await;
-                        self.settle(&taken, Op::Ack, 0).await;
+                        self.settle(&leased, Op::Ack, 0).await;
                     }
                 }
-                17.. => self.settle(&taken, Op::Release, lease_s).await,
+                17.. => self.settle(&leased, Op::Release, lease_s).await,
                 14..17 => {
-                    let lease_s = 1 + self.dice.roll(8);
-                    self.settle(&taken, Op::Extend, lease_s).await;
-                    self.settle(&taken, Op::Ack, 0).await;
+                    let lease_s = 1 + self.rng.below(8);
+                    self.settle(&leased, Op::Extend, lease_s).await;
+                    self.settle(&leased, Op::Ack, 0).await;
                 }
-                _ => self.settle(&taken, Op::Ack, 0).await,
+                _ => self.settle(&leased, Op::Ack, 0).await,
             }
         }
     }
@@ -452,37 +467,37 @@ impl Client {
     async fn run(mut self, mix: Mix) {
         let sends_only = self.process < mix.senders;
         let pause_ms = if sends_only { 400 } else { 50 };
-        while !self.load.is_over.load(Ordering::SeqCst) {
-            let queue = QUEUES[usize::from(self.dice.roll(3) < mix.turns)];
-            match self.dice.roll(10) {
+        while !self.load.is_stopped.load(Ordering::SeqCst) {
+            let queue = QUEUES[usize::from(self.rng.below(3) < mix.ordered)];
+            match self.rng.below(10) {
                 _ if sends_only => self.send(queue, mix.batch).await,
                 n if n < mix.keyed => self.send_keyed(queue).await,
                 n if n < mix.keyed + mix.published => self.publish().await,
                 n if n < mix.sends => self.send(queue, mix.batch).await,
-                _ => self.work(queue, mix).await,
+                _ => self.consume(queue, mix).await,
             }
-            let pause = Duration::from_millis(self.dice.roll(pause_ms));
+            let pause = Duration::from_millis(self.rng.below(pause_ms));
             tokio::time::sleep(pause).await;
         }
     }
 
     async fn is_empty(&mut self, path: &str) -> bool {
         let reply = self.call(Method::GET, path, None, None, 0).await;
-        matches!(reply, Reply::Answer(200, view) if is_empty(&view["stats"]))
+        matches!(reply, Reply::Response(200, view) if is_empty(&view["stats"]))
     }
 
     /// Takes all messages, until the queue says that it has none.
     async fn drain(mut self, queue: &'static str, healed_ns: u64) {
         let mut line = self.line(Op::Drain, queue, "");
         line.invoked_ns = healed_ns;
-        let until_ns = healed_ns + u64::try_from(DRAIN.as_nanos()).unwrap();
+        let until_ns = healed_ns + u64::try_from(DRAIN_TIMEOUT.as_nanos()).unwrap();
         let mut outcome = Outcome::Unknown;
         while self.load.now_ns() < until_ns {
-            let taken = self.receive(queue, 100, (5, 1)).await;
-            for taken in &taken {
-                self.settle(taken, Op::Ack, 0).await;
+            let leased = self.receive(queue, 100, (5, 1)).await;
+            for leased in &leased {
+                self.settle(leased, Op::Ack, 0).await;
             }
-            if !taken.is_empty() {
+            if !leased.is_empty() {
                 continue;
             }
             // No message is on its way from the topic any more, and then the queue itself is empty.
@@ -492,6 +507,6 @@ impl Client {
                 break;
             }
         }
-        self.load.enter(vec![line], &[outcome]);
+        self.load.record(vec![line], &[outcome]);
     }
 }

@@ -1,5 +1,5 @@
 //! Three real processes over real TLS and real disks, while clients work through all of them: they are
-//! killed one by one and all at once, frozen, and one loses its disk. The laws of `common::check::laws`
+//! killed one by one and all at once, frozen, and one loses its disk. The laws of `common::check::invariants`
 //! judge what clients saw; while a majority lives, some requests have to succeed.
 #![allow(clippy::unwrap_used)]
 
@@ -8,19 +8,19 @@ mod cluster;
 #[path = "../../common/mod.rs"]
 mod common;
 mod disks;
-mod five;
+mod exclusion;
+mod five_nodes;
 mod gaps;
-mod growing;
+mod growth;
 mod load;
-mod recovering;
-mod resting;
+mod recovery;
 
 use cluster::{Cluster, NODES};
-use common::check::laws::{self, Findings, Terms};
+use common::check::invariants::{self, Bounds, Findings};
 use common::check::{Line, Outcome};
 use common::eventually::eventually;
 use common::reply::Reply;
-use load::{DRAIN, Load, MIXED};
+use load::{DRAIN_TIMEOUT, Load, MIXED};
 use reqwest::Method;
 use serde_json::json;
 use std::sync::Arc;
@@ -28,181 +28,192 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// One cluster at a time: each has the machine for itself.
-static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static CLUSTER_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-const KILLED: Duration = Duration::from_secs(2);
+const KILL_TIME: Duration = Duration::from_secs(2);
 /// Time for a whole change of the layout.
-const IN_TIME: Duration = Duration::from_secs(60);
-const FROZEN: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const FREEZE_TIME: Duration = Duration::from_secs(5);
 
 /// A time in which something was wrong and a majority lived.
 struct Window {
-    what: String,
+    description: String,
     from_ns: u64,
     to_ns: u64,
 }
 
 impl Window {
     /// A window of this length, from now on.
-    async fn of(load: &Load, what: String, time: Duration) -> Self {
+    async fn for_duration(load: &Load, description: String, duration: Duration) -> Self {
         let from_ns = load.now_ns();
-        tokio::time::sleep(time).await;
-        Self { what, from_ns, to_ns: load.now_ns() }
+        tokio::time::sleep(duration).await;
+        Self { description, from_ns, to_ns: load.now_ns() }
     }
 
     /// A window that lasts until clients have had so many sends and settlements acknowledged in it.
-    async fn of_work(load: &Load, what: String, count: usize) -> Self {
+    async fn until_acknowledged(load: &Load, description: String, count: usize) -> Self {
         let from_ns = load.now_ns();
-        let so_far = || Self { what: what.clone(), from_ns, to_ns: load.now_ns() };
-        eventually(&what, IN_TIME, async || so_far().acknowledged(&load.history()) >= count).await;
-        so_far()
+        let current = || Self { description: description.clone(), from_ns, to_ns: load.now_ns() };
+        eventually(&description, TIMEOUT, async || {
+            current().acknowledged(&load.history()) >= count
+        })
+        .await;
+        current()
     }
 
     /// How many sends and settlements began and were acknowledged in this window.
     fn acknowledged(&self, history: &[Line]) -> usize {
-        let is_in = |line: &&Line| {
+        let is_in_window = |line: &&Line| {
             matches!(line.outcome, Outcome::Stored | Outcome::Done)
                 && line.invoked_ns >= self.from_ns
-                && line.returned_ns.is_some_and(|at| at <= self.to_ns)
+                && line.returned_ns.is_some_and(|returned_ns| returned_ns <= self.to_ns)
         };
-        history.iter().filter(is_in).count()
+        history.iter().filter(is_in_window).count()
     }
 }
 
 /// Ends the clients, empties the queues, and checks that no law was broken and work went on in every window.
-async fn conclude(load: &Arc<Load>, clients: JoinSet<()>, windows: &[Window]) -> laws::Counts {
+async fn drain_and_check(
+    load: &Arc<Load>,
+    clients: JoinSet<()>,
+    windows: &[Window],
+) -> invariants::Counts {
     load.drain(clients, load.now_ns()).await;
     let history = load.history();
-    let findings = judge(&history);
+    let findings = check_history(&history);
     let acknowledged: Vec<(&str, usize)> =
-        windows.iter().map(|w| (w.what.as_str(), w.acknowledged(&history))).collect();
+        windows.iter().map(|w| (w.description.as_str(), w.acknowledged(&history))).collect();
     println!("chaos: {:?}; acknowledged while {acknowledged:?}", findings.counts);
-    let wrong = findings.wrong();
-    assert!(wrong.is_empty(), "{wrong:?}");
+    let violations = findings.violations();
+    assert!(violations.is_empty(), "{violations:?}");
     assert!(acknowledged.iter().all(|(_, count)| *count > 0), "nothing went on: {acknowledged:?}");
     findings.counts
 }
 
 /// Checks a history against the laws, and prints all lines about messages that break one.
-fn judge(history: &[Line]) -> Findings {
-    let drain_ns = u64::try_from(DRAIN.as_nanos()).unwrap();
-    let findings = laws::judge(history, Terms { early_per_mille: 0, drain_ns });
-    let wrong = findings.wrong();
+fn check_history(history: &[Line]) -> Findings {
+    let drain_ns = u64::try_from(DRAIN_TIMEOUT.as_nanos()).unwrap();
+    let findings = invariants::check(history, Bounds { early_per_mille: 0, drain_ns });
+    let violations = findings.violations();
     if let Ok(path) = std::env::var("CHAOS_HISTORY") {
-        let text = |line| serde_json::to_string(line).unwrap() + "\n";
-        std::fs::write(path, history.iter().map(text).collect::<String>()).unwrap();
+        let to_json_line = |line| serde_json::to_string(line).unwrap() + "\n";
+        std::fs::write(path, history.iter().map(to_json_line).collect::<String>()).unwrap();
     }
-    let is_wrong = |line: &&Line| wrong.iter().any(|(_, them)| them.contains(&line.message));
-    for line in history.iter().filter(is_wrong) {
+    let is_violation =
+        |line: &&Line| violations.iter().any(|(_, messages)| messages.contains(&line.message));
+    for line in history.iter().filter(is_violation) {
         println!("  {}", serde_json::to_string(line).unwrap());
     }
     findings
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_g3_g4_g5_g8_g16_g17_g19_three_processes_keep_their_promises_whatever_befalls_them() {
-    let _turn = TURN.lock().await;
-    let cluster = Cluster::born().await;
+async fn g1_g3_g4_g5_g8_g16_g17_g19_guarantees_hold_under_faults() {
+    let _guard = CLUSTER_LOCK.lock().await;
+    let cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;
-    let clients = load.begin(MIXED);
-    keep_their_promises(cluster, load, clients).await;
+    let clients = load.start_clients(MIXED);
+    run_faults(cluster, load, clients).await;
 }
 
 /// A cluster that has grown from one node keeps the same promises as one that three nodes formed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g16_a_cluster_that_has_grown_from_one_keeps_them_too() {
-    let _turn = TURN.lock().await;
-    let cluster = Cluster::of_one().await;
+async fn g16_guarantees_hold_after_growing_from_one_node() {
+    let _guard = CLUSTER_LOCK.lock().await;
+    let cluster = Cluster::single_node().await;
     let load = Load::new(&cluster).await;
-    let clients = load.begin(MIXED);
+    let clients = load.start_clients(MIXED);
     grow(&cluster, &load).await;
-    keep_their_promises(cluster, load, clients).await;
+    run_faults(cluster, load, clients).await;
 }
 
 /// Makes the other nodes members, one by one.
 async fn grow(cluster: &Cluster, load: &Load) {
-    for at in 1..NODES {
-        let no_member = cluster.says(at, 503).await;
-        load.join(no_member["node"].as_str().unwrap()).await;
-        cluster.says(at, 200).await;
+    for node in 1..NODES {
+        let problem = cluster.wait_for_readyz(node, 503).await;
+        load.join(problem["node"].as_str().unwrap()).await;
+        cluster.wait_for_readyz(node, 200).await;
     }
 }
 
 /// Lets one fault after another befall three processes while clients work.
-async fn keep_their_promises(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>) {
+async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>) {
     let mut windows = Vec::new();
-    for at in 0..NODES {
-        cluster.node(at).kill();
-        windows.push(Window::of(&load, format!("{at} killed"), KILLED).await);
-        cluster.start(at).await;
+    for node in 0..NODES {
+        cluster.node(node).kill();
+        windows.push(Window::for_duration(&load, format!("{node} killed"), KILL_TIME).await);
+        cluster.start(node).await;
     }
-    for at in 0..NODES {
-        cluster.node(at).freeze();
-        windows.push(Window::of(&load, format!("{at} frozen"), FROZEN).await);
-        cluster.node(at).thaw();
+    for node in 0..NODES {
+        cluster.node(node).freeze();
+        windows.push(Window::for_duration(&load, format!("{node} frozen"), FREEZE_TIME).await);
+        cluster.node(node).thaw();
     }
     cluster.kill_all();
     cluster.start_all().await;
-    windows.push(Window::of(&load, "all killed before".to_owned(), KILLED).await);
+    windows.push(Window::for_duration(&load, "all killed before".to_owned(), KILL_TIME).await);
     // A node with an emptied disk is harmless: it has no vote, says so, and serves clients by the others.
-    let old = load.id_of(NODES - 1).await;
+    let old_id = load.node_id(NODES - 1).await;
     cluster.wipe(NODES - 1);
     cluster.start(NODES - 1).await;
-    let no_member = cluster.says(NODES - 1, 503).await;
-    assert_eq!(no_member["code"], "not-a-member");
-    windows.push(Window::of(&load, "one wiped".to_owned(), KILLED).await);
+    let problem = cluster.wait_for_readyz(NODES - 1, 503).await;
+    assert_eq!(problem["code"], "not-a-member");
+    windows.push(Window::for_duration(&load, "one wiped".to_owned(), KILL_TIME).await);
     // The new node takes the place of the lost one, and one of the others may die again [G16].
-    load.replace(&old, no_member["node"].as_str().unwrap()).await;
-    cluster.says(NODES - 1, 200).await;
+    load.replace(&old_id, problem["node"].as_str().unwrap()).await;
+    cluster.wait_for_readyz(NODES - 1, 200).await;
     cluster.node(0).kill();
-    windows.push(Window::of(&load, "another killed".to_owned(), KILLED).await);
+    windows.push(Window::for_duration(&load, "another killed".to_owned(), KILL_TIME).await);
     cluster.start(0).await;
-    let counts = conclude(&load, clients, &windows).await;
-    assert!(counts.sent > 200 && counts.acked > 200 && counts.holds > 200, "too tame: {counts:?}");
+    let counts = drain_and_check(&load, clients, &windows).await;
+    assert!(
+        counts.sent > 200 && counts.acked > 200 && counts.lease_intervals > 200,
+        "too tame: {counts:?}"
+    );
 }
 
 /// H4: a node's folder is restored from an older copy. The node finds out before it votes on anything,
 /// keeps its data, and begins anew only once it was removed from the layout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_f14_g17_a_process_over_an_older_copy_of_its_folder_waits_to_be_replaced() {
-    let _turn = TURN.lock().await;
-    let mut cluster = Cluster::born().await;
-    let at = NODES - 1;
-    cluster.says(at, 200).await;
+async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
+    let _guard = CLUSTER_LOCK.lock().await;
+    let mut cluster = Cluster::bootstrap().await;
+    let node = NODES - 1;
+    cluster.wait_for_readyz(node, 200).await;
     let load = Load::new(&cluster).await;
-    let name = load.id_of(at).await;
-    cluster.node(at).kill();
-    let data = cluster.folder(at).join("data");
-    let store = cluster.store(at);
-    let copy = common::rows::read_store(&store);
-    cluster.start(at).await;
-    cluster.says(at, 200).await;
-    cluster.node(at).kill();
-    common::rows::write_store(&store, &copy);
+    let name = load.node_id(node).await;
+    cluster.node(node).kill();
+    let data = cluster.node_dir(node).join("data");
+    let store = cluster.store_dir(node);
+    let backup = common::rows::read_store(&store);
+    cluster.start(node).await;
+    cluster.wait_for_readyz(node, 200).await;
+    cluster.node(node).kill();
+    common::rows::write_store(&store, &backup);
     // With the file `member`, the node would replace itself.
     drop(std::fs::remove_file(data.join("member")));
-    let refused = cluster.fails_to_start(at).await;
-    assert!(refused.contains("an older copy"), "{refused}");
-    let asides = || {
+    let stderr = cluster.start_expecting_failure(node).await;
+    assert!(stderr.contains("an older copy"), "{stderr}");
+    let count_obsolete = || {
         let names = std::fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().file_name());
-        let is_aside =
+        let is_obsolete =
             |name: &std::ffi::OsString| name.to_string_lossy().starts_with("store.older-");
-        names.filter(is_aside).count()
+        names.filter(is_obsolete).count()
     };
-    assert!(store.exists() && asides() == 0, "nobody has decided anything yet");
-    let order = json!({ "kind": "remove", "node": name });
-    load.must(0, Method::POST, "cluster/layout/changes", order).await;
-    eventually("it has lost its place", IN_TIME, async || {
-        let ask = (None, IN_TIME);
-        let reply = load.call(0, Method::GET, "cluster/layout", None, ask).await;
-        matches!(reply, Reply::Answer(200, layout) if layout["change"].is_null())
+    assert!(store.exists() && count_obsolete() == 0, "nobody has decided anything yet");
+    let change = json!({ "kind": "remove", "node": name });
+    load.call_ok(0, Method::POST, "cluster/layout/changes", change).await;
+    eventually("it has lost its place", TIMEOUT, async || {
+        let options = (None, TIMEOUT);
+        let reply = load.call(0, Method::GET, "cluster/layout", None, options).await;
+        matches!(reply, Reply::Response(200, layout) if layout["change"].is_null())
     })
     .await;
-    cluster.start(at).await;
-    assert_eq!(cluster.says(at, 503).await["code"], "not-a-member");
-    assert_eq!(asides(), 1, "nothing is thrown away");
+    cluster.start(node).await;
+    assert_eq!(cluster.wait_for_readyz(node, 503).await["code"], "not-a-member");
+    assert_eq!(count_obsolete(), 1, "nothing is thrown away");
     // The node stays a new one after a restart.
-    cluster.node(at).kill();
-    cluster.start(at).await;
-    assert_eq!(cluster.says(at, 503).await["code"], "not-a-member");
+    cluster.node(node).kill();
+    cluster.start(node).await;
+    assert_eq!(cluster.wait_for_readyz(node, 503).await["code"], "not-a-member");
 }

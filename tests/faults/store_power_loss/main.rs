@@ -2,30 +2,30 @@
 //! no space left.
 #![allow(clippy::unwrap_used)]
 
-mod damaged_pages;
+mod corrupt_pages;
 #[path = "../../common/eventually.rs"]
 mod eventually;
 #[path = "../../common/fault_disk.rs"]
 mod fault_disk;
+mod faulty_disks;
 mod segments;
-mod sick_disks;
 
 use fault_disk::{FaultDisk, SMALL_STORE, Xorshift};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tertulia_base::seams::{Disk, SystemSpawn};
+use tertulia_base::env::{Disk, SystemSpawn};
 use tertulia_store::StoreSettings;
 use tertulia_store::{
-    NoRoom, OpenError, OpenStore, ReadError, RowOp, Store, StoreClosed, StoreOptions, Table,
+    NoSpace, OpenError, OpenStore, ReadError, RowOp, Store, StoreClosed, StoreOptions, Table,
     Ticket, WriteClass,
 };
 
 const TABLES: [Table; 3] = [Table::Streams, Table::Messages, Table::Grants];
 const STAMP: &[u8] = b"stamp";
 /// Each submission writes its place in the order to this row.
-const HOT: &[u8] = b"hot";
+const POSITION_KEY: &[u8] = b"hot";
 
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
     RowOp::Put { table, key: key.to_vec(), tag: 1, bytes: bytes.to_vec() }
@@ -45,12 +45,12 @@ fn start(open: OpenStore, last_commit: u64, reserve_bytes: u64) -> Store {
     open.start(&SystemSpawn, StoreOptions { reserve_bytes, stamp: Arc::new(stamp) }, last_commit)
 }
 
-fn submit(store: &Store, class: WriteClass, ops: Vec<RowOp>) -> Result<Ticket, NoRoom> {
+fn submit(store: &Store, class: WriteClass, ops: Vec<RowOp>) -> Result<Ticket, NoSpace> {
     let bytes = ops.iter().map(RowOp::bytes).sum();
     Ok(store.submit(store.admit(class, bytes)?, ops))
 }
 
-fn number(store: &OpenStore, key: &[u8]) -> u64 {
+fn read_number(store: &OpenStore, key: &[u8]) -> u64 {
     let row = store.get(Table::Node, key).unwrap();
     row.map_or(0, |row| u64::from_le_bytes(row.bytes[..].try_into().unwrap()))
 }
@@ -77,16 +77,16 @@ fn contents(store: &OpenStore) -> Model {
     model
 }
 
-fn random_ops(random: &mut Xorshift) -> Vec<RowOp> {
-    let rows = 1 + random.below(6);
+fn random_ops(rng: &mut Xorshift) -> Vec<RowOp> {
+    let rows = 1 + rng.below(6);
     let row = |_| {
-        let table = *TABLES.get(random.below(6) as usize).unwrap_or(&Table::Messages);
-        let key = random.below(60).to_be_bytes();
-        match random.below(4) {
+        let table = *TABLES.get(rng.below(6) as usize).unwrap_or(&Table::Messages);
+        let key = rng.below(60).to_be_bytes();
+        match rng.below(4) {
             0 => RowOp::Delete { table, key: key.to_vec() },
             _ => {
-                let len = [10, 700, 3000, 9000][random.below(4) as usize];
-                put(table, &key, &vec![random.below(256) as u8; len])
+                let len = [10, 700, 3000, 9000][rng.below(4) as usize];
+                put(table, &key, &vec![rng.below(256) as u8; len])
             }
         }
     };
@@ -102,22 +102,22 @@ struct History {
     unresolved: u64,
 }
 
-async fn submitter(store: Store, history: Arc<Mutex<History>>, seed: u64) {
-    let mut random = Xorshift::new(seed);
+async fn run_submitter(store: Store, history: Arc<Mutex<History>>, seed: u64) {
+    let mut rng = Xorshift::new(seed);
     loop {
         // At times it waits for each ticket, at times it submits several before it waits.
         let mut tickets = Vec::new();
-        for _ in 0..=random.below(3) {
-            let mut ops = random_ops(&mut random);
+        for _ in 0..=rng.below(3) {
+            let mut ops = random_ops(&mut rng);
             let mut history = history.lock().unwrap();
-            let place = history.submitted.len() as u64 + 1;
-            ops.push(put(Table::Node, HOT, &place.to_le_bytes()));
+            let position = history.submitted.len() as u64 + 1;
+            ops.push(put(Table::Node, POSITION_KEY, &position.to_le_bytes()));
             history.submitted.push(ops.clone());
-            tickets.push((place, submit(&store, WriteClass::Growth, ops).unwrap()));
+            tickets.push((position, submit(&store, WriteClass::Growth, ops).unwrap()));
         }
-        for (place, ticket) in tickets {
+        for (position, ticket) in tickets {
             match ticket.await {
-                Ok(commit) => history.lock().unwrap().resolved.push((place, commit)),
+                Ok(commit) => history.lock().unwrap().resolved.push((position, commit)),
                 Err(StoreClosed) => {
                     assert!(*store.failed().borrow(), "who is refused sees why");
                     history.lock().unwrap().unresolved += 1;
@@ -131,55 +131,58 @@ async fn submitter(store: Store, history: Arc<Mutex<History>>, seed: u64) {
 }
 
 /// Runs the store on a disk up to a power cut. Returns the disk as the next start finds it.
-async fn live(disk: &FaultDisk, seed: u64) -> (FaultDisk, History) {
-    let mut random = Xorshift::new(seed ^ 0xabcd);
+async fn run_until_power_cut(disk: &FaultDisk, seed: u64) -> (FaultDisk, History) {
+    let mut rng = Xorshift::new(seed ^ 0xabcd);
     let history = Arc::new(Mutex::new(History::default()));
     // Segments that some commits do not fit into, that are soon full, and that are not.
     let segment_bytes = [24 << 10, 64 << 10, 1 << 20][(seed / 3 % 3) as usize];
     let store = start(open_with(disk, segment_bytes).unwrap(), 0, 0);
-    let way = seed % 3;
-    if way == 0 {
+    let mode = seed % 3;
+    if mode == 0 {
         // The power fails during a write or a sync.
-        disk.cut_power_after(1 + random.below(400));
+        disk.cut_power_after(1 + rng.below(400));
     }
-    let tasks: Vec<_> = (0..2 + random.below(5))
-        .map(|n| tokio::spawn(submitter(store.clone(), history.clone(), seed * 100 + n)))
+    let tasks: Vec<_> = (0..2 + rng.below(5))
+        .map(|n| tokio::spawn(run_submitter(store.clone(), history.clone(), seed * 100 + n)))
         .collect();
-    match way {
+    match mode {
         0 => {
-            while !disk.power_is_off() {
+            while !disk.is_power_off() {
                 tokio::time::sleep(Duration::from_micros(200)).await;
             }
         }
-        1 => tokio::time::sleep(Duration::from_micros(random.below(20_000))).await,
+        1 => tokio::time::sleep(Duration::from_micros(rng.below(20_000))).await,
         _ => {
             // The power fails while a sync is under way.
-            tokio::time::sleep(Duration::from_micros(random.below(10_000))).await;
+            tokio::time::sleep(Duration::from_micros(rng.below(10_000))).await;
             disk.hold_sync();
-            let held = disk.clone();
-            tokio::task::spawn_blocking(move || held.wait_for_held_sync()).await.unwrap();
+            let blocked_disk = disk.clone();
+            tokio::task::spawn_blocking(move || blocked_disk.wait_for_held_sync()).await.unwrap();
         }
     }
-    let after = disk.power_loss(seed);
+    let restarted = disk.power_loss(seed);
     for task in tasks {
         task.await.unwrap();
     }
     assert!(*store.failed().borrow());
     let history = std::mem::take(&mut *history.lock().unwrap());
-    (after, history)
+    (restarted, history)
 }
 
-fn check(after: &FaultDisk, history: &History, seed: u64) -> OpenStore {
-    let store = open(after).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    let (stored, commit) = (number(&store, HOT), number(&store, STAMP));
-    for (place, number) in &history.resolved {
-        assert!(place <= &stored, "seed {seed}: {place} was promised, {stored} are stored");
-        assert!(number <= &commit, "seed {seed}: commit {number} was told, {commit} is the last");
+fn check(restarted: &FaultDisk, history: &History, seed: u64) -> OpenStore {
+    let store = open(restarted).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    let (stored, commit) = (read_number(&store, POSITION_KEY), read_number(&store, STAMP));
+    for (position, resolved_commit) in &history.resolved {
+        assert!(position <= &stored, "seed {seed}: {position} was promised, {stored} are stored");
+        assert!(
+            resolved_commit <= &commit,
+            "seed {seed}: commit {resolved_commit} was told, {commit} is the last"
+        );
     }
-    let mut in_order = history.resolved.clone();
-    in_order.sort_unstable();
-    assert!(in_order.is_sorted_by_key(|(_, commit)| *commit), "seed {seed}: commits in order");
-    assert!(!store.has_lost().unwrap(), "seed {seed}: a power cut is taken for damage");
+    let mut sorted = history.resolved.clone();
+    sorted.sort_unstable();
+    assert!(sorted.is_sorted_by_key(|(_, commit)| *commit), "seed {seed}: commits in order");
+    assert!(!store.has_data_loss().unwrap(), "seed {seed}: a power cut is taken for damage");
     // The first submissions are there, each of them whole, and nothing of later ones.
     let mut model = Model::new();
     history.submitted[..stored as usize].iter().for_each(|ops| apply(&mut model, ops));
@@ -189,57 +192,59 @@ fn check(after: &FaultDisk, history: &History, seed: u64) -> OpenStore {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_ticket_promised_outlives_a_power_cut() {
+async fn resolved_tickets_survive_power_cut() {
     const SEEDS: u64 = 300;
-    let (mut submitted, mut resolved, mut unresolved, mut kept) = (0, 0, 0, 0);
+    let (mut submitted, mut resolved, mut unresolved, mut stored_unresolved) = (0, 0, 0, 0);
     for seed in 0..SEEDS {
-        let (mut after, history) = live(&FaultDisk::new(), seed).await;
+        let (mut restarted, history) = run_until_power_cut(&FaultDisk::new(), seed).await;
         if seed % 2 == 0 {
             // The power fails once more while the journal is taken up.
-            after.cut_power_after(1 + seed / 2 % 40);
-            drop(open(&after));
-            after = after.power_loss(seed);
+            restarted.cut_power_after(1 + seed / 2 % 40);
+            drop(open(&restarted));
+            restarted = restarted.power_loss(seed);
         }
-        let again = check(&after, &history, seed);
-        let (stored, commit) = (number(&again, HOT), number(&again, STAMP));
+        let reopened = check(&restarted, &history, seed);
+        let (stored, commit) =
+            (read_number(&reopened, POSITION_KEY), read_number(&reopened, STAMP));
         submitted += history.submitted.len() as u64;
         resolved += history.resolved.len() as u64;
         unresolved += history.unresolved;
-        kept += stored - history.resolved.iter().map(|(place, _)| *place).max().unwrap_or(0);
+        stored_unresolved +=
+            stored - history.resolved.iter().map(|(position, _)| *position).max().unwrap_or(0);
         // The store can be written to again, and the new row is durable too.
-        let store = start(again, commit, 0);
+        let store = start(reopened, commit, 0);
         let ticket = submit(&store, WriteClass::Growth, vec![put(Table::Grants, b"new", b"row")]);
         assert_eq!(ticket.unwrap().await, Ok(commit + 1));
-        let last = open(&after.power_loss(seed + 1)).unwrap();
+        let last = open(&restarted.power_loss(seed + 1)).unwrap();
         assert_eq!(last.get(Table::Grants, b"new").unwrap().unwrap().bytes[..], *b"row");
     }
     println!(
         "{SEEDS} seeds: {SEEDS} power cuts under load and {SEEDS} after the next ticket; \
          {submitted} submissions: {resolved} tickets resolved and all of them stored, \
-         {unresolved} refused, {kept} stored without a resolved ticket"
+         {unresolved} refused, {stored_unresolved} stored without a resolved ticket"
     );
-    assert!(resolved > SEEDS && unresolved > SEEDS && kept > 0);
+    assert!(resolved > SEEDS && unresolved > SEEDS && stored_unresolved > 0);
 }
 
 #[test]
-fn a_power_cut_while_the_store_is_made_leaves_one_that_opens() {
-    let whole = FaultDisk::new();
-    drop(open(&whole).unwrap());
-    let operations = whole.operations();
+fn store_opens_after_power_cut_during_creation() {
+    let reference = FaultDisk::new();
+    drop(open(&reference).unwrap());
+    let operations = reference.operations();
     for cut in 1..=operations {
         for seed in 0..20 {
             let disk = FaultDisk::new();
             disk.cut_power_after(cut);
             drop(open(&disk));
-            let after = disk.power_loss(seed);
-            open(&after).unwrap_or_else(|error| panic!("cut {cut}, seed {seed}: {error}"));
+            let restarted = disk.power_loss(seed);
+            open(&restarted).unwrap_or_else(|error| panic!("cut {cut}, seed {seed}: {error}"));
         }
     }
     println!("{} power cuts while a store is made", operations * 20);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_ticket_resolves_while_a_sync_does_not_return() {
+async fn no_ticket_resolves_while_sync_is_blocked() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     disk.hold_sync();
@@ -260,7 +265,7 @@ async fn no_ticket_resolves_while_a_sync_does_not_return() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r7_a_failed_write_or_sync_ends_the_store() {
+async fn r7_failed_write_or_sync_stops_the_store() {
     for fail in [FaultDisk::fail_sync, FaultDisk::fail_writes] {
         let disk = FaultDisk::new();
         let store = start(open(&disk).unwrap(), 0, 0);
@@ -281,32 +286,32 @@ async fn r7_a_failed_write_or_sync_ends_the_store() {
         assert_eq!(store.commit_number(), 1);
         store.close().await;
         assert_eq!(disk.operations(), operations, "the writer stopped");
-        let again = open(&disk.power_loss(1)).unwrap();
-        assert!(again.get(Table::Grants, &[1]).unwrap().is_some());
+        let reopened = open(&disk.power_loss(1)).unwrap();
+        assert!(reopened.get(Table::Grants, &[1]).unwrap().is_some());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r9_a_full_disk_refuses_growth_and_takes_settles() {
+async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
     let disk = FaultDisk::new();
-    let made = open(&disk).unwrap();
+    let opened = open(&disk).unwrap();
     // Set before the store starts, as it does not check the free space at every write.
-    disk.set_cap(Some(disk.taken_bytes() + (180 << 20)));
-    let store = start(made, 0, 16 << 20);
+    disk.set_cap(Some(disk.allocated_bytes() + (180 << 20)));
+    let store = start(opened, 0, 16 << 20);
     // Half of them are too large for a segment.
     let body = |n: u32| vec![5; [100 << 10, 400 << 10][n as usize % 2]];
     let mut rows = 0u32;
-    let refused = loop {
+    let error = loop {
         let op = put(Table::Messages, &rows.to_be_bytes(), &body(rows));
         match submit(&store, WriteClass::Growth, vec![op]) {
             Ok(ticket) => assert!(ticket.await.is_ok(), "an admitted write found the disk full"),
-            Err(refused) => break refused,
+            Err(error) => break error,
         }
         rows += 1;
         assert!(rows < 2000, "growth is never refused");
     };
-    assert_eq!(refused, NoRoom::DiskFull);
-    let left = disk.journal().free_bytes().unwrap();
+    assert_eq!(error, NoSpace::DiskFull);
+    let free_bytes = disk.journal().free_bytes().unwrap();
     for n in 0..rows {
         let ops = vec![
             RowOp::Delete { table: Table::Messages, key: n.to_be_bytes().to_vec() },
@@ -314,11 +319,11 @@ async fn r9_a_full_disk_refuses_growth_and_takes_settles() {
         ];
         submit(&store, WriteClass::Reserve, ops).unwrap().await.unwrap();
     }
-    let has_room = async || store.admit(WriteClass::Growth, 10 << 20).is_ok();
-    eventually::eventually("the room is back", Duration::from_secs(30), has_room).await;
+    let has_space = async || store.admit(WriteClass::Growth, 10 << 20).is_ok();
+    eventually::eventually("the room is back", Duration::from_secs(30), has_space).await;
     assert!(!*store.failed().borrow());
     println!(
-        "growth refused after {rows} rows with {left} bytes free; {} after all were \
+        "growth refused after {rows} rows with {free_bytes} bytes free; {} after all were \
          deleted",
         disk.journal().free_bytes().unwrap()
     );
@@ -339,20 +344,20 @@ fn known_rows() -> Model {
 }
 
 #[derive(Debug, Default)]
-struct Found {
+struct FlipOutcomes {
     not_opened: u32,
-    unseen: u32,
-    corrupt: u32,
-    damaged: u32,
+    undetected: u32,
+    corrupt_rows: u32,
+    corrupt_pages: u32,
     write_failed: u32,
 }
 
 /// Reads everything in every way. Panics when a value is wrong, or when a row is wrongly absent.
 fn read_all(store: &OpenStore, model: &Model, flip: u64) -> (u32, u32) {
-    let (mut corrupt, mut damaged) = (0, 0);
+    let (mut corrupt_rows, mut corrupt_pages) = (0, 0);
     let mut count = |error: ReadError| match error {
-        ReadError::Corrupt(_) => corrupt += 1,
-        ReadError::Damaged { .. } => damaged += 1,
+        ReadError::Corrupt(_) => corrupt_rows += 1,
+        ReadError::CorruptPage { .. } => corrupt_pages += 1,
         other => panic!("flip {flip}: {other}"),
     };
     for ((table, key), value) in model {
@@ -364,25 +369,25 @@ fn read_all(store: &OpenStore, model: &Model, flip: u64) -> (u32, u32) {
         let mut absent = key.clone();
         absent[7] += 1;
         match store.get(*table, &absent) {
-            Ok(found) => assert_eq!(found, None, "flip {flip}"),
+            Ok(row) => assert_eq!(row, None, "flip {flip}"),
             Err(error) => count(error),
         }
     }
     for table in TABLES {
-        let want = || model.iter().filter(|((of, _), _)| *of == table);
+        let expected = || model.iter().filter(|((row_table, _), _)| *row_table == table);
         let start = known_key(200);
         for from in [Bound::Unbounded, Bound::Included(&start[..])] {
             match store.scan(table, from, Bound::Unbounded, usize::MAX) {
                 Ok(rows) => {
-                    let broken = rows.iter().filter(|(_, row)| row.is_err()).count();
-                    let sound: BTreeMap<_, _> =
+                    let corrupt_count = rows.iter().filter(|(_, row)| row.is_err()).count();
+                    let intact: BTreeMap<_, _> =
                         rows.into_iter().filter_map(|(key, row)| Some((key, row.ok()?))).collect();
-                    let is_in = |key: &[u8]| from == Bound::Unbounded || key >= &start[..];
-                    let missing = want()
-                        .filter(|((_, key), _)| is_in(key) && !sound.contains_key(key))
+                    let is_in_range = |key: &[u8]| from == Bound::Unbounded || key >= &start[..];
+                    let missing = expected()
+                        .filter(|((_, key), _)| is_in_range(key) && !intact.contains_key(key))
                         .count();
-                    assert!(missing <= broken, "flip {flip}: a scan leaves out a row");
-                    for (key, row) in sound {
+                    assert!(missing <= corrupt_count, "flip {flip}: a scan leaves out a row");
+                    for (key, row) in intact {
                         let value = model.get(&(table, key)).expect("a row that was put");
                         assert!(row.bytes == value[..], "flip {flip}: a wrong value in a scan");
                     }
@@ -391,11 +396,11 @@ fn read_all(store: &OpenStore, model: &Model, flip: u64) -> (u32, u32) {
             }
         }
     }
-    (corrupt, damaged)
+    (corrupt_rows, corrupt_pages)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_gives_corrupt_or_a_refusal_never_a_wrong_answer() {
+async fn flipped_bit_never_yields_wrong_data() {
     const FLIPS: u64 = 200;
     let disk = FaultDisk::new();
     // Large enough for the commit, small enough for its payloads to stay.
@@ -407,40 +412,41 @@ async fn a_flipped_bit_gives_corrupt_or_a_refusal_never_a_wrong_answer() {
     let image = disk.image();
     // Only bytes other than zero, so that flips are not wasted on free pages; and every other flip in a key,
     // where it misleads searches.
-    let filled: Vec<usize> = (8..image.len()).filter(|at| image[*at] != 0).collect();
-    let keys: Vec<usize> = (0..image.len()).filter(|at| image[*at..].starts_with(b"key")).collect();
-    let mut random = Xorshift::new(7);
-    let mut found = Found::default();
+    let nonzero: Vec<usize> = (8..image.len()).filter(|offset| image[*offset] != 0).collect();
+    let keys: Vec<usize> =
+        (0..image.len()).filter(|offset| image[*offset..].starts_with(b"key")).collect();
+    let mut rng = Xorshift::new(7);
+    let mut outcomes = FlipOutcomes::default();
     for flip in 0..FLIPS {
         let disk = FaultDisk::with_image(image.clone());
-        let at = match flip % 2 {
-            0 => filled[random.below(filled.len() as u64) as usize],
-            _ => keys[random.below(keys.len() as u64) as usize] + random.below(8) as usize,
+        let offset = match flip % 2 {
+            0 => nonzero[rng.below(nonzero.len() as u64) as usize],
+            _ => keys[rng.below(keys.len() as u64) as usize] + rng.below(8) as usize,
         };
-        disk.flip(at, 1 << random.below(8));
+        disk.flip(offset, 1 << rng.below(8));
         let Ok(open) = open(&disk) else {
-            found.not_opened += 1;
+            outcomes.not_opened += 1;
             continue;
         };
         match read_all(&open, &model, flip) {
-            (0, 0) => found.unseen += 1,
-            (_, 0) => found.corrupt += 1,
-            _ => found.damaged += 1,
+            (0, 0) => outcomes.undetected += 1,
+            (_, 0) => outcomes.corrupt_rows += 1,
+            _ => outcomes.corrupt_pages += 1,
         }
         let store = start(open, 1, 0);
         let write = put(Table::Messages, &flip.to_be_bytes(), b"new");
         let write = submit(&store, WriteClass::Growth, vec![write]).unwrap().await;
         assert_eq!(write.is_err(), *store.failed().borrow());
-        found.write_failed += u32::from(write.is_err());
+        outcomes.write_failed += u32::from(write.is_err());
         store.close().await;
     }
-    println!("{FLIPS} flipped bits: {found:?}");
-    assert!(found.corrupt > 20 && found.damaged > 20, "{found:?}");
+    println!("{FLIPS} flipped bits: {outcomes:?}");
+    assert!(outcomes.corrupt_rows > 20 && outcomes.corrupt_pages > 20, "{outcomes:?}");
 }
 
 /// The damaged row is of the last commit or of an earlier one, and the store was not closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_after_a_kill_a_damaged_row_costs_only_that_row() {
+async fn r8_corrupt_row_after_kill_loses_only_that_row() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     let value = |key: u8| format!("the value of row {key:03}").into_bytes();
@@ -449,14 +455,14 @@ async fn r8_after_a_kill_a_damaged_row_costs_only_that_row() {
         submit(&store, WriteClass::Growth, ops).unwrap().await.unwrap();
     }
     let image = disk.image();
-    for damaged in [0, 199] {
+    for corrupt_key in [0, 199] {
         let disk = FaultDisk::with_image(image.clone());
-        let wanted = value(damaged);
-        let places = (0..image.len()).filter(|at| image[*at..].starts_with(&wanted));
-        places.for_each(|at| disk.flip(at, 1));
+        let bytes = value(corrupt_key);
+        let offsets = (0..image.len()).filter(|offset| image[*offset..].starts_with(&bytes));
+        offsets.for_each(|offset| disk.flip(offset, 1));
         let store = open(&disk).unwrap();
         let is_lost = |key: &u8| !matches!(store.get(Table::Messages, &[*key]), Ok(Some(_)));
-        assert_eq!((0..200).filter(is_lost).collect::<Vec<_>>(), [damaged]);
-        assert!(!store.has_lost().unwrap());
+        assert_eq!((0..200).filter(is_lost).collect::<Vec<_>>(), [corrupt_key]);
+        assert!(!store.has_data_loss().unwrap());
     }
 }

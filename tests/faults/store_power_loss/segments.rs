@@ -2,7 +2,7 @@
 
 use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, files_of};
 use crate::{
-    Model, STAMP, apply, contents, number, open, open_with, put, random_ops, start, submit,
+    Model, STAMP, apply, contents, open, open_with, put, random_ops, read_number, start, submit,
 };
 use std::ops::Bound;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tertulia_store::{RowOp, Store, Table, WriteClass};
 const SEGMENT: u64 = SMALL_STORE.segment_bytes;
 
 /// Whether bytes are in a file.
-fn has(file: &[u8], bytes: &[u8]) -> bool {
+fn contains(file: &[u8], bytes: &[u8]) -> bool {
     file.windows(bytes.len()).any(|it| it == bytes)
 }
 
@@ -32,25 +32,28 @@ async fn commit(store: &Store, ops: impl IntoIterator<Item = RowOp>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_commit_costs_one_sync_and_its_payloads_are_written_once() {
+async fn commit_syncs_once_and_writes_payloads_once() {
     const COMMITS: u32 = 200;
     let disk = FaultDisk::new();
     let store = start(open_with(&disk, 1 << 20).unwrap(), 0, 0);
-    let before = disk.syncs();
+    let syncs_before = disk.syncs();
     for n in 0..COMMITS {
         commit(&store, (n * 20..n * 20 + 20).map(message)).await;
     }
-    let syncs = disk.syncs() - before;
+    let syncs = disk.syncs() - syncs_before;
     assert!((200..=212).contains(&syncs), "{syncs}: a checkpoint takes two");
-    assert_eq!(number(&open(&FaultDisk::with_image(disk.durable_image())).unwrap(), STAMP), 200);
+    assert_eq!(
+        read_number(&open(&FaultDisk::with_image(disk.durable_image())).unwrap(), STAMP),
+        200
+    );
     store.close().await;
     let image = disk.image();
     let [tables, journal] = files_of(&image);
-    assert!(has(journal, &body(7)) && !has(tables, b"<message "));
+    assert!(contains(journal, &body(7)) && !contains(tables, b"<message "));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_that_are_soon_removed_take_two_segments_and_never_reach_the_tables() {
+async fn short_lived_messages_use_two_segments_and_skip_the_tables() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     commit(&store, [message(0)]).await;
@@ -61,12 +64,12 @@ async fn messages_that_are_soon_removed_take_two_segments_and_never_reach_the_ta
     store.close().await;
     let image = disk.image();
     // Only the one that waited when its segment ended.
-    let reached = (0..1_000).filter(|n| has(files_of(&image)[0], &body(*n)[..15])).count();
-    assert!((1..=20).contains(&reached), "{reached}");
+    let in_tables = (0..1_000).filter(|n| contains(files_of(&image)[0], &body(*n)[..15])).count();
+    assert!((1..=20).contains(&in_tables), "{in_tables}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_few_messages_that_stay_do_not_hold_their_segments() {
+async fn few_long_lived_messages_do_not_pin_segments() {
     const COUNT: u32 = 5_000;
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
@@ -81,15 +84,15 @@ async fn a_few_messages_that_stay_do_not_hold_their_segments() {
     }
     store.close().await;
     assert!(disk.journal_bytes() <= 7 * SEGMENT, "{}", disk.journal_bytes());
-    let left = contents(&open(&disk).unwrap());
+    let remaining = contents(&open(&disk).unwrap());
     for n in (0..COUNT).step_by(100) {
-        assert!(left[&(Table::Messages, n.to_be_bytes().to_vec())] == body(n), "message {n}");
+        assert!(remaining[&(Table::Messages, n.to_be_bytes().to_vec())] == body(n), "message {n}");
     }
-    assert_eq!(left.len(), 51);
+    assert_eq!(remaining.len(), 51);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_segments_that_cannot_be_read_stop_no_checkpoint_and_keep_their_payloads() {
+async fn r8_unreadable_segments_keep_payloads_and_do_not_block_checkpoints() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     disk.fail_journal_reads(true);
@@ -99,12 +102,14 @@ async fn r8_segments_that_cannot_be_read_stop_no_checkpoint_and_keep_their_paylo
     }
     store.close().await;
     disk.fail_journal_reads(false);
-    let left = contents(&open(&disk).unwrap());
-    assert!((0..40_u32).all(|n| left[&(Table::Messages, n.to_be_bytes().to_vec())] == body(n)));
+    let remaining = contents(&open(&disk).unwrap());
+    assert!(
+        (0..40_u32).all(|n| remaining[&(Table::Messages, n.to_be_bytes().to_vec())] == body(n))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r9_free_segments_go_back_to_the_disk_though_the_power_fails_meanwhile() {
+async fn r9_free_segments_are_released_despite_power_loss() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     for first in (0..2_000).step_by(50) {
@@ -113,15 +118,15 @@ async fn r9_free_segments_go_back_to_the_disk_though_the_power_fails_meanwhile()
     commit(&store, (0..2_000).map(removal)).await;
     store.close().await;
     for seed in 0..20 {
-        let after = disk.power_loss(seed);
-        drop(open(&after).unwrap());
-        assert!(after.journal_bytes() <= 2 * SEGMENT + 4_096, "seed {seed}");
+        let restarted = disk.power_loss(seed);
+        drop(open(&restarted).unwrap());
+        assert!(restarted.journal_bytes() <= 2 * SEGMENT + 4_096, "seed {seed}");
     }
 }
 
 /// The file of the tables keeps its length as long as anything lies near its end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r9_on_a_full_disk_new_messages_take_the_room_that_old_ones_left_in_the_tables() {
+async fn r9_full_disk_reuses_space_freed_in_the_tables() {
     let disk = FaultDisk::new();
     disk.set_cap(Some(200 << 20));
     let store = start(open(&disk).unwrap(), 0, 8 << 20);
@@ -134,8 +139,8 @@ async fn r9_on_a_full_disk_new_messages_take_the_room_that_old_ones_left_in_the_
         .unwrap()
         .await
         .unwrap();
-    let has_room = async || store.admit(WriteClass::Growth, 1 << 20).is_ok();
-    crate::eventually::eventually("room", std::time::Duration::from_secs(30), has_room).await;
+    let has_space = async || store.admit(WriteClass::Growth, 1 << 20).is_ok();
+    crate::eventually::eventually("room", std::time::Duration::from_secs(30), has_space).await;
     for first in (1_000..13_000).step_by(50) {
         commit(&store, (first..first + 50).map(message)).await;
     }
@@ -143,7 +148,7 @@ async fn r9_on_a_full_disk_new_messages_take_the_room_that_old_ones_left_in_the_
 
 /// A record's index names its rows. The last record is known to be durable by its seal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_a_damaged_index_costs_its_commit_and_is_noticed() {
+async fn r8_corrupt_index_loses_its_commit_and_is_detected() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     let keys = [b"first key", b"other key", b"final key"];
@@ -151,18 +156,18 @@ async fn r8_a_damaged_index_costs_its_commit_and_is_noticed() {
         commit(&store, [put(Table::Grants, key, b"granted")]).await;
     }
     let image = disk.image();
-    for damaged in keys {
+    for corrupt_key in keys {
         let disk = FaultDisk::with_image(image.clone());
-        disk.flip(image.windows(damaged.len()).position(|it| it == damaged).unwrap(), 1);
+        disk.flip(image.windows(corrupt_key.len()).position(|it| it == corrupt_key).unwrap(), 1);
         let store = open(&disk).unwrap();
-        let is_there = keys.map(|key| store.get(Table::Grants, key).unwrap().is_some());
-        assert_eq!(is_there, keys.map(|key| key != damaged));
-        assert!(store.has_lost().unwrap());
+        let is_present = keys.map(|key| store.get(Table::Grants, key).unwrap().is_some());
+        assert_eq!(is_present, keys.map(|key| key != corrupt_key));
+        assert!(store.has_data_loss().unwrap());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_a_scan_goes_on_behind_damaged_payloads_that_the_tables_do_not_know_yet() {
+async fn r8_scan_continues_past_corrupt_payloads_before_checkpoint() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     commit(&store, (0..10).map(message)).await;
@@ -177,25 +182,25 @@ async fn r8_a_scan_goes_on_behind_damaged_payloads_that_the_tables_do_not_know_y
 
 /// The process is killed between the write and the fsync of a record, and the next one loses its power.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_a_record_that_a_start_has_taken_up_is_durable() {
+async fn r6_replayed_record_is_durable() {
     for seed in 0..10 {
         let disk = FaultDisk::new();
         let store = start(open(&disk).unwrap(), 0, 0);
         disk.hold_sync();
-        let _never = submit(&store, WriteClass::Growth, (0..100).map(message).collect());
+        let _ticket = submit(&store, WriteClass::Growth, (0..100).map(message).collect());
         disk.wait_for_held_sync();
-        let disk = disk.outlive();
-        let seen = contents(&open(&disk).unwrap());
-        assert_eq!(seen.len(), 100);
-        assert!(contents(&open(&disk.power_loss(seed)).unwrap()) == seen, "seed {seed}");
+        let disk = disk.after_crash();
+        let replayed = contents(&open(&disk).unwrap());
+        assert_eq!(replayed.len(), 100);
+        assert!(contents(&open(&disk.power_loss(seed)).unwrap()) == replayed, "seed {seed}");
     }
 }
 
 /// Rows are in the active segment, in the one of a running checkpoint, and in the tables.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_find_what_was_committed_wherever_it_lies_by_now() {
+async fn reads_find_committed_rows_in_journal_and_tables() {
     const COMMITS: u64 = 3_000;
-    let (disk, mut model, mut random) = (FaultDisk::new(), Model::new(), Xorshift::new(1));
+    let (disk, mut model, mut rng) = (FaultDisk::new(), Model::new(), Xorshift::new(1));
     let store = start(open_with(&disk, 64 << 10).unwrap(), 0, 0);
     let reader = std::thread::spawn({
         let store = store.clone();
@@ -208,18 +213,20 @@ async fn reads_find_what_was_committed_wherever_it_lies_by_now() {
         }
     });
     for _ in 0..COMMITS {
-        let ops = random_ops(&mut random);
+        let ops = random_ops(&mut rng);
         apply(&mut model, &ops);
         commit(&store, ops).await;
-        let table = crate::TABLES[random.below(3) as usize];
-        let [from, to] = [(); 2].map(|()| random.below(60).to_be_bytes());
-        let limit = random.below(20) as usize;
+        let table = crate::TABLES[rng.below(3) as usize];
+        let [from, to] = [(); 2].map(|()| rng.below(60).to_be_bytes());
+        let limit = rng.below(20) as usize;
         let found = store.scan(table, Bound::Excluded(&from), Bound::Included(&to), limit).unwrap();
         let found = found.into_iter().map(|(key, row)| (key, row.unwrap().bytes.to_vec()));
-        let wanted = model
-            .iter()
-            .filter(|((of, key), _)| *of == table && **key > from[..] && **key <= to[..]);
-        assert!(found.eq(wanted.take(limit).map(|((_, key), value)| (key.clone(), value.clone()))));
+        let expected = model.iter().filter(|((row_table, key), _)| {
+            *row_table == table && **key > from[..] && **key <= to[..]
+        });
+        assert!(
+            found.eq(expected.take(limit).map(|((_, key), value)| (key.clone(), value.clone())))
+        );
         let row = store.get(table, &from).unwrap().map(|row| row.bytes.to_vec());
         assert!(row.as_ref() == model.get(&(table, from.to_vec())));
     }
@@ -229,7 +236,7 @@ async fn reads_find_what_was_committed_wherever_it_lies_by_now() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn zeros_are_written_ahead_only_for_a_run_of_short_commits() {
+async fn zeros_are_written_ahead_only_after_consecutive_small_commits() {
     let disk = FaultDisk::new();
     let store = start(open_with(&disk, 4 << 20).unwrap(), 0, 0);
     let zeros = || files_of(&disk.image())[1].iter().rev().take_while(|byte| **byte == 0).count();
@@ -246,7 +253,7 @@ async fn zeros_are_written_ahead_only_for_a_run_of_short_commits() {
 
 /// The file system lets no commit through while it takes blocks back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn free_segments_go_back_to_the_disk_a_mebibyte_at_a_time() {
+async fn free_segments_are_released_one_mebibyte_at_a_time() {
     let disk = FaultDisk::new();
     let store = start(open_with(&disk, 4 << 20).unwrap(), 0, 0);
     for first in (0..20_000).step_by(500) {
@@ -263,55 +270,55 @@ async fn with_three_ranges(count: u32) -> FaultDisk {
     let store = start(open(&disk).unwrap(), 0, 0);
     let key = |prefix: u8, n: u32| [&[prefix][..], &n.to_be_bytes()].concat();
     for n in 0..count.div_ceil(50) {
-        let ended = (n * 50..n * 50 + 50).map(|n| put(Table::Messages, &key(1, n), &[7; 100]));
+        let in_range = (n * 50..n * 50 + 50).map(|n| put(Table::Messages, &key(1, n), &[7; 100]));
         let others = [0, 2].map(|prefix| put(Table::Messages, &key(prefix, n), &body(n)));
-        commit(&store, ended.chain(others.into_iter().filter(|_| n < 300))).await;
+        commit(&store, in_range.chain(others.into_iter().filter(|_| n < 300))).await;
     }
     store.close().await;
     FaultDisk::with_image(disk.image())
 }
 
-fn outside_the_range(mut rows: Model) -> Model {
+fn outside_swept_range(mut rows: Model) -> Model {
     rows.retain(|(_, key), _| key[0] != 1);
     rows
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sweep_removes_its_range_without_a_commit_or_a_read_of_a_payload() {
+async fn sweep_removes_range_without_commits_or_payload_reads() {
     let disk = with_three_ranges(40_000).await;
-    let (opened, before) = (open(&disk).unwrap(), disk.journal_bytes());
-    let others = outside_the_range(contents(&opened));
+    let (opened, bytes_before) = (open(&disk).unwrap(), disk.journal_bytes());
+    let others = outside_swept_range(contents(&opened));
     let store = start(opened, 0, 0);
     disk.fail_journal_reads(true);
     store.sweep(Table::Messages, &[1], Duration::ZERO).await.unwrap();
     disk.fail_journal_reads(false);
     assert_eq!(store.commit_number(), 0);
-    let after = disk.power_loss(0);
-    assert!(others.len() == 600 && contents(&open(&after).unwrap()) == others);
-    assert!(after.journal_bytes() < before / 2, "free segments go back to the disk");
+    let restarted = disk.power_loss(0);
+    assert!(others.len() == 600 && contents(&open(&restarted).unwrap()) == others);
+    assert!(restarted.journal_bytes() < bytes_before / 2, "free segments go back to the disk");
 }
 
 /// The clock is paused, so only the sweep's own timers move it.
 #[tokio::test(start_paused = true)]
-async fn a_sweep_pauses_between_its_steps_unless_the_disk_is_nearly_full() {
+async fn sweep_pauses_between_steps_unless_disk_is_nearly_full() {
     const PAUSE: Duration = Duration::from_secs(3);
     let image = with_three_ranges(40_000).await.image();
     for (reserve_bytes, pauses) in [(0, 2), (1 << 50, 0)] {
         let store = start(open(&FaultDisk::with_image(image.clone())).unwrap(), 0, reserve_bytes);
-        let began = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         store.sweep(Table::Messages, &[1], PAUSE).await.unwrap();
-        assert_eq!(began.elapsed().as_secs(), pauses * PAUSE.as_secs());
+        assert_eq!(started_at.elapsed().as_secs(), pauses * PAUSE.as_secs());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_a_power_cut_during_a_sweep_costs_no_other_row() {
+async fn r6_power_cut_during_sweep_loses_no_other_rows() {
     let image = with_three_ranges(20_000).await.image();
     let (mut unfinished, mut finished) = (0, 0);
     for seed in 0..40 {
         let disk = FaultDisk::with_image(image.clone());
         let opened = open(&disk).unwrap();
-        let mut wanted = outside_the_range(contents(&opened));
+        let mut expected = outside_swept_range(contents(&opened));
         let store = start(opened, 0, 0);
         disk.cut_power_after(1 + seed * seed);
         // Segments end meanwhile, and those that the sweep frees are used again.
@@ -319,15 +326,18 @@ async fn r6_a_power_cut_during_a_sweep_costs_no_other_row() {
             for n in 0..200 {
                 let ops = vec![put(Table::Messages, &[3, n], &[n; 20_000])];
                 match submit(&store, WriteClass::Growth, ops.clone()).unwrap().await {
-                    Ok(_) => apply(&mut wanted, &ops),
+                    Ok(_) => apply(&mut expected, &ops),
                     Err(_) => break,
                 }
             }
         };
         let (swept, ()) = tokio::join!(store.sweep(Table::Messages, &[1], Duration::ZERO), write);
-        let left = contents(&open(&disk.power_loss(seed)).unwrap());
-        assert!(wanted.iter().all(|(key, value)| left.get(key) == Some(value)), "seed {seed}");
-        assert!(swept.is_err() || left.keys().all(|(_, key)| key[0] != 1), "seed {seed}");
+        let remaining = contents(&open(&disk.power_loss(seed)).unwrap());
+        assert!(
+            expected.iter().all(|(key, value)| remaining.get(key) == Some(value)),
+            "seed {seed}"
+        );
+        assert!(swept.is_err() || remaining.keys().all(|(_, key)| key[0] != 1), "seed {seed}");
         *(if swept.is_ok() { &mut finished } else { &mut unfinished }) += 1;
     }
     println!("store: {unfinished} power cuts during a sweep, {finished} after it");

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| tertulia_fuzz::judge("bodies", input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| tertulia_fuzz::check("bodies", input));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| tertulia_fuzz::judge("cursors", input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| tertulia_fuzz::check("cursors", input));

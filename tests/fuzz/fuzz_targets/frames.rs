@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| tertulia_fuzz::judge("frames", input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| tertulia_fuzz::check("frames", input));

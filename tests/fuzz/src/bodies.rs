@@ -1,14 +1,14 @@
 //! Request bodies: JSON of the REST routes, and the forms and JSON of the MOM routes. No body may take more
 //! memory than a few times its size, however often a part of it is repeated.
 
-use super::within;
+use super::with_alloc_limit;
 use std::io::Write as _;
 use tertulia_api::body::decode;
 use tertulia_api::dto::messages::SendRequest;
 use tertulia_api::dto::settlements::SettlementRequest;
 use tertulia_api::dto::subscriptions::SubscriptionConfig;
 use tertulia_api::dto::users::UserPatch;
-use tertulia_api::legacy::{read_form, read_json, row};
+use tertulia_api::legacy::{find_row, read_form, read_json};
 use tertulia_base::limits::PARAMETERS_MAX;
 
 /// How often the middle of an input is repeated, if the input's length is a multiple of [`LONG_EVERY`].
@@ -19,7 +19,7 @@ const LISTS_BYTES: usize = 256 << 10;
 
 /// The input is a body in three lines: its beginning, a middle that is repeated, and its end. In the middle,
 /// `$` stands for the number of the repeat.
-pub fn laws(input: &[u8]) {
+pub fn check(input: &[u8]) {
     let mut lines = input.splitn(3, |byte| *byte == b'\n');
     let [mut body, middle, end] = [(); 3].map(|()| lines.next().unwrap_or_default().to_vec());
     for number in 0..if input.len().is_multiple_of(LONG_EVERY) { REPEATS } else { 1 } {
@@ -32,14 +32,16 @@ pub fn laws(input: &[u8]) {
     }
     body.extend(end);
     let bytes_max = 3 * body.len() + LISTS_BYTES;
-    within(bytes_max, || drop(decode::<SendRequest>(&body)));
-    within(bytes_max, || drop(decode::<SettlementRequest>(&body)));
-    within(bytes_max, || drop(decode::<SubscriptionConfig>(&body)));
-    within(bytes_max, || drop(decode::<UserPatch>(&body)));
-    let publish = row("POST", "/publishMessage").unwrap();
+    with_alloc_limit(bytes_max, || drop(decode::<SendRequest>(&body)));
+    with_alloc_limit(bytes_max, || drop(decode::<SettlementRequest>(&body)));
+    with_alloc_limit(bytes_max, || drop(decode::<SubscriptionConfig>(&body)));
+    with_alloc_limit(bytes_max, || drop(decode::<UserPatch>(&body)));
+    let publish = find_row("POST", "/publishMessage").unwrap();
     // A byte that is no text becomes three, in a buffer that doubles.
-    let form = within(2 * bytes_max, || read_form(&body));
-    for pairs in [form, within(bytes_max, || read_json(publish, &body))].into_iter().flatten() {
+    let form = with_alloc_limit(2 * bytes_max, || read_form(&body));
+    for pairs in
+        [form, with_alloc_limit(bytes_max, || read_json(publish, &body))].into_iter().flatten()
+    {
         assert!(pairs.len() <= PARAMETERS_MAX);
     }
 }

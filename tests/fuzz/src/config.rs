@@ -1,6 +1,6 @@
 //! Settings, from a file and from variables.
 
-use super::within;
+use super::with_alloc_limit;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::ffi::OsString;
 use std::fs::File;
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use tertulia_node::config::{Overrides, SettingsError, known_keys, load};
 
 /// The input is a file; its lines like `TERTULIA_…=…` are variables instead.
-pub fn laws(input: &[u8]) {
+pub fn check(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let (variables, file): (Vec<&str>, Vec<&str>) =
         text.lines().partition(|line| line.starts_with("TERTULIA_") && line.contains('='));
@@ -20,28 +20,28 @@ pub fn laws(input: &[u8]) {
         .map(|(name, value)| (name.into(), value.into()))
         .collect();
     // A file without a disk.
-    let mut place = File::from(memfd_create("settings", MemfdFlags::CLOEXEC).unwrap());
-    place.write_all(file.join("\n").as_bytes()).unwrap();
-    let path = PathBuf::from(format!("/proc/self/fd/{}", place.as_raw_fd()));
-    let loaded = within(1_024 * input.len() + (1 << 20), || {
+    let mut memfd = File::from(memfd_create("settings", MemfdFlags::CLOEXEC).unwrap());
+    memfd.write_all(file.join("\n").as_bytes()).unwrap();
+    let path = PathBuf::from(format!("/proc/self/fd/{}", memfd.as_raw_fd()));
+    let result = with_alloc_limit(1_024 * input.len() + (1 << 20), || {
         load(Some(&path), variables, &Overrides::default())
     });
-    match loaded {
+    match result {
         Ok(settings) => {
             let http = settings.http;
             assert!(http.tls || http.listen.ip().is_loopback(), "plain HTTP for all the world");
             assert!(http.advertise.is_some() || !http.listen.ip().is_unspecified());
             assert!((1 << 10..=256 << 20).contains(&http.max_body_bytes));
         }
-        Err(SettingsError::Nonsense { key, wrong, fix, .. }) => {
-            assert!(!wrong.is_empty() && !fix.is_empty());
+        Err(SettingsError::Invalid { key, problem, fix, .. }) => {
+            assert!(!problem.is_empty() && !fix.is_empty());
             // A table may stand where a setting is expected, and the other way round.
-            let known = |name: &&str| name.starts_with(&key) || key.starts_with(name);
-            assert!(known_keys().iter().any(known), "there is no setting {key}");
+            let is_related = |name: &&str| name.starts_with(&key) || key.starts_with(name);
+            assert!(known_keys().iter().any(is_related), "there is no setting {key}");
         }
         Err(SettingsError::UnknownKey { key, .. }) => {
             assert!(!known_keys().contains(&key.as_str()), "{key} is a setting");
         }
-        Err(SettingsError::Unreadable { why, .. }) => assert!(!why.is_empty()),
+        Err(SettingsError::Unreadable { reason, .. }) => assert!(!reason.is_empty()),
     }
 }

@@ -1,6 +1,6 @@
 //! Datagrams of gossip: from strangers, and from members that send anything.
 
-use super::{OURS, Sevens, THEIRS, bent, within};
+use super::{CLUSTER_KEYS, ConstantRng, FOREIGN_KEYS, mutate, with_alloc_limit};
 use chitchat::transport::Transport as _;
 use chitchat::{ChitchatMessage, Serializable as _};
 use futures_util::FutureExt as _;
@@ -9,62 +9,68 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Mutex;
-use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::env::DatagramSocket;
+use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits::DATAGRAM_BYTES_MAX;
-use tertulia_base::seams::Datagrams;
-use tertulia_net::membership::SealedTransport;
-use tertulia_security::{DATAGRAM_SEAL_BYTES, DatagramSealer, Keys};
+use tertulia_net::membership::EncryptedTransport;
+use tertulia_security::{DATAGRAM_OVERHEAD_BYTES, DatagramCipher, Keys};
 
-const HERE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+const LOCAL_ADDR: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
-fn sealer(keys: &Keys, node: u64) -> DatagramSealer {
-    DatagramSealer::new(keys, NodeId(node), Boot(1), &Sevens)
+fn cipher(keys: &Keys, node: u64) -> DatagramCipher {
+    DatagramCipher::new(keys, NodeId(node), Incarnation(1), &ConstantRng)
 }
 
-pub fn laws(input: &[u8]) {
-    let mut us = sealer(&OURS, 1);
-    assert!(within(4_096, || us.open(input)).is_none(), "it was made up");
-    let (changes, plain) = input.split_at(input.len().min(6));
-    assert!(us.open(&sealer(&THEIRS, 2).seal(plain)).is_none(), "it is another cluster's");
-    let sealed = sealer(&OURS, 2).seal(plain);
-    let bent = bent(&sealed, changes);
-    assert_eq!(us.open(&bent).is_some(), bent == sealed, "it was changed");
-    if bent != sealed {
-        assert!(us.open(&sealed).is_some_and(|(_, opened)| opened == plain));
+pub fn check(input: &[u8]) {
+    let mut receiver = cipher(&CLUSTER_KEYS, 1);
+    assert!(with_alloc_limit(4_096, || receiver.decrypt(input)).is_none(), "it was made up");
+    let (mutations, plaintext) = input.split_at(input.len().min(6));
+    assert!(
+        receiver.decrypt(&cipher(&FOREIGN_KEYS, 2).encrypt(plaintext)).is_none(),
+        "it is another cluster's"
+    );
+    let encrypted = cipher(&CLUSTER_KEYS, 2).encrypt(plaintext);
+    let mutated = mutate(&encrypted, mutations);
+    assert_eq!(receiver.decrypt(&mutated).is_some(), mutated == encrypted, "it was changed");
+    if mutated != encrypted {
+        assert!(receiver.decrypt(&encrypted).is_some_and(|(_, decrypted)| decrypted == plaintext));
     }
-    assert!(us.open(&sealed).is_none(), "it came before");
-    members(input);
+    assert!(receiver.decrypt(&encrypted).is_none(), "it came before");
+    check_faulty_member(input);
 }
 
 /// The input is datagrams of a member, each with its length before it. Whatever they are, what
 /// another member says afterwards is heard.
-fn members(input: &[u8]) {
-    let (mut mad, mut sane) = (sealer(&OURS, 2), sealer(&OURS, 3));
+fn check_faulty_member(input: &[u8]) {
+    let (mut faulty, mut healthy) = (cipher(&CLUSTER_KEYS, 2), cipher(&CLUSTER_KEYS, 3));
     let mut datagrams = VecDeque::new();
     let mut rest = input;
-    while let Some((len, behind)) = rest.split_first_chunk::<2>() {
+    while let Some((len, tail)) = rest.split_first_chunk::<2>() {
         let len =
-            usize::from(u16::from_be_bytes(*len)) % (DATAGRAM_BYTES_MAX - DATAGRAM_SEAL_BYTES);
-        let (plain, behind) = behind.split_at(len.min(behind.len()));
-        datagrams.push_back(mad.seal(plain));
-        rest = behind;
+            usize::from(u16::from_be_bytes(*len)) % (DATAGRAM_BYTES_MAX - DATAGRAM_OVERHEAD_BYTES);
+        let (plaintext, tail) = tail.split_at(len.min(tail.len()));
+        datagrams.push_back(faulty.encrypt(plaintext));
+        rest = tail;
     }
     // The number of the message, the number of the piece, and how many there are.
-    let whole = [&[0, 0, 0, 9, 0, 1][..], &ChitchatMessage::BadCluster.serialize_to_vec()].concat();
-    datagrams.push_back(sane.seal(&whole));
-    let transport = SealedTransport::new(Box::new(Line(Mutex::new(datagrams))), sealer(&OURS, 1));
-    let mut socket = transport.open(HERE).now_or_never().unwrap().unwrap();
+    let valid = [&[0, 0, 0, 9, 0, 1][..], &ChitchatMessage::BadCluster.serialize_to_vec()].concat();
+    datagrams.push_back(healthy.encrypt(&valid));
+    let transport = EncryptedTransport::new(
+        Box::new(MockSocket(Mutex::new(datagrams))),
+        cipher(&CLUSTER_KEYS, 1),
+    );
+    let mut socket = transport.open(LOCAL_ADDR).now_or_never().unwrap().unwrap();
     let mut last = None;
-    while let Some(heard) = socket.recv().now_or_never() {
-        last = Some(heard.unwrap().1);
+    while let Some(received) = socket.recv().now_or_never() {
+        last = Some(received.unwrap().1);
     }
     assert_eq!(last, Some(ChitchatMessage::BadCluster));
 }
 
 /// Datagrams that are there already; then nothing comes any more.
-struct Line(Mutex<VecDeque<Vec<u8>>>);
+struct MockSocket(Mutex<VecDeque<Vec<u8>>>);
 
-impl Datagrams for Line {
+impl DatagramSocket for MockSocket {
     fn send<'a>(&'a self, _: &'a [u8], _: SocketAddr) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async { Ok(()) })
     }
@@ -77,11 +83,11 @@ impl Datagrams for Line {
             let next = self.0.lock().unwrap().pop_front();
             let Some(next) = next else { return std::future::pending().await };
             buffer[..next.len()].copy_from_slice(&next);
-            Ok((next.len(), HERE))
+            Ok((next.len(), LOCAL_ADDR))
         })
     }
 
     fn local_addr(&self) -> SocketAddr {
-        HERE
+        LOCAL_ADDR
     }
 }

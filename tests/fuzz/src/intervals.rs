@@ -1,32 +1,34 @@
 //! Interval sets, of which contexts are made: nodes send them to each other.
 
-use super::within;
+use super::with_alloc_limit;
 use std::collections::BTreeSet;
 use tertulia_protocol::crdt::interval_set::IntervalSet;
 
-pub fn laws(input: &[u8]) {
-    let read = within(64 * input.len() + 1_024, || postcard::from_bytes::<IntervalSet>(input).ok());
-    if let Some(set) = read {
+pub fn check(input: &[u8]) {
+    let decoded = with_alloc_limit(64 * input.len() + 1_024, || {
+        postcard::from_bytes::<IntervalSet>(input).ok()
+    });
+    if let Some(set) = decoded {
         assert!(is_canonical(&set), "what was read is no set: {set:?}");
         let bytes = postcard::to_stdvec(&set).unwrap();
         assert!(bytes.len() <= input.len());
-        let again: IntervalSet = postcard::from_bytes(&bytes).unwrap();
-        assert_eq!(again, set);
-        let mut rest = set.clone();
-        assert_eq!((rest.subtract(&again), rest.is_empty()), (set.len(), true));
+        let round_trip: IntervalSet = postcard::from_bytes(&bytes).unwrap();
+        assert_eq!(round_trip, set);
+        let mut difference = set.clone();
+        assert_eq!((difference.subtract(&round_trip), difference.is_empty()), (set.len(), true));
     }
-    two_sets(input);
+    check_against_model(input);
 }
 
 /// Does the same to two interval sets and to two plain ones.
-fn two_sets(input: &[u8]) {
+fn check_against_model(input: &[u8]) {
     let mut sets = [IntervalSet::new(), IntervalSet::new()];
-    let mut plain = [BTreeSet::new(), BTreeSet::new()];
+    let mut models = [BTreeSet::new(), BTreeSet::new()];
     for step in input.chunks_exact(3) {
-        let (which, other) = (usize::from(step[0] & 1), usize::from(!step[0] & 1));
-        let (first, last) = (number(step[1]), number(step[2]));
-        let theirs = (sets[other].clone(), plain[other].clone());
-        let (set, model) = (&mut sets[which], &mut plain[which]);
+        let (index, other) = (usize::from(step[0] & 1), usize::from(!step[0] & 1));
+        let (first, last) = (to_boundary_value(step[1]), to_boundary_value(step[2]));
+        let operand = (sets[other].clone(), models[other].clone());
+        let (set, model) = (&mut sets[index], &mut models[index]);
         match (step[0] >> 1) % 6 {
             0 => assert_eq!(set.insert(first), model.insert(first)),
             1 => assert_eq!(set.remove(first), model.remove(&first)),
@@ -38,17 +40,17 @@ fn two_sets(input: &[u8]) {
             // Backwards: nothing.
             2 => set.insert_range(first.max(last), first.min(last)),
             3 => {
-                set.merge(&theirs.0);
-                model.extend(theirs.1);
+                set.merge(&operand.0);
+                model.extend(operand.1);
             }
             4 => {
                 let before = model.len();
-                model.retain(|n| !theirs.1.contains(n));
-                assert_eq!(set.subtract(&theirs.0), (before - model.len()) as u64);
+                model.retain(|n| !operand.1.contains(n));
+                assert_eq!(set.subtract(&operand.0), (before - model.len()) as u64);
             }
             _ => {
-                *set = set.intersection(&theirs.0);
-                model.retain(|n| theirs.1.contains(n));
+                *set = set.intersection(&operand.0);
+                model.retain(|n| operand.1.contains(n));
             }
         }
         assert!(is_canonical(set), "{set:?}");
@@ -60,12 +62,12 @@ fn two_sets(input: &[u8]) {
 }
 
 /// Numbers at both ends of what there is.
-fn number(byte: u8) -> u64 {
+fn to_boundary_value(byte: u8) -> u64 {
     if byte < 128 { u64::from(byte) } else { u64::MAX - u64::from(255 - byte) }
 }
 
 fn is_canonical(set: &IntervalSet) -> bool {
-    let all: Vec<_> = set.intervals().collect();
-    all.iter().all(|(first, last)| first <= last)
-        && all.windows(2).all(|pair| pair[0].1 < pair[1].0 && pair[1].0 - pair[0].1 > 1)
+    let intervals: Vec<_> = set.intervals().collect();
+    intervals.iter().all(|(first, last)| first <= last)
+        && intervals.windows(2).all(|pair| pair[0].1 < pair[1].0 && pair[1].0 - pair[0].1 > 1)
 }

@@ -20,65 +20,65 @@ use tertulia_base::rng::Rng;
 use tertulia_security::{ClusterSecret, Keys};
 
 /// Holds bytes against the laws of a reader.
-type Laws = fn(&[u8]);
+type CheckFn = fn(&[u8]);
 
 /// What reads, and its laws.
-pub const READERS: [(&str, Laws); 9] = [
-    ("bodies", bodies::laws),
-    ("config", config::laws),
-    ("cursors", cursors::laws),
-    ("filters", filters::laws),
-    ("frames", frames::laws),
-    ("gossip", gossip::laws),
-    ("intervals", intervals::laws),
-    ("names", names::laws),
-    ("receipts", receipts::laws),
+pub const TARGETS: [(&str, CheckFn); 9] = [
+    ("bodies", bodies::check),
+    ("config", config::check),
+    ("cursors", cursors::check),
+    ("filters", filters::check),
+    ("frames", frames::check),
+    ("gossip", gossip::check),
+    ("intervals", intervals::check),
+    ("names", names::check),
+    ("receipts", receipts::check),
 ];
 
 /// Holds the bytes against the laws of a reader.
-pub fn judge(reader: &str, input: &[u8]) {
-    let (_, laws) = READERS.iter().find(|(name, _)| *name == reader).unwrap();
-    laws(input);
+pub fn check(target: &str, input: &[u8]) {
+    let (_, check_input) = TARGETS.iter().find(|(name, _)| *name == target).unwrap();
+    check_input(input);
 }
 
 /// The keys of a cluster, and those of a stranger.
-static OURS: LazyLock<Keys> = LazyLock::new(|| keys('A'));
-static THEIRS: LazyLock<Keys> = LazyLock::new(|| keys('Q'));
+static CLUSTER_KEYS: LazyLock<Keys> = LazyLock::new(|| derive_keys('A'));
+static FOREIGN_KEYS: LazyLock<Keys> = LazyLock::new(|| derive_keys('Q'));
 
-fn keys(secret: char) -> Keys {
+fn derive_keys(secret: char) -> Keys {
     let secret = ClusterSecret::parse(&secret.to_string().repeat(44)).unwrap();
     Keys::derive(&secret, "fuzz")
 }
 
 /// No entropy: what fails once fails again.
-struct Sevens;
+struct ConstantRng;
 
-impl Rng for Sevens {
+impl Rng for ConstantRng {
     fn fill(&self, buffer: &mut [u8]) {
         buffer.fill(7);
     }
 }
 
 /// Runs it, and demands that it never held more memory than that.
-fn within<T>(bytes: usize, run: impl FnOnce() -> T) -> T {
+fn with_alloc_limit<T>(bytes_max: usize, run: impl FnOnce() -> T) -> T {
     let mut result = None;
-    let held = allocation_counter::measure(|| result = Some(run())).bytes_max;
-    assert!(held <= bytes as u64, "it held {held} bytes, may hold {bytes}");
+    let peak = allocation_counter::measure(|| result = Some(run())).bytes_max;
+    assert!(peak <= bytes_max as u64, "it held {peak} bytes, may hold {bytes_max}");
     result.unwrap()
 }
 
 /// The bytes with changes made to them: three bytes say where, what kind, and which.
-fn bent(bytes: &[u8], changes: &[u8]) -> Vec<u8> {
-    let mut bent = bytes.to_vec();
-    for change in changes.chunks_exact(3) {
-        let at = usize::from(change[0]) % bent.len().max(1);
-        match change[1] % 4 {
-            _ if bent.is_empty() => bent.push(change[2]),
-            0 => bent[at] ^= change[2],
-            1 => bent[at] = change[2],
-            2 => bent.truncate(at),
-            _ => bent.insert(at, change[2]),
+fn mutate(bytes: &[u8], mutations: &[u8]) -> Vec<u8> {
+    let mut mutated = bytes.to_vec();
+    for mutation in mutations.chunks_exact(3) {
+        let index = usize::from(mutation[0]) % mutated.len().max(1);
+        match mutation[1] % 4 {
+            _ if mutated.is_empty() => mutated.push(mutation[2]),
+            0 => mutated[index] ^= mutation[2],
+            1 => mutated[index] = mutation[2],
+            2 => mutated.truncate(index),
+            _ => mutated.insert(index, mutation[2]),
         }
     }
-    bent
+    mutated
 }

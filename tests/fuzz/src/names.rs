@@ -10,15 +10,15 @@ use url::Url;
 /// As clients know it from the document.
 static PATTERN: LazyLock<Regex> = LazyLock::new(|| Regex::new(NAME_PATTERN).unwrap());
 
-pub fn laws(input: &[u8]) {
+pub fn check(input: &[u8]) {
     let Ok(text) = str::from_utf8(input) else { return };
     let name = QueueName::parse(text);
     assert_eq!(name.is_ok(), PATTERN.is_match(text), "the document says something else");
-    let fault = name.as_ref().err().copied();
-    assert_eq!(TopicName::parse(text).err(), fault);
-    assert_eq!(SubscriptionName::parse(text).err(), fault);
-    let fault = if text == "me" { Some(NameError::Reserved) } else { fault };
-    assert_eq!(UserName::parse(text).err(), fault);
+    let error = name.as_ref().err().copied();
+    assert_eq!(TopicName::parse(text).err(), error);
+    assert_eq!(SubscriptionName::parse(text).err(), error);
+    let error = if text == "me" { Some(NameError::Reserved) } else { error };
+    assert_eq!(UserName::parse(text).err(), error);
     let Ok(name) = name else { return };
     assert_eq!((name.as_str(), name.to_string().as_str()), (text, text));
     // It stands in a path as it is, whatever browsers and proxies make of paths.

@@ -1,38 +1,38 @@
 //! Receipts, which clients bring back.
 
-use super::{OURS, Sevens, THEIRS, bent, within};
+use super::{CLUSTER_KEYS, ConstantRng, FOREIGN_KEYS, mutate, with_alloc_limit};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use std::sync::LazyLock;
-use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits::RECEIPT_CHARS_MAX;
 use tertulia_broker::messages::receipts::Receipt;
-use tertulia_security::{Keys, ReceiptSealer};
+use tertulia_security::{Keys, ReceiptCipher};
 
-static HERE: LazyLock<ReceiptSealer> = LazyLock::new(|| sealer(&OURS, 1));
-static THERE: LazyLock<ReceiptSealer> = LazyLock::new(|| sealer(&OURS, 2));
-static ELSEWHERE: LazyLock<ReceiptSealer> = LazyLock::new(|| sealer(&THEIRS, 1));
+static ISSUER: LazyLock<ReceiptCipher> = LazyLock::new(|| cipher(&CLUSTER_KEYS, 1));
+static PEER: LazyLock<ReceiptCipher> = LazyLock::new(|| cipher(&CLUSTER_KEYS, 2));
+static FOREIGN: LazyLock<ReceiptCipher> = LazyLock::new(|| cipher(&FOREIGN_KEYS, 1));
 
-fn sealer(keys: &Keys, node: u64) -> ReceiptSealer {
-    ReceiptSealer::new(keys, NodeId(node), Boot(1), &Sevens)
+fn cipher(keys: &Keys, node: u64) -> ReceiptCipher {
+    ReceiptCipher::new(keys, NodeId(node), Incarnation(1), &ConstantRng)
 }
 
 /// The input is what a client sends, as it is or decoded; or what is in a receipt, and behind it
 /// changes to the receipt.
-pub fn laws(input: &[u8]) {
-    let made_up = [String::from_utf8_lossy(input).into_owned(), URL_SAFE_NO_PAD.encode(input)];
-    for text in &made_up {
-        let opened = within(64 * 1_024, || Receipt::open(&HERE, text));
-        assert_eq!(opened, None, "it was made up");
+pub fn check(input: &[u8]) {
+    let forged = [String::from_utf8_lossy(input).into_owned(), URL_SAFE_NO_PAD.encode(input)];
+    for text in &forged {
+        let decrypted = with_alloc_limit(64 * 1_024, || Receipt::decrypt(&ISSUER, text));
+        assert_eq!(decrypted, None, "it was made up");
     }
-    let Ok((receipt, changes)) = postcard::take_from_bytes::<Receipt>(input) else { return };
-    let text = receipt.seal(&HERE);
+    let Ok((receipt, mutations)) = postcard::take_from_bytes::<Receipt>(input) else { return };
+    let text = receipt.encrypt(&ISSUER);
     assert!(text.len() <= RECEIPT_CHARS_MAX);
     assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-'));
-    assert_eq!(Receipt::open(&THERE, &text), Some(receipt), "any node opens it");
-    assert_eq!(Receipt::open(&ELSEWHERE, &text), None, "no other cluster does");
-    if let Ok(bent) = String::from_utf8(bent(text.as_bytes(), changes)) {
-        let expected = (bent == text).then_some(receipt);
-        assert_eq!(Receipt::open(&THERE, &bent), expected, "{bent}");
+    assert_eq!(Receipt::decrypt(&PEER, &text), Some(receipt), "any node opens it");
+    assert_eq!(Receipt::decrypt(&FOREIGN, &text), None, "no other cluster does");
+    if let Ok(mutated) = String::from_utf8(mutate(text.as_bytes(), mutations)) {
+        let expected = (mutated == text).then_some(receipt);
+        assert_eq!(Receipt::decrypt(&PEER, &mutated), expected, "{mutated}");
     }
 }

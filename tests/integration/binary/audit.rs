@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::common::eventually::eventually;
-use super::common::served::{Answer, As, Served};
+use super::common::server::{Auth, TestResponse, TestServer};
 use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -17,142 +17,200 @@ const FIELDS: [&str; 7] =
     ["request_id", "address", "event", "actor", "object", "outcome", "detail"];
 
 /// A node, and a client that makes the calls.
-struct Journey {
-    served: Served,
+struct Scenario {
+    server: TestServer,
     client: reqwest::Client,
 }
 
-impl Journey {
-    async fn call(&self, id: &str, call: (&str, &str), by: &As, body: Value) -> Answer {
+impl Scenario {
+    async fn send(&self, id: &str, route: (&str, &str), auth: &Auth, body: Value) -> TestResponse {
         let body = (!body.is_null()).then_some(&body);
-        self.served.call_by(&self.client, id, call.0, call.1, by, body).await
+        self.server.call_with(&self.client, id, route.0, route.1, auth, body).await
     }
 
     /// A call that must get this status.
-    async fn go(&self, id: &str, call: (&str, &str), by: &As, body: Value, status: u16) -> Value {
-        let answer = self.call(id, call, by, body).await;
-        assert_eq!(answer.status, status, "{id}: {answer:?}");
-        answer.body
+    async fn expect_status(
+        &self,
+        id: &str,
+        route: (&str, &str),
+        auth: &Auth,
+        body: Value,
+        status: u16,
+    ) -> Value {
+        let response = self.send(id, route, auth, body).await;
+        assert_eq!(response.status, status, "{id}: {response:?}");
+        response.body
     }
 }
 
-fn named(name: &str, password: &str) -> Value {
+fn credentials(name: &str, password: &str) -> Value {
     json!({ "username": name, "password": password })
 }
 
-fn bearer(made: &Value, field: &str) -> As {
-    As::Bearer(made[field].as_str().unwrap().to_owned())
+fn bearer(response: &Value, field: &str) -> Auth {
+    Auth::Bearer(response[field].as_str().unwrap().to_owned())
 }
 
 /// The calls of the user Bob. Returns all secrets that he got.
-async fn bob(walk: &Journey) -> Vec<String> {
-    let (login, nobody) = (("POST", "/v1/sessions"), As::Nobody);
-    walk.go("login-wrong", login, &nobody, named("bob", WRONG), 401).await;
-    walk.go("login-no-name", login, &nobody, named(WRONG, WRONG), 401).await;
-    let made = walk.go("login", login, &nobody, named("bob", BOB), 201).await;
-    let bob = bearer(&made, "token");
+async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
+    let (login, anonymous) = (("POST", "/v1/sessions"), Auth::Anonymous);
+    scenario.expect_status("login-wrong", login, &anonymous, credentials("bob", WRONG), 401).await;
+    scenario
+        .expect_status("login-no-name", login, &anonymous, credentials(WRONG, WRONG), 401)
+        .await;
+    let session =
+        scenario.expect_status("login", login, &anonymous, credentials("bob", BOB), 201).await;
+    let bob = bearer(&session, "token");
     let bound = json!({ "username": "bob", "password": BOB, "bind_ip": true });
-    let bound = walk.go("login-bound", login, &nobody, bound, 201).await;
-    let there = walk.served.client_from(Some(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2))));
-    let by = bearer(&bound, "token");
-    walk.go("here", ("GET", "/v1/queues"), &by, Value::Null, 200).await;
-    let refused = walk.served.call_by(&there, "elsewhere", "GET", "/v1/queues", &by, None).await;
-    assert_eq!((refused.status, refused.body["code"].as_str()), (401, Some("unauthenticated")));
+    let bound = scenario.expect_status("login-bound", login, &anonymous, bound, 201).await;
+    let other_client = scenario.server.client_from(Some(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2))));
+    let auth = bearer(&bound, "token");
+    scenario.expect_status("here", ("GET", "/v1/queues"), &auth, Value::Null, 200).await;
+    let response = scenario
+        .server
+        .call_with(&other_client, "elsewhere", "GET", "/v1/queues", &auth, None)
+        .await;
+    assert_eq!((response.status, response.body["code"].as_str()), (401, Some("unauthenticated")));
     let key = json!({ "name": "till", "scopes": ["send", "browse"] });
-    let key = walk.go("key", ("POST", "/v1/api-keys"), &bob, key, 201).await;
+    let key = scenario.expect_status("key", ("POST", "/v1/api-keys"), &bob, key, 201).await;
     let queue = "/v1/queues/orders";
-    walk.go("queue", ("PUT", queue), &bob, json!({}), 201).await;
-    walk.go("queue-again", ("PUT", queue), &bob, json!({}), 200).await;
-    walk.go("change", ("PATCH", queue), &bob, json!({ "lease_seconds": 60 }), 200).await;
-    walk.go("no-change", ("PATCH", queue), &bob, json!({ "lease_seconds": 60 }), 200).await;
+    scenario.expect_status("queue", ("PUT", queue), &bob, json!({}), 201).await;
+    scenario.expect_status("queue-again", ("PUT", queue), &bob, json!({}), 200).await;
+    scenario
+        .expect_status("change", ("PATCH", queue), &bob, json!({ "lease_seconds": 60 }), 200)
+        .await;
+    scenario
+        .expect_status("no-change", ("PATCH", queue), &bob, json!({ "lease_seconds": 60 }), 200)
+        .await;
     let grants = format!("{queue}/grants/root");
-    let rights = json!({ "rights": ["receive", "send"] });
-    walk.go("grant", ("PUT", &grants), &bob, rights, 200).await;
-    walk.go("revoke", ("DELETE", &grants), &bob, Value::Null, 204).await;
-    walk.go("revoke-again", ("DELETE", &grants), &bob, Value::Null, 204).await;
-    topics(walk, &bob).await;
-    by_hand(walk, &bob, queue).await;
+    let body = json!({ "rights": ["receive", "send"] });
+    scenario.expect_status("grant", ("PUT", &grants), &bob, body, 200).await;
+    scenario.expect_status("revoke", ("DELETE", &grants), &bob, Value::Null, 204).await;
+    scenario.expect_status("revoke-again", ("DELETE", &grants), &bob, Value::Null, 204).await;
+    run_topic_requests(scenario, &bob).await;
+    run_manual_operations(scenario, &bob, queue).await;
     let id = key["api_key_id"].as_str().unwrap();
     let path = format!("/v1/api-keys/{id}");
-    walk.go("key-gone", ("DELETE", &path), &bob, Value::Null, 204).await;
+    scenario.expect_status("key-gone", ("DELETE", &path), &bob, Value::Null, 204).await;
     let me = ("PATCH", "/v1/users/bob");
     let patch = |current| json!({ "password": BOB_NEW, "current_password": current });
-    walk.go("password-wrong", me, &bob, patch(WRONG), 422).await;
-    walk.go("password", me, &bob, patch(BOB), 200).await;
-    walk.go("logout", ("DELETE", "/v1/sessions/current"), &bob, Value::Null, 204).await;
-    let seen = [&made["token"], &bound["token"], &key["secret"]];
-    seen.iter().map(|secret| secret.as_str().unwrap().to_owned()).collect()
+    scenario.expect_status("password-wrong", me, &bob, patch(WRONG), 422).await;
+    scenario.expect_status("password", me, &bob, patch(BOB), 200).await;
+    scenario
+        .expect_status("logout", ("DELETE", "/v1/sessions/current"), &bob, Value::Null, 204)
+        .await;
+    let secrets = [&session["token"], &bound["token"], &key["secret"]];
+    secrets.iter().map(|secret| secret.as_str().unwrap().to_owned()).collect()
 }
 
-async fn topics(walk: &Journey, bob: &As) {
+async fn run_topic_requests(scenario: &Scenario, bob: &Auth) {
     let (topic, sub) = ("/v1/topics/news", "/v1/topics/news/subscriptions/sports");
-    walk.go("topic", ("PUT", topic), bob, json!({}), 201).await;
-    walk.go("topic-again", ("PUT", topic), bob, json!({}), 200).await;
-    walk.go("topic-change", ("PATCH", topic), bob, json!({ "max_bytes": 1 }), 200).await;
-    let rights = json!({ "rights": ["publish", "subscribe"] });
-    walk.go("topic-grant", ("PUT", "/v1/topics/news/grants/*"), bob, rights, 200).await;
-    walk.go("sub", ("PUT", sub), bob, json!({}), 201).await;
-    walk.go("sub-again", ("PUT", sub), bob, json!({}), 200).await;
-    walk.go("sub-change", ("PATCH", sub), bob, json!({ "paused": true }), 200).await;
-    walk.go("sub-no-change", ("PATCH", sub), bob, json!({ "paused": true }), 200).await;
-    walk.go("sub-gone", ("DELETE", sub), bob, Value::Null, 204).await;
+    scenario.expect_status("topic", ("PUT", topic), bob, json!({}), 201).await;
+    scenario.expect_status("topic-again", ("PUT", topic), bob, json!({}), 200).await;
+    scenario
+        .expect_status("topic-change", ("PATCH", topic), bob, json!({ "max_bytes": 1 }), 200)
+        .await;
+    let body = json!({ "rights": ["publish", "subscribe"] });
+    scenario
+        .expect_status("topic-grant", ("PUT", "/v1/topics/news/grants/*"), bob, body, 200)
+        .await;
+    scenario.expect_status("sub", ("PUT", sub), bob, json!({}), 201).await;
+    scenario.expect_status("sub-again", ("PUT", sub), bob, json!({}), 200).await;
+    scenario.expect_status("sub-change", ("PATCH", sub), bob, json!({ "paused": true }), 200).await;
+    scenario
+        .expect_status("sub-no-change", ("PATCH", sub), bob, json!({ "paused": true }), 200)
+        .await;
+    scenario.expect_status("sub-gone", ("DELETE", sub), bob, Value::Null, 204).await;
     let path = "/v1/topics/news?messages=refuse";
-    walk.go("topic-gone", ("DELETE", path), bob, Value::Null, 204).await;
+    scenario.expect_status("topic-gone", ("DELETE", path), bob, Value::Null, 204).await;
 }
 
 /// Operations that people do on single messages and queues.
-async fn by_hand(walk: &Journey, bob: &As, queue: &str) {
+async fn run_manual_operations(scenario: &Scenario, bob: &Auth, queue: &str) {
     let messages = format!("{queue}/messages");
-    let two = json!({ "messages": [{ "body": "a" }, { "body": "b", "delay_seconds": 600 }] });
-    let sent = walk.go("send", ("POST", &messages), bob, two, 201).await;
-    let one = format!("{messages}/{}", sent["results"][0]["id"].as_str().unwrap());
-    walk.go("look", ("GET", &one), bob, Value::Null, 200).await;
-    walk.go("lease", ("POST", &format!("{queue}/leases")), bob, json!({}), 200).await;
-    walk.go("end", ("POST", &format!("{one}/releases")), bob, json!({ "outcome": "failed" }), 204)
+    let body = json!({ "messages": [{ "body": "a" }, { "body": "b", "delay_seconds": 600 }] });
+    let sent = scenario.expect_status("send", ("POST", &messages), bob, body, 201).await;
+    let first = format!("{messages}/{}", sent["results"][0]["id"].as_str().unwrap());
+    scenario.expect_status("look", ("GET", &first), bob, Value::Null, 200).await;
+    scenario
+        .expect_status("lease", ("POST", &format!("{queue}/leases")), bob, json!({}), 200)
         .await;
-    walk.go("delete", ("DELETE", &one), bob, Value::Null, 204).await;
-    let other = format!("{messages}/{}", sent["results"][1]["id"].as_str().unwrap());
-    walk.go("sooner", ("PATCH", &other), bob, json!({ "delay_seconds": 60 }), 200).await;
-    walk.go("purge", ("DELETE", &messages), bob, Value::Null, 200).await;
+    scenario
+        .expect_status(
+            "end",
+            ("POST", &format!("{first}/releases")),
+            bob,
+            json!({ "outcome": "failed" }),
+            204,
+        )
+        .await;
+    scenario.expect_status("delete", ("DELETE", &first), bob, Value::Null, 204).await;
+    let second = format!("{messages}/{}", sent["results"][1]["id"].as_str().unwrap());
+    scenario
+        .expect_status("sooner", ("PATCH", &second), bob, json!({ "delay_seconds": 60 }), 200)
+        .await;
+    scenario.expect_status("purge", ("DELETE", &messages), bob, Value::Null, 200).await;
     let redrives = format!("{queue}/redrives");
-    walk.go("redrive", ("POST", &redrives), bob, json!({}), 200).await;
-    walk.go("parked", ("PUT", "/v1/queues/parked"), bob, json!({}), 201).await;
-    walk.go("move", ("POST", &format!("{queue}/moves")), bob, json!({ "to": "parked" }), 200).await;
-    walk.go("parked-gone", ("DELETE", "/v1/queues/parked"), bob, Value::Null, 204).await;
+    scenario.expect_status("redrive", ("POST", &redrives), bob, json!({}), 200).await;
+    scenario.expect_status("parked", ("PUT", "/v1/queues/parked"), bob, json!({}), 201).await;
+    scenario
+        .expect_status(
+            "move",
+            ("POST", &format!("{queue}/moves")),
+            bob,
+            json!({ "to": "parked" }),
+            200,
+        )
+        .await;
+    scenario
+        .expect_status("parked-gone", ("DELETE", "/v1/queues/parked"), bob, Value::Null, 204)
+        .await;
 }
 
-async fn root(walk: &Journey) {
-    let root = As::Basic("root".to_owned(), ROOT.to_owned());
-    let bob = ("PATCH", "/v1/users/bob");
-    walk.go("disable", bob, &root, json!({ "disabled": true }), 200).await;
-    walk.go("enable", bob, &root, json!({ "disabled": false, "roles": ["admin"] }), 200).await;
-    let login = named("bob", BOB_NEW);
-    let made = walk.go("login-new", ("POST", "/v1/sessions"), &As::Nobody, login, 201).await;
-    let session = format!("/v1/sessions/{}", made["session_id"].as_str().unwrap());
-    walk.go("end", ("DELETE", &session), &root, Value::Null, 204).await;
-    walk.go("queue-gone", ("DELETE", "/v1/queues/orders"), &root, Value::Null, 204).await;
-    walk.go("user-gone", ("DELETE", "/v1/users/bob"), &root, Value::Null, 204).await;
+async fn run_root_requests(scenario: &Scenario) {
+    let root = Auth::Basic("root".to_owned(), ROOT.to_owned());
+    let patch_bob = ("PATCH", "/v1/users/bob");
+    scenario.expect_status("disable", patch_bob, &root, json!({ "disabled": true }), 200).await;
+    scenario
+        .expect_status(
+            "enable",
+            patch_bob,
+            &root,
+            json!({ "disabled": false, "roles": ["admin"] }),
+            200,
+        )
+        .await;
+    let login = credentials("bob", BOB_NEW);
+    let session = scenario
+        .expect_status("login-new", ("POST", "/v1/sessions"), &Auth::Anonymous, login, 201)
+        .await;
+    let session = format!("/v1/sessions/{}", session["session_id"].as_str().unwrap());
+    scenario.expect_status("end", ("DELETE", &session), &root, Value::Null, 204).await;
+    scenario
+        .expect_status("queue-gone", ("DELETE", "/v1/queues/orders"), &root, Value::Null, 204)
+        .await;
+    scenario.expect_status("user-gone", ("DELETE", "/v1/users/bob"), &root, Value::Null, 204).await;
 }
 
 /// Requests until the rate limits refuse them.
-async fn rates(walk: &Journey) {
-    let by = As::Basic("nobody".to_owned(), WRONG.to_owned());
+async fn hit_rate_limits(scenario: &Scenario) {
+    let auth = Auth::Basic("nobody".to_owned(), WRONG.to_owned());
     let mut status = 401;
     while status == 401 {
-        let answer = walk.call("guess", ("GET", "/v1/queues"), &by, Value::Null).await;
-        status = answer.status;
+        let response = scenario.send("guess", ("GET", "/v1/queues"), &auth, Value::Null).await;
+        status = response.status;
     }
     assert_eq!(status, 429);
     let mut status = 409;
     while status == 409 {
-        let again = named("root", "long enough");
-        status = walk.call("taken", ("POST", "/v1/users"), &As::Nobody, again).await.status;
+        let body = credentials("root", "long enough");
+        status = scenario.send("taken", ("POST", "/v1/users"), &Auth::Anonymous, body).await.status;
     }
     assert_eq!(status, 429);
 }
 
 /// The lines of the audit log in the format of the table: ids become `*`, and equal lines are listed once.
-fn lines(log: &str) -> Vec<String> {
+fn audit_lines(log: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for line in log.lines() {
         let line: Value = serde_json::from_str(line).unwrap();
@@ -175,29 +233,38 @@ fn lines(log: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_journey_is_in_the_audit_line_by_line() {
-    let served = Served::start("off,audit=info").await;
-    let client = served.client_from(None);
-    let walk = Journey { served, client };
+async fn audit_log_matches_expected_lines() {
+    let server = TestServer::start("off,audit=info").await;
+    let client = server.client_from(None);
+    let scenario = Scenario { server, client };
     for (name, password) in [("root", ROOT), ("bob", BOB)] {
         let id = format!("register-{name}");
-        walk.go(&id, ("POST", "/v1/users"), &As::Nobody, named(name, password), 201).await;
+        scenario
+            .expect_status(
+                &id,
+                ("POST", "/v1/users"),
+                &Auth::Anonymous,
+                credentials(name, password),
+                201,
+            )
+            .await;
     }
-    let secrets = bob(&walk).await;
-    root(&walk).await;
-    rates(&walk).await;
+    let secrets = run_bob_requests(&scenario).await;
+    run_root_requests(&scenario).await;
+    hit_rate_limits(&scenario).await;
     let expected = include_str!("audit.tsv").lines().filter(|line| !line.starts_with('#'));
     let expected: Vec<_> = expected.collect();
     // A thread of its own writes the log, so the last line may come after the last answer.
     let is_written = async || {
-        let log = walk.served.log();
-        log.ends_with('\n') && lines(&log).last().map(String::as_str) == expected.last().copied()
+        let log = scenario.server.log();
+        log.ends_with('\n')
+            && audit_lines(&log).last().map(String::as_str) == expected.last().copied()
     };
     eventually("the last line is written", Duration::from_secs(30), is_written).await;
-    let log = walk.served.log();
+    let log = scenario.server.log();
     for secret in secrets.iter().map(String::as_str).chain([ROOT, BOB, BOB_NEW, WRONG]) {
         assert!(!log.contains(secret), "{secret}");
     }
     assert_eq!(expected[0], FIELDS.join("\t"));
-    assert_eq!(lines(&log).join("\n"), expected[1..].join("\n"));
+    assert_eq!(audit_lines(&log).join("\n"), expected[1..].join("\n"));
 }

@@ -13,34 +13,39 @@ const PASSWORD: &str = "correct horse battery";
 /// A broker in a folder of its own, ended with the test.
 struct Broker {
     process: Process,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     url: String,
     client: reqwest::Client,
 }
 
 impl Broker {
     async fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let process = Process::start(folder.path(), &[]).await;
-        Self { url: process.url(), client: process.client(None), process, folder }
+        let dir = tempfile::tempdir().unwrap();
+        let process = Process::start(dir.path(), &[]).await;
+        Self { url: process.url(), client: process.client(None), process, dir }
     }
 
     /// A request as Alice.
-    async fn ask(&self, method: reqwest::Method, path: &str, body: Option<Value>) -> (u16, Value) {
+    async fn request(
+        &self,
+        method: reqwest::Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> (u16, Value) {
         let request = self.client.request(method, format!("{}/v1/{path}", self.url));
         let request = request.basic_auth("alice", Some(PASSWORD));
         let request = match &body {
             Some(body) => request.json(body),
             None => request,
         };
-        let answer = request.send().await.unwrap();
-        (answer.status().as_u16(), answer.json().await.unwrap_or_default())
+        let response = request.send().await.unwrap();
+        (response.status().as_u16(), response.json().await.unwrap_or_default())
     }
 
     async fn register_alice(&self) {
         let alice = json!({ "username": "alice", "password": PASSWORD });
-        let made = self.client.post(format!("{}/v1/users", self.url)).json(&alice).send().await;
-        assert_eq!(made.unwrap().status(), 201);
+        let response = self.client.post(format!("{}/v1/users", self.url)).json(&alice).send().await;
+        assert_eq!(response.unwrap().status(), 201);
     }
 
     fn bench(&self, flags: &[&str]) -> Child {
@@ -57,27 +62,27 @@ impl Broker {
 }
 
 /// The exit code and the figures.
-fn figures(output: &Output) -> (Option<i32>, Value) {
+fn parse_report(output: &Output) -> (Option<i32>, Value) {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let report = serde_json::from_slice(&output.stdout);
     (output.status.code(), report.unwrap_or_else(|error| panic!("{error}: {stderr}")))
 }
 
-fn verdict(history: &Path) -> check::Verdict {
+fn check_history(history: &Path) -> check::CheckResult {
     check::check(&check::read(&std::fs::read_to_string(history).unwrap()).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_loses_nothing_proves_it_and_leaves_nothing_behind() {
+async fn run_reports_no_loss_and_cleans_up() {
     let broker = Broker::start().await;
     broker.register_alice().await;
-    let history = broker.folder.path().join("history");
-    let closed = ["--in-flight", "16", "--batch", "3", "--size", "100"];
-    let open = ["--producers", "4", "--rate", "200", "--receive-batch", "1"];
-    for load in [closed.as_slice(), &open] {
+    let history = broker.dir.path().join("history");
+    let closed_loop = ["--in-flight", "16", "--batch", "3", "--size", "100"];
+    let open_loop = ["--producers", "4", "--rate", "200", "--receive-batch", "1"];
+    for load in [closed_loop.as_slice(), &open_loop] {
         let flags = ["--seconds", "2", "--progress", "--history", history.to_str().unwrap()];
         let output = broker.bench(&[&flags, load].concat()).wait_with_output().unwrap();
-        let (code, report) = figures(&output);
+        let (code, report) = parse_report(&output);
         assert_eq!((code, &report["lost"]), (Some(0), &json!(0)), "{report}");
         assert_eq!(report["errors_total"], 0, "{report}");
         assert_eq!(report["unexpected"], 0, "{report}");
@@ -85,26 +90,26 @@ async fn a_run_loses_nothing_proves_it_and_leaves_nothing_behind() {
         assert!(sent > 50, "too tame: {report}");
         assert!(report["send_p50_ms"].as_f64().unwrap() > 0.0, "{report}");
         assert!(report["end_to_end_p999_ms"].as_f64() >= report["end_to_end_p50_ms"].as_f64());
-        let verdict = verdict(&history);
-        verdict.assert_clean("bench");
-        assert_eq!(verdict.sent as u64, sent);
-        assert_eq!(Some(verdict.acked as u64), report["acknowledged"].as_u64());
+        let result = check_history(&history);
+        result.assert_clean("bench");
+        assert_eq!(result.sent as u64, sent);
+        assert_eq!(Some(result.acked as u64), report["acknowledged"].as_u64());
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(stderr.contains("1 s  sent "), "no progress: {stderr}");
     }
     for list in ["users?prefix=bench-", "queues"] {
-        let (status, page) = broker.ask(reqwest::Method::GET, list, None).await;
+        let (status, page) = broker.request(reqwest::Method::GET, list, None).await;
         assert_eq!((status, &page["items"]), (200, &json!([])), "{list}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_thief_takes_away_is_lost_and_that_is_exit_code_2() {
+async fn stolen_messages_count_as_lost_with_exit_code_2() {
     let broker = Broker::start().await;
     broker.register_alice().await;
-    let put = broker.ask(reqwest::Method::PUT, "queues/loot", Some(json!({}))).await;
+    let put = broker.request(reqwest::Method::PUT, "queues/loot", Some(json!({}))).await;
     assert_eq!(put.0, 201);
-    let history = broker.folder.path().join("history");
+    let history = broker.dir.path().join("history");
     let mut bench = broker.bench(&[
         "--username",
         "alice",
@@ -121,34 +126,35 @@ async fn what_a_thief_takes_away_is_lost_and_that_is_exit_code_2() {
     ]);
     let mut stolen = 0;
     while bench.try_wait().unwrap().is_none() {
-        let wanted = json!({ "max_messages": 100, "wait_seconds": 1, "auto_ack": true });
-        let (_, got) = broker.ask(reqwest::Method::POST, "queues/loot/leases", Some(wanted)).await;
-        stolen += got["messages"].as_array().map_or(0, Vec::len);
+        let body = json!({ "max_messages": 100, "wait_seconds": 1, "auto_ack": true });
+        let (_, response) =
+            broker.request(reqwest::Method::POST, "queues/loot/leases", Some(body)).await;
+        stolen += response["messages"].as_array().map_or(0, Vec::len);
     }
-    let (code, report) = figures(&bench.wait_with_output().unwrap());
+    let (code, report) = parse_report(&bench.wait_with_output().unwrap());
     assert!(stolen > 0, "the thief found nothing");
     assert_eq!((code, &report["lost"]), (Some(2), &json!(stolen)), "{report}");
-    assert_eq!(verdict(&history).lost.len(), stolen, "the checkers agree");
+    assert_eq!(check_history(&history).lost.len(), stolen, "the checkers agree");
     // The queue existed before the benchmark, so it is not deleted.
-    assert_eq!(broker.ask(reqwest::Method::GET, "queues/loot", None).await.0, 200);
+    assert_eq!(broker.request(reqwest::Method::GET, "queues/loot", None).await.0, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_user_of_a_broker_stays_and_its_password_is_told() {
+async fn first_user_is_not_deleted_and_its_password_is_printed() {
     let broker = Broker::start().await;
     let output = broker.bench(&["--seconds", "1", "--no-consume"]).wait_with_output().unwrap();
-    let (code, report) = figures(&output);
+    let (code, report) = parse_report(&output);
     assert_eq!((code, report.get("lost")), (Some(0), None), "{report}");
-    let remark = String::from_utf8(output.stderr).unwrap();
-    let words: Vec<&str> = remark.split_whitespace().map(|word| word.trim_matches(',')).collect();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    let words: Vec<&str> = stderr.split_whitespace().map(|word| word.trim_matches(',')).collect();
     let name = words.iter().find(|word| word.starts_with("bench-")).unwrap();
     let request = broker.client.get(format!("{}/v1/users/me", broker.url));
-    let answer = request.basic_auth(name, words.last()).send().await.unwrap();
-    assert_eq!(answer.status(), 200, "{remark}");
+    let response = request.basic_auth(name, words.last()).send().await.unwrap();
+    assert_eq!(response.status(), 200, "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_asked_is_refused_before_anything_is_done() {
+async fn invalid_flags_are_rejected_up_front() {
     let broker = Broker::start().await;
     for flags in [
         ["--producers", "5", "--in-flight", "4"],
@@ -160,8 +166,8 @@ async fn what_cannot_be_asked_is_refused_before_anything_is_done() {
         let output = broker.bench(&flags).wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{flags:?}");
     }
-    let refused = ["--username", "nobody", "--seconds", "1"];
-    let output = broker.bench(&refused).wait_with_output().unwrap();
+    let unknown_user = ["--username", "nobody", "--seconds", "1"];
+    let output = broker.bench(&unknown_user).wait_with_output().unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr.contains("bad-credentials") && !stderr.contains(PASSWORD), "{stderr}");

@@ -15,252 +15,255 @@ use std::time::Duration;
 
 const PASSWORD: &str = "correct horse battery";
 /// An address where no node listens.
-const DEAD: &str = "https://localhost:1";
+const UNREACHABLE: &str = "https://localhost:1";
 
 /// A user at a shell, in the folder of a running broker.
-struct Person {
+struct Shell {
     broker: Process,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     /// The output of all commands so far.
-    shown: RefCell<String>,
+    transcript: RefCell<String>,
 }
 
 /// How a command ended.
 #[derive(Debug)]
-struct Ended {
+struct CommandOutput {
     code: Option<i32>,
-    out: Vec<u8>,
-    err: String,
+    stdout: Vec<u8>,
+    stderr: String,
 }
 
-impl Ended {
+impl CommandOutput {
     fn text(&self) -> String {
-        String::from_utf8(self.out.clone()).unwrap()
+        String::from_utf8(self.stdout.clone()).unwrap()
     }
 
     fn json(&self) -> Value {
-        serde_json::from_slice(&self.out).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+        serde_json::from_slice(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
-impl Person {
-    async fn arrive() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+impl Shell {
+    async fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
         // Variables for client commands do not keep a broker from starting.
-        let of_clients = [("TERTULIA_TOKEN", "x"), ("TERTULIA_BENCH_PASSWORD", "x")];
-        let broker = Process::start(folder.path(), &of_clients).await;
+        let client_env = [("TERTULIA_TOKEN", "x"), ("TERTULIA_BENCH_PASSWORD", "x")];
+        let broker = Process::start(dir.path(), &client_env).await;
         // As if the broker had been started here without settings.
-        symlink("data", folder.path().join("tertulia-data")).unwrap();
-        Self { broker, folder, shown: RefCell::default() }
+        symlink("data", dir.path().join("tertulia-data")).unwrap();
+        Self { broker, dir, transcript: RefCell::default() }
     }
 
     fn profile(&self) -> PathBuf {
-        self.folder.path().join(".config/tertulia/profile.json")
+        self.dir.path().join(".config/tertulia/profile.json")
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tertulia"));
-        command.args(words).current_dir(self.folder.path());
-        command.env_clear().env("HOME", self.folder.path());
+        command.args(args).current_dir(self.dir.path());
+        command.env_clear().env("HOME", self.dir.path());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
 
     /// Runs it with this standard input.
-    fn run(&self, command: &mut Command, input: &[u8]) -> Ended {
+    fn run(&self, command: &mut Command, input: &[u8]) -> CommandOutput {
         let mut child = command.spawn().unwrap();
         // A command that reads nothing may be gone already.
         let _ = child.stdin.take().unwrap().write_all(input);
         let output = child.wait_with_output().unwrap();
-        let err = String::from_utf8(output.stderr).unwrap();
-        let mut shown = self.shown.borrow_mut();
-        shown.push_str(&String::from_utf8_lossy(&output.stdout));
-        shown.push_str(&err);
-        Ended { code: output.status.code(), out: output.stdout, err }
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        let mut transcript = self.transcript.borrow_mut();
+        transcript.push_str(&String::from_utf8_lossy(&output.stdout));
+        transcript.push_str(&stderr);
+        CommandOutput { code: output.status.code(), stdout: output.stdout, stderr }
     }
 
-    fn types(&self, words: &[&str]) -> Ended {
-        self.run(&mut self.command(words), b"")
+    fn run_args(&self, args: &[&str]) -> CommandOutput {
+        self.run(&mut self.command(args), b"")
     }
 
     /// Runs a command that must succeed, given as a line of words without spaces. Returns what it prints.
-    fn does(&self, line: &str) -> String {
-        let ended = self.types(&line.split(' ').collect::<Vec<_>>());
-        assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
-        ended.text()
+    fn run_ok(&self, line: &str) -> String {
+        let result = self.run_args(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(result.code, Some(0), "{line}: {result:?}");
+        result.text()
     }
 
-    fn json(&self, line: &str) -> Value {
-        let ended = self.types(&format!("{line} -o json").split(' ').collect::<Vec<_>>());
-        assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
-        ended.json()
+    fn run_json(&self, line: &str) -> Value {
+        let result = self.run_args(&format!("{line} -o json").split(' ').collect::<Vec<_>>());
+        assert_eq!(result.code, Some(0), "{line}: {result:?}");
+        result.json()
     }
 
     /// Runs a command that must fail with this code. Returns its error output.
-    fn fails(&self, code: i32, line: &str) -> String {
-        let ended = self.types(&line.split(' ').collect::<Vec<_>>());
-        assert_eq!(ended.code, Some(code), "{line}: {ended:?}");
-        assert!(!ended.err.is_empty(), "{line} says nothing");
-        ended.err
+    fn run_failing(&self, code: i32, line: &str) -> String {
+        let result = self.run_args(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(result.code, Some(code), "{line}: {result:?}");
+        assert!(!result.stderr.is_empty(), "{line} says nothing");
+        result.stderr
     }
 
     /// Registers Alice and logs her in.
-    fn settle_in(&self) {
-        for words in [["user", "create", "alice"].as_slice(), &["login", "alice"]] {
-            let mut command = self.command(words);
+    fn register_and_log_in(&self) {
+        for args in [["user", "create", "alice"].as_slice(), &["login", "alice"]] {
+            let mut command = self.command(args);
             command.env("TERTULIA_ENDPOINT", self.broker.url()).env("TERTULIA_PASSWORD", PASSWORD);
-            let ended = self.run(&mut command, b"");
-            assert_eq!(ended.code, Some(0), "{words:?}: {ended:?}");
+            let result = self.run(&mut command, b"");
+            assert_eq!(result.code, Some(0), "{args:?}: {result:?}");
         }
     }
 
     /// Checks that no command showed a password or a token, except for the secrets of `allowed` new API keys.
-    fn assert_discreet(&self, allowed: usize) {
-        let shown = self.shown.borrow();
-        assert!(!shown.contains(PASSWORD) && !shown.contains("tts_"), "{shown}");
-        assert_eq!(shown.matches("ttk_").count(), allowed, "{shown}");
+    fn assert_no_secrets(&self, allowed: usize) {
+        let transcript = self.transcript.borrow();
+        assert!(!transcript.contains(PASSWORD) && !transcript.contains("tts_"), "{transcript}");
+        assert_eq!(transcript.matches("ttk_").count(), allowed, "{transcript}");
     }
 }
 
 #[tokio::test]
-async fn the_first_five_minutes() {
-    let alice = Person::arrive().await;
+async fn getting_started_workflow() {
+    let alice = Shell::start().await;
     let url = alice.broker.url();
-    let endpoints = format!("{DEAD},{url}");
-    let with_password = |words: &[&str], password: &str| {
-        let mut command = alice.command(words);
+    let endpoints = format!("{UNREACHABLE},{url}");
+    let with_password = |args: &[&str], password: &str| {
+        let mut command = alice.command(args);
         command.env("TERTULIA_ENDPOINT", &endpoints);
         alice.run(&mut command, format!("{password}\n").as_bytes())
     };
-    let made = with_password(&["user", "create", "alice", "--password-file", "-"], PASSWORD);
-    assert!(made.text().contains("administrator"), "{made:?}");
+    let created = with_password(&["user", "create", "alice", "--password-file", "-"], PASSWORD);
+    assert!(created.text().contains("administrator"), "{created:?}");
     let login = ["login", "alice", "--password-file", "-"];
     let wrong = with_password(&login, "another horse battery");
     assert_eq!(wrong.code, Some(1));
-    assert!(wrong.err.contains("bad-credentials") && !alice.profile().exists(), "{wrong:?}");
-    let right = with_password(&login, PASSWORD);
-    assert!(right.code == Some(0) && right.text().contains(&url), "{right:?}");
+    assert!(wrong.stderr.contains("bad-credentials") && !alice.profile().exists(), "{wrong:?}");
+    let correct = with_password(&login, PASSWORD);
+    assert!(correct.code == Some(0) && correct.text().contains(&url), "{correct:?}");
 
     // From here on the profile has the addresses, and its first node still does not answer.
     let mode = fs::metadata(alice.profile()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert_eq!(alice.json("user show")["username"], "alice");
-    assert!(alice.does("queue create orders --lease 60s").contains("created"));
-    assert!(alice.does("queue create orders --lease 60s").contains("already"));
-    let differs = alice.fails(1, "queue create orders --lease 50s");
-    assert!(differs.contains("config-differs") && differs.contains("lease_seconds"), "{differs}");
+    assert_eq!(alice.run_json("user show")["username"], "alice");
+    assert!(alice.run_ok("queue create orders --lease 60s").contains("created"));
+    assert!(alice.run_ok("queue create orders --lease 60s").contains("already"));
+    let conflict = alice.run_failing(1, "queue create orders --lease 50s");
+    assert!(
+        conflict.contains("config-differs") && conflict.contains("lease_seconds"),
+        "{conflict}"
+    );
 
-    assert_eq!(alice.types(&["send", "orders", "two coffees"]).code, Some(0));
-    let list = alice.does("queue list");
+    assert_eq!(alice.run_args(&["send", "orders", "two coffees"]).code, Some(0));
+    let list = alice.run_ok("queue list");
     let lines: Vec<Vec<&str>> = list.lines().map(|l| l.split_whitespace().collect()).collect();
     assert_eq!(lines[0][..3], ["NAME", "OWNER", "READY"]);
     assert_eq!(lines[1][..3], ["orders", "alice", "1"]);
-    let received = alice.json("receive orders");
+    let received = alice.run_json("receive orders");
     assert_eq!(received["messages"][0]["body"], "two coffees");
     let receipt = received["messages"][0]["receipt"].as_str().unwrap();
-    alice.does(&format!("extend orders {receipt} --lease 10m"));
+    alice.run_ok(&format!("extend orders {receipt} --lease 10m"));
     for _ in 0..2 {
-        assert!(alice.does(&format!("ack orders {receipt}")).contains("1 message"));
+        assert!(alice.run_ok(&format!("ack orders {receipt}")).contains("1 message"));
     }
-    assert!(alice.fails(1, &format!("release orders {receipt}")).contains("1 of 1"));
-    assert!(alice.fails(5, "receive orders").contains("orders"));
+    assert!(alice.run_failing(1, &format!("release orders {receipt}")).contains("1 of 1"));
+    assert!(alice.run_failing(5, "receive orders").contains("orders"));
 
-    fs::write(alice.folder.path().join("new"), "another horse battery\n").unwrap();
+    fs::write(alice.dir.path().join("new"), "another horse battery\n").unwrap();
     let mut change = alice.command(&["user", "password", "--new-file", "new"]);
     let changed = alice.run(change.env("TERTULIA_PASSWORD", PASSWORD), b"");
     assert_eq!(changed.code, Some(0), "{changed:?}");
-    assert!(alice.does("cluster status").contains("alive"));
-    assert!(alice.does("queue delete orders").contains("deleted"));
-    assert!(alice.fails(1, "queue show orders").contains("queue-not-found"));
-    alice.does("logout");
+    assert!(alice.run_ok("cluster status").contains("alive"));
+    assert!(alice.run_ok("queue delete orders").contains("deleted"));
+    assert!(alice.run_failing(1, "queue show orders").contains("queue-not-found"));
+    alice.run_ok("logout");
     assert!(!alice.profile().exists());
-    alice.does("logout");
-    alice.assert_discreet(0);
+    alice.run_ok("logout");
+    alice.assert_no_secrets(0);
 }
 
 #[tokio::test]
-async fn what_is_sent_comes_back_byte_for_byte() {
-    let alice = Person::arrive().await;
-    alice.settle_in();
-    alice.does("queue create orders");
-    let send = |words: &[&str], input: &[u8]| {
-        let ended = alice.run(&mut alice.command(&[&["send", "orders"], words].concat()), input);
-        assert_eq!(ended.code, Some(0), "{ended:?}");
-        ended.text()
+async fn bodies_round_trip_byte_for_byte() {
+    let alice = Shell::start().await;
+    alice.register_and_log_in();
+    alice.run_ok("queue create orders");
+    let send = |args: &[&str], input: &[u8]| {
+        let result = alice.run(&mut alice.command(&[&["send", "orders"], args].concat()), input);
+        assert_eq!(result.code, Some(0), "{result:?}");
+        result.text()
     };
     let bytes: Vec<u8> = (0..=255).collect();
-    fs::write(alice.folder.path().join("photo"), &bytes).unwrap();
+    fs::write(alice.dir.path().join("photo"), &bytes).unwrap();
     send(&["-"], b"hi\n");
     let photo = ["--file", "photo", "--attribute", "table=4", "--key", "order-17"];
     assert!(!send(&photo, b"").contains("already"));
     assert!(send(&photo, b"").contains("already"), "it is stored once");
-    assert_eq!(alice.types(&["receive", "orders", "--ack", "--body"]).out, b"hi\n");
-    let shown = alice.does("receive orders --lease 1s");
-    assert!(shown.contains("256 bytes") && shown.contains("table=4"), "{shown}");
+    assert_eq!(alice.run_args(&["receive", "orders", "--ack", "--body"]).stdout, b"hi\n");
+    let output = alice.run_ok("receive orders --lease 1s");
+    assert!(output.contains("256 bytes") && output.contains("table=4"), "{output}");
     let wait = ["receive", "orders", "--wait", "20s", "--ack", "--body"];
-    assert_eq!(alice.types(&wait).out, bytes);
-    alice.fails(1, "send orders --file nowhere");
+    assert_eq!(alice.run_args(&wait).stdout, bytes);
+    alice.run_failing(1, "send orders --file nowhere");
 
     // This queue remembers no keys: the command then sends without its own key, but fails with a given one.
-    alice.does("queue create forgetful --dedup 0s");
-    alice.does("send forgetful hello");
-    let refused = alice.fails(1, "send forgetful hello --key mine");
-    assert!(refused.contains("header.Idempotency-Key"), "{refused}");
-    let two = alice.does("receive forgetful --max 10 --ack --body");
-    assert_eq!(two, "hello\n");
+    alice.run_ok("queue create forgetful --dedup 0s");
+    alice.run_ok("send forgetful hello");
+    let stderr = alice.run_failing(1, "send forgetful hello --key mine");
+    assert!(stderr.contains("header.Idempotency-Key"), "{stderr}");
+    let bodies = alice.run_ok("receive forgetful --max 10 --ack --body");
+    assert_eq!(bodies, "hello\n");
 }
 
 #[tokio::test]
-async fn dead_messages_topics_and_rights() {
-    let alice = Person::arrive().await;
-    alice.settle_in();
-    alice.does("queue create orders");
+async fn dead_letters_topics_and_permissions() {
+    let alice = Shell::start().await;
+    alice.register_and_log_in();
+    alice.run_ok("queue create orders");
     for body in ["one", "two", "three"] {
-        alice.does(&format!("send orders {body}"));
+        alice.run_ok(&format!("send orders {body}"));
     }
-    let received = alice.json("receive orders --max 2");
+    let received = alice.run_json("receive orders --max 2");
     let receipts = received["messages"].as_array().unwrap();
     let receipts: Vec<&str> = receipts.iter().map(|m| m["receipt"].as_str().unwrap()).collect();
     let mut release = alice.command(&["release", "orders", "-", "--poison", "--reason", "no milk"]);
     let released = alice.run(&mut release, receipts.join("\n").as_bytes());
     assert!(released.text().contains("2 messages"), "{released:?}");
-    let dead = alice.does("browse orders --state dead");
+    let dead = alice.run_ok("browse orders --state dead");
     assert!(dead.contains("one") && dead.contains("two") && !dead.contains("three"), "{dead}");
-    let id = alice.json("browse orders --state dead")["items"][0]["id"].clone();
-    let why = alice.does(&format!("browse orders {}", id.as_str().unwrap()));
-    assert!(why.starts_with("one\n") && why.contains("no milk"), "{why}");
-    assert!(alice.does("redrive orders").starts_with("2 dead messages"));
-    assert_eq!(alice.json("purge orders")["purged_count"], 3);
+    let id = alice.run_json("browse orders --state dead")["items"][0]["id"].clone();
+    let details = alice.run_ok(&format!("browse orders {}", id.as_str().unwrap()));
+    assert!(details.starts_with("one\n") && details.contains("no milk"), "{details}");
+    assert!(alice.run_ok("redrive orders").starts_with("2 dead messages"));
+    assert_eq!(alice.run_json("purge orders")["purged_count"], 3);
 
-    alice.does("topic create news");
-    alice.does("subscription create news sports --filter sports.#");
+    alice.run_ok("topic create news");
+    alice.run_ok("subscription create news sports --filter sports.#");
     let goal = ["publish", "news", "goal", "--routing-key", "sports.football"];
-    assert!(alice.types(&goal).text().starts_with("one subscription"));
-    assert!(alice.does("publish news rain --routing-key weather").contains("no subscription"));
-    assert!(alice.does("subscription list news").contains("sports.#"));
-    assert!(alice.does("receive news/sports --ack").starts_with("goal\n"));
-    assert_eq!(alice.json("topic list")["items"][0]["subscription_count"], 1);
+    assert!(alice.run_args(&goal).text().starts_with("one subscription"));
+    assert!(alice.run_ok("publish news rain --routing-key weather").contains("no subscription"));
+    assert!(alice.run_ok("subscription list news").contains("sports.#"));
+    assert!(alice.run_ok("receive news/sports --ack").starts_with("goal\n"));
+    assert_eq!(alice.run_json("topic list")["items"][0]["subscription_count"], 1);
 
     let bob = ["user", "create", "bob"];
-    let ended = alice.run(alice.command(&bob).env("TERTULIA_PASSWORD", PASSWORD), b"");
-    assert!(ended.code == Some(0) && !ended.text().contains("administrator"), "{ended:?}");
-    alice.does("queue grant orders bob send browse");
-    alice.does("queue grant orders * send");
-    assert_eq!(alice.json("queue grants orders")["items"].as_array().unwrap().len(), 2);
-    alice.does("queue revoke orders *");
-    assert!(alice.does("queue grants orders").contains("send, browse"));
-    alice.does("user delete bob");
-    assert!(!alice.does("user list").contains("bob"));
+    let result = alice.run(alice.command(&bob).env("TERTULIA_PASSWORD", PASSWORD), b"");
+    assert!(result.code == Some(0) && !result.text().contains("administrator"), "{result:?}");
+    alice.run_ok("queue grant orders bob send browse");
+    alice.run_ok("queue grant orders * send");
+    assert_eq!(alice.run_json("queue grants orders")["items"].as_array().unwrap().len(), 2);
+    alice.run_ok("queue revoke orders *");
+    assert!(alice.run_ok("queue grants orders").contains("send, browse"));
+    alice.run_ok("user delete bob");
+    assert!(!alice.run_ok("user list").contains("bob"));
 }
 
 #[tokio::test]
-async fn a_script_needs_no_login() {
-    let alice = Person::arrive().await;
-    alice.settle_in();
-    alice.does("queue create orders");
-    let key = alice.json("key create till --scope send --expires-in 1d");
-    let script = |words: &[&str]| {
-        let mut command = alice.command(words);
+async fn script_uses_api_key_without_login() {
+    let alice = Shell::start().await;
+    alice.register_and_log_in();
+    alice.run_ok("queue create orders");
+    let key = alice.run_json("key create till --scope send --expires-in 1d");
+    let script = |args: &[&str]| {
+        let mut command = alice.command(args);
         command.env_remove("HOME").current_dir("/");
         command.env("TERTULIA_ENDPOINT", alice.broker.url()).env("TERTULIA_CA", alice.broker.ca());
         command.env("TERTULIA_TOKEN", key["secret"].as_str().unwrap());
@@ -268,47 +271,49 @@ async fn a_script_needs_no_login() {
     };
     let sent = script(&["send", "orders", "from the till", "-o", "json"]);
     assert_eq!(sent.json()["results"][0]["status"], "stored");
-    let refused = script(&["receive", "orders"]);
-    assert!(refused.code == Some(1) && refused.err.contains("forbidden"), "{refused:?}");
+    let rejected = script(&["receive", "orders"]);
+    assert!(rejected.code == Some(1) && rejected.stderr.contains("forbidden"), "{rejected:?}");
     let id = key["api_key_id"].as_str().unwrap();
-    assert!(alice.does("key list").contains(id));
-    alice.does(&format!("key delete {id}"));
-    let refused = script(&["send", "orders", "again"]);
-    assert!(refused.err.contains("API key is deleted"), "{refused:?}");
-    alice.assert_discreet(1);
+    assert!(alice.run_ok("key list").contains(id));
+    alice.run_ok(&format!("key delete {id}"));
+    let rejected = script(&["send", "orders", "again"]);
+    assert!(rejected.stderr.contains("API key is deleted"), "{rejected:?}");
+    alice.assert_no_secrets(1);
 }
 
 #[tokio::test]
-async fn what_cannot_work_says_why() {
-    let alice = Person::arrive().await;
-    let nobody = alice.fails(1, &format!("queue list --endpoint {}", alice.broker.url()));
-    assert!(nobody.contains("tertulia login"), "{nobody}");
-    assert!(alice.fails(1, &format!("queue list --endpoint {DEAD}")).contains("refused"));
-    alice.settle_in();
-    let ca = alice.folder.path().join("data/ca.pem");
+async fn errors_explain_their_cause() {
+    let alice = Shell::start().await;
+    let anonymous = alice.run_failing(1, &format!("queue list --endpoint {}", alice.broker.url()));
+    assert!(anonymous.contains("tertulia login"), "{anonymous}");
+    assert!(
+        alice.run_failing(1, &format!("queue list --endpoint {UNREACHABLE}")).contains("refused")
+    );
+    alice.register_and_log_in();
+    let ca = alice.dir.path().join("data/ca.pem");
     let other = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let foreign = alice.folder.path().join("foreign.pem");
+    let foreign = alice.dir.path().join("foreign.pem");
     fs::write(&foreign, other.cert.pem()).unwrap();
-    let distrusted = alice.fails(1, &format!("user show --ca {}", foreign.display()));
+    let distrusted = alice.run_failing(1, &format!("user show --ca {}", foreign.display()));
     assert!(distrusted.contains("not trusted"), "{distrusted}");
-    assert!(alice.fails(1, "user show --ca nowhere").contains("nowhere"));
+    assert!(alice.run_failing(1, "user show --ca nowhere").contains("nowhere"));
     // With the same certificate in a file the session is accepted as before.
-    alice.does(&format!("user show --ca {}", ca.display()));
+    alice.run_ok(&format!("user show --ca {}", ca.display()));
     for line in
         ["queue create a/b", "receive orders --lease soon", "send orders", "ack orders", "que list"]
     {
-        alice.fails(2, line);
+        alice.run_failing(2, line);
     }
-    alice.does("queue create orders");
-    assert!(alice.fails(1, "receive orders --max 1000").contains("max_messages"));
+    alice.run_ok("queue create orders");
+    assert!(alice.run_failing(1, "receive orders --max 1000").contains("max_messages"));
     fs::set_permissions(alice.profile(), Permissions::from_mode(0o644)).unwrap();
-    assert!(alice.fails(1, "queue list").contains("chmod 600"));
-    assert!(alice.does("completions bash").contains("subscription"));
-    alice.assert_discreet(0);
+    assert!(alice.run_failing(1, "queue list").contains("chmod 600"));
+    assert!(alice.run_ok("completions bash").contains("subscription"));
+    alice.assert_no_secrets(0);
 }
 
 /// A message as `--follow` prints it.
-fn next(lines: &mut impl Iterator<Item = std::io::Result<String>>) -> Value {
+fn next_message(lines: &mut impl Iterator<Item = std::io::Result<String>>) -> Value {
     serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap()
 }
 
@@ -319,59 +324,59 @@ fn interrupt(child: &Child) {
 
 #[tokio::test]
 async fn receive_with_follow_releases_unacknowledged_messages() {
-    let alice = Person::arrive().await;
-    alice.settle_in();
-    alice.does("queue create orders");
+    let alice = Shell::start().await;
+    alice.register_and_log_in();
+    alice.run_ok("queue create orders");
     let follow = ["receive", "orders", "--follow", "-o", "json", "--lease", "3s"];
     let mut child = alice.command(&follow).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    alice.does("send orders one");
-    let first = next(&mut lines);
-    alice.does("send orders two");
-    let second = next(&mut lines);
+    alice.run_ok("send orders one");
+    let first = next_message(&mut lines);
+    alice.run_ok("send orders two");
+    let second = next_message(&mut lines);
     assert_eq!((&first["body"], &second["body"]), (&json!("one"), &json!("two")));
-    alice.does(&format!("ack orders {}", first["receipt"].as_str().unwrap()));
+    alice.run_ok(&format!("ack orders {}", first["receipt"].as_str().unwrap()));
     // This waits longer than the lease, which is extended: no other client gets the second message.
-    assert_eq!(alice.types(&["receive", "orders", "--wait", "5s"]).code, Some(5));
+    assert_eq!(alice.run_args(&["receive", "orders", "--wait", "5s"]).code, Some(5));
     interrupt(&child);
     assert_eq!(child.wait().unwrap().code(), Some(0));
     assert!(lines.next().is_none(), "each is shown once");
-    let back = alice.json("receive orders --max 10 --ack");
-    let back = back["messages"].as_array().unwrap();
-    assert_eq!((back.len(), &back[0]["body"]), (1, &json!("two")));
-    assert_eq!(back[0]["failure_count"], 0, "given back, not failed");
+    let released = alice.run_json("receive orders --max 10 --ack");
+    let released = released["messages"].as_array().unwrap();
+    assert_eq!((released.len(), &released[0]["body"]), (1, &json!("two")));
+    assert_eq!(released[0]["failure_count"], 0, "given back, not failed");
 
     let mut child =
         alice.command(&["receive", "orders", "--follow", "--ack", "--body"]).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    alice.does("send orders three");
+    alice.run_ok("send orders three");
     assert_eq!(lines.next().unwrap().unwrap(), "three");
     // The command also ends when its output is closed.
     drop(lines);
     assert_eq!(child.wait().unwrap().code(), Some(0));
-    alice.fails(5, "receive orders");
+    alice.run_failing(5, "receive orders");
 }
 
 #[tokio::test]
-async fn a_slow_reader_gets_each_message_once() {
-    let alice = Person::arrive().await;
-    alice.settle_in();
-    alice.does("queue create orders");
+async fn slow_consumer_gets_each_message_once() {
+    let alice = Shell::start().await;
+    alice.register_and_log_in();
+    alice.run_ok("queue create orders");
     // More than a pipe holds.
     let bodies: Vec<String> = (0..10).map(|n| n.to_string().repeat(20_000)).collect();
     for body in &bodies {
-        alice.does(&format!("send orders {body}"));
+        alice.run_ok(&format!("send orders {body}"));
     }
     let follow = ["receive", "orders", "--follow", "--ack", "--body", "--lease", "6s"];
     let mut child = alice.command(&follow).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), bodies[0]);
     // This waits longer than the leases, which are extended: no other client gets the messages.
-    assert_eq!(alice.types(&["receive", "orders", "--wait", "8s"]).code, Some(5));
+    assert_eq!(alice.run_args(&["receive", "orders", "--wait", "8s"]).code, Some(5));
     for body in &bodies[1..] {
         assert_eq!(&lines.next().unwrap().unwrap(), body);
     }
-    let is_empty = async || alice.json("queue show orders")["stats"]["leased"] == 0;
+    let is_empty = async || alice.run_json("queue show orders")["stats"]["leased"] == 0;
     super::common::eventually::eventually(
         "all are acknowledged",
         Duration::from_secs(20),
@@ -384,46 +389,52 @@ async fn a_slow_reader_gets_each_message_once() {
 }
 
 #[tokio::test]
-async fn a_typed_password_is_not_shown() {
-    let alice = Person::arrive().await;
-    alice.settle_in();
-    alice.does("logout");
+async fn typed_password_is_not_echoed() {
+    let alice = Shell::start().await;
+    alice.register_and_log_in();
+    alice.run_ok("logout");
     // `script` gives it a terminal.
     let login =
         format!("{} login alice --endpoint {}", env!("CARGO_BIN_EXE_tertulia"), alice.broker.url());
     let mut child = Command::new("script")
         .args(["-qec", &login, "/dev/null"])
-        .current_dir(alice.folder.path())
-        .env("HOME", alice.folder.path())
+        .current_dir(alice.dir.path())
+        .env("HOME", alice.dir.path())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut keys, mut screen) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-    let mut shown = Vec::new();
-    while !shown.ends_with(b"Password of alice: ") {
+    let (mut keyboard, mut screen) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+    let mut screen_text = Vec::new();
+    while !screen_text.ends_with(b"Password of alice: ") {
         let mut byte = [0];
         screen.read_exact(&mut byte).unwrap();
-        shown.extend(byte);
+        screen_text.extend(byte);
     }
-    keys.write_all(format!("{PASSWORD}\n").as_bytes()).unwrap();
-    screen.read_to_end(&mut shown).unwrap();
-    let shown = String::from_utf8(shown).unwrap();
-    assert!(shown.contains("alice is logged in") && !shown.contains(PASSWORD), "{shown}");
+    keyboard.write_all(format!("{PASSWORD}\n").as_bytes()).unwrap();
+    screen.read_to_end(&mut screen_text).unwrap();
+    let screen_text = String::from_utf8(screen_text).unwrap();
+    assert!(
+        screen_text.contains("alice is logged in") && !screen_text.contains(PASSWORD),
+        "{screen_text}"
+    );
     assert!(child.wait().unwrap().success());
-    alice.does("user show");
+    alice.run_ok("user show");
 }
 
 #[tokio::test]
-async fn a_store_that_is_in_use_or_not_there_is_not_compacted() {
-    let mut alice = Person::arrive().await;
-    let refused = alice.run(&mut alice.command(&["compact"]), b"");
-    assert_eq!(refused.code, Some(4), "{refused:?}");
+async fn compact_rejects_locked_or_missing_store() {
+    let mut alice = Shell::start().await;
+    let in_use = alice.run(&mut alice.command(&["compact"]), b"");
+    assert_eq!(in_use.code, Some(4), "{in_use:?}");
     alice.broker.terminate();
-    assert!(alice.broker.ended());
-    let done = alice.run(&mut alice.command(&["compact"]), b"");
-    assert!(done.code == Some(0) && done.text().contains(" bytes before, "), "{done:?}");
-    let nothing = alice.run(&mut alice.command(&["compact", "--data-dir", "elsewhere"]), b"");
-    assert_eq!(nothing.code, Some(1), "{nothing:?}");
-    assert!(!alice.folder.path().join("elsewhere").exists());
+    assert!(alice.broker.wait_for_exit());
+    let compacted = alice.run(&mut alice.command(&["compact"]), b"");
+    assert!(
+        compacted.code == Some(0) && compacted.text().contains(" bytes before, "),
+        "{compacted:?}"
+    );
+    let missing = alice.run(&mut alice.command(&["compact", "--data-dir", "elsewhere"]), b"");
+    assert_eq!(missing.code, Some(1), "{missing:?}");
+    assert!(!alice.dir.path().join("elsewhere").exists());
 }

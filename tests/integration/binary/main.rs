@@ -6,6 +6,6 @@ mod bench;
 mod command_line;
 #[path = "../../common/mod.rs"]
 mod common;
+mod permissions;
 mod processes;
 mod push;
-mod rights;

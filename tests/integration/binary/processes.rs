@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Long enough for a loaded machine; a test that succeeds does not wait for so long.
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// `tertulia dev` over a folder; gets a signal to end when dropped.
 struct Dev {
@@ -28,53 +28,53 @@ impl Drop for Dev {
 }
 
 /// Passes on the output of a process line by line, to the end.
-fn lines_of(said: impl Read + Send + 'static) -> mpsc::UnboundedReceiver<String> {
-    let (tell, lines) = mpsc::unbounded_channel();
+fn read_lines(reader: impl Read + Send + 'static) -> mpsc::UnboundedReceiver<String> {
+    let (sender, lines) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
-        for line in BufReader::new(said).lines().map_while(Result::ok) {
-            let _ = tell.send(line);
+        for line in BufReader::new(reader).lines().map_while(Result::ok) {
+            let _ = sender.send(line);
         }
     });
     lines
 }
 
-async fn until(lines: &mut mpsc::UnboundedReceiver<String>, words: &str) -> String {
-    let mut said = String::new();
-    let found = tokio::time::timeout(PATIENCE, async {
+async fn wait_for_line(lines: &mut mpsc::UnboundedReceiver<String>, expected: &str) -> String {
+    let mut output = String::new();
+    let found = tokio::time::timeout(WAIT_TIMEOUT, async {
         while let Some(line) = lines.recv().await {
-            said += &format!("{line}\n");
-            if line.contains(words) {
+            output += &format!("{line}\n");
+            if line.contains(expected) {
                 return Some(line);
             }
         }
         None
     });
     let found = found.await.ok().flatten();
-    found.unwrap_or_else(|| panic!("no `{words}` in: {said}"))
+    found.unwrap_or_else(|| panic!("no `{expected}` in: {output}"))
 }
 
 impl Dev {
     async fn start(dir: &Path) -> Self {
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-        let ports = Ports::claim();
+        let ports = Ports::reserve();
         let mut child = Command::new(env!("CARGO_BIN_EXE_tertulia"))
             .args(["dev", "--nodes", "3", "--port", &ports.first().to_string(), "--dir"])
             .arg(dir)
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let lines = lines_of(child.stdout.take().unwrap());
+        let lines = read_lines(child.stdout.take().unwrap());
         let mut dev = Self { child, lines, dir: dir.to_owned(), ports };
-        until(&mut dev.lines, "The cluster of 3 nodes is ready").await;
+        wait_for_line(&mut dev.lines, "The cluster of 3 nodes is ready").await;
         dev
     }
 
-    fn folder(&self, node: u16) -> PathBuf {
+    fn node_dir(&self, node: u16) -> PathBuf {
         self.dir.join(format!("node-{node}"))
     }
 
     fn pid(&self, node: u16) -> rustix::process::Pid {
-        let text = std::fs::read_to_string(self.folder(node).join("pid")).unwrap();
+        let text = std::fs::read_to_string(self.node_dir(node).join("pid")).unwrap();
         rustix::process::Pid::from_raw(text.parse().unwrap()).unwrap()
     }
 
@@ -91,9 +91,9 @@ impl Dev {
             .build()
             .unwrap();
         let url = format!("https://localhost:{}/readyz", self.http_port(node));
-        let answer = client.get(url).send().await.unwrap();
-        let status = answer.status().as_u16();
-        let body: serde_json::Value = answer.json().await.unwrap();
+        let response = client.get(url).send().await.unwrap();
+        let status = response.status().as_u16();
+        let body: serde_json::Value = response.json().await.unwrap();
         (status, body["code"].as_str().unwrap_or_default().to_owned())
     }
 
@@ -101,14 +101,14 @@ impl Dev {
     async fn serve(&self, node: u16) -> (Child, Vec<String>) {
         let mut child = Command::new(env!("CARGO_BIN_EXE_tertulia"))
             .arg("serve")
-            .env("TERTULIA_DATA_DIR", self.folder(node))
+            .env("TERTULIA_DATA_DIR", self.node_dir(node))
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let mut lines = lines_of(child.stdout.take().unwrap());
-        let first = until(&mut lines, "Tertulia").await;
-        until(&mut lines, "API").await;
+        let mut lines = read_lines(child.stdout.take().unwrap());
+        let first = wait_for_line(&mut lines, "Tertulia").await;
+        wait_for_line(&mut lines, "API").await;
         (child, vec![first])
     }
 }
@@ -118,40 +118,40 @@ fn kill(pid: rustix::process::Pid, signal: rustix::process::Signal) {
 }
 
 /// The answer of a port to plain HTTP.
-fn plain(port: u16) -> Vec<u8> {
+fn plain_http_response(port: u16) -> Vec<u8> {
     let mut tcp = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    tcp.set_read_timeout(Some(PATIENCE)).unwrap();
+    tcp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     tcp.write_all(b"GET /readyz HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
-    let mut answer = Vec::new();
-    let _ = tcp.read_to_end(&mut answer);
-    answer
+    let mut response = Vec::new();
+    let _ = tcp.read_to_end(&mut response);
+    response
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_processes_are_born_one_dies_and_is_started_again_one_is_emptied() {
+async fn dev_cluster_survives_killed_node_and_wiped_node() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(dir.path()).await;
     for node in 1..=3 {
         assert_eq!(dev.readyz(node).await, (200, String::new()));
         // Without TLS a client is only told to use it, and the port of the nodes sends an alert at most.
-        assert!(plain(dev.http_port(node)).starts_with(b"HTTP/1.1 400 "));
-        let answer = plain(dev.http_port(node) + 1);
-        assert!(answer.len() < 16 && !answer.starts_with(b"HTTP"), "{answer:?}");
+        assert!(plain_http_response(dev.http_port(node)).starts_with(b"HTTP/1.1 400 "));
+        let response = plain_http_response(dev.http_port(node) + 1);
+        assert!(response.len() < 16 && !response.starts_with(b"HTTP"), "{response:?}");
     }
     kill(dev.pid(2), rustix::process::Signal::KILL);
-    until(&mut dev.lines, "node-2 has ended").await;
-    let again = until(&mut dev.lines, "TERTULIA_DATA_DIR=").await;
-    assert!(again.contains(&dev.folder(2).display().to_string()), "{again}");
-    let (mut second, said) = dev.serve(2).await;
-    assert!(said[0].contains("is ready"), "{said:?}");
+    wait_for_line(&mut dev.lines, "node-2 has ended").await;
+    let restart_hint = wait_for_line(&mut dev.lines, "TERTULIA_DATA_DIR=").await;
+    assert!(restart_hint.contains(&dev.node_dir(2).display().to_string()), "{restart_hint}");
+    let (mut second, banner) = dev.serve(2).await;
+    assert!(banner[0].contains("is ready"), "{banner:?}");
     assert_eq!(dev.readyz(2).await, (200, String::new()));
 
     // Node 3 loses its data, but not its settings: it comes back as a new node, which is no member.
     kill(dev.pid(3), rustix::process::Signal::KILL);
-    until(&mut dev.lines, "node-3 has ended").await;
-    std::fs::remove_dir_all(dev.folder(3).join("store")).unwrap();
-    let (mut third, said) = dev.serve(3).await;
-    assert!(said[0].contains("no member of the cluster"), "{said:?}");
+    wait_for_line(&mut dev.lines, "node-3 has ended").await;
+    std::fs::remove_dir_all(dev.node_dir(3).join("store")).unwrap();
+    let (mut third, banner) = dev.serve(3).await;
+    assert!(banner[0].contains("no member of the cluster"), "{banner:?}");
     assert_eq!(dev.readyz(3).await, (503, "not-a-member".to_owned()));
     assert_eq!(dev.readyz(1).await.0, 200);
     for child in [&mut second, &mut third] {
@@ -167,20 +167,20 @@ async fn three_processes_are_born_one_dies_and_is_started_again_one_is_emptied()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_dev_is_killed_its_nodes_end_too() {
+async fn killing_dev_stops_its_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(dir.path()).await;
     let pids: Vec<_> = (1..=3).map(|node| dev.pid(node)).collect();
     dev.child.kill().unwrap();
     dev.child.wait().unwrap();
-    let gone = async {
+    let all_exited = async {
         for pid in pids {
             while rustix::process::test_kill_process(pid).is_ok() && !is_zombie(pid) {
                 tokio::task::yield_now().await;
             }
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.expect("they end");
+    tokio::time::timeout(WAIT_TIMEOUT, all_exited).await.expect("they end");
 }
 
 /// Whether the process has ended, but its new parent has not collected it yet.
@@ -191,40 +191,41 @@ fn is_zombie(pid: rustix::process::Pid) -> bool {
 
 /// A cluster often begins with one node, and others find it later.
 #[tokio::test]
-async fn others_reach_a_node_alone_next_to_where_clients_do() {
-    let folder = tempfile::tempdir().unwrap();
-    let ports = Ports::claim();
+async fn single_node_listens_for_peers_on_next_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let ports = Ports::reserve();
     let listen = format!("127.0.0.1:{}", ports.first());
-    let process = Process::start(folder.path(), &[("TERTULIA_HTTP__LISTEN", &listen)]).await;
+    let process = Process::start(dir.path(), &[("TERTULIA_HTTP__LISTEN", &listen)]).await;
     assert!(TcpStream::connect(("127.0.0.1", ports.first() + 1)).is_ok());
     drop(process);
 }
 
 /// A store that was not closed is repaired at the next start, which reads all of it.
 #[tokio::test]
-async fn a_node_that_is_told_to_end_while_it_starts_closes_its_store() {
-    let folder = tempfile::tempdir().unwrap();
-    let ports = Ports::claim();
-    let own = format!("127.0.0.1:{}", ports.first());
+async fn sigterm_during_startup_closes_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let ports = Ports::reserve();
+    let own_addr = format!("127.0.0.1:{}", ports.first());
     // No node runs at the other address, so this one waits for the cluster to be founded.
-    let seeds = format!("{own},127.0.0.1:{}", ports.first() + 1);
+    let seeds = format!("{own_addr},127.0.0.1:{}", ports.first() + 1);
     let mut node = Command::new(env!("CARGO_BIN_EXE_tertulia"))
         .arg("serve")
-        .env("TERTULIA_DATA_DIR", folder.path())
+        .env("TERTULIA_DATA_DIR", dir.path())
         .env("TERTULIA_SECRET", "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2U=")
         .env("TERTULIA_HTTP__LISTEN", "127.0.0.1:0")
-        .env("TERTULIA_CLUSTER__LISTEN", own)
+        .env("TERTULIA_CLUSTER__LISTEN", own_addr)
         .env("TERTULIA_CLUSTER__SEEDS", seeds)
         .env("TERTULIA_CLUSTER__BOOTSTRAP_EXPECT", "2")
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    until(&mut lines_of(node.stderr.take().unwrap()), "the cluster is not born yet").await;
+    wait_for_line(&mut read_lines(node.stderr.take().unwrap()), "the cluster is not born yet")
+        .await;
     let pid = rustix::process::Pid::from_raw(i32::try_from(node.id()).unwrap()).unwrap();
     kill(pid, rustix::process::Signal::TERM);
     assert!(node.wait().unwrap().success());
     // The tenth byte of redb's header has a flag that only a clean close clears.
-    let tables = std::fs::read(folder.path().join("store/tables.redb")).unwrap();
+    let tables = std::fs::read(dir.path().join("store/tables.redb")).unwrap();
     assert_eq!((&tables[..4], tables[9] & 2), (&b"redb"[..], 0));
 }

@@ -18,7 +18,7 @@ const PASSWORD: &str = "correct horse battery";
 /// A node of one test: alice is registered, logged in, and owns the queue `q`.
 struct Node {
     process: Process,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     port: u16,
     client: reqwest::Client,
     token: String,
@@ -26,11 +26,11 @@ struct Node {
 
 impl Node {
     async fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let small = [("TERTULIA_HTTP__MAX_BODY_BYTES", "1048576")];
-        let process = Process::start(folder.path(), &small).await;
+        let dir = tempfile::tempdir().unwrap();
+        let settings = [("TERTULIA_HTTP__MAX_BODY_BYTES", "1048576")];
+        let process = Process::start(dir.path(), &settings).await;
         let (client, port) = (process.client(None), process.port());
-        let mut node = Self { process, folder, port, client, token: String::new() };
+        let mut node = Self { process, dir, port, client, token: String::new() };
         let user = json!({ "username": "alice", "password": PASSWORD });
         assert_eq!(node.post("users", &user).await.0, 201);
         node.token = node.log_in().await;
@@ -54,8 +54,8 @@ impl Node {
         if !self.token.is_empty() {
             request = request.bearer_auth(&self.token);
         }
-        let answer = request.send().await.unwrap();
-        (answer.status().as_u16(), answer.json().await.unwrap_or_default())
+        let response = request.send().await.unwrap();
+        (response.status().as_u16(), response.json().await.unwrap_or_default())
     }
 
     async fn send(&self, count: usize) {
@@ -65,28 +65,32 @@ impl Node {
 
     /// Receives the next message over HTTP.
     async fn receive(&self) -> Value {
-        let (status, answer) = self.post("queues/q/leases", &json!({ "wait_seconds": 10 })).await;
-        assert_eq!((status, answer["messages"].as_array().unwrap().len()), (200, 1), "{answer}");
-        answer["messages"][0].clone()
+        let (status, response) = self.post("queues/q/leases", &json!({ "wait_seconds": 10 })).await;
+        assert_eq!(
+            (status, response["messages"].as_array().unwrap().len()),
+            (200, 1),
+            "{response}"
+        );
+        response["messages"][0].clone()
     }
 
     async fn ack(&self, message: &Value) {
         let path = format!("queues/q/leases/{}", message["receipt"].as_str().unwrap());
-        let answer = self.client.delete(self.url(&path)).bearer_auth(&self.token).send().await;
-        assert_eq!(answer.unwrap().status(), 204);
+        let response = self.client.delete(self.url(&path)).bearer_auth(&self.token).send().await;
+        assert_eq!(response.unwrap().status(), 204);
     }
 
-    async fn stream(&self, query: &str) -> Events {
+    async fn open_stream(&self, query: &str) -> Events {
         let url = self.url(&format!("queues/q/stream?lease_seconds=60&{query}"));
-        let answer = self.client.get(url).bearer_auth(&self.token).send().await.unwrap();
-        assert_eq!(answer.status(), 200);
-        assert_eq!(answer.headers()["content-type"], "text/event-stream");
-        Events { answer, text: String::new() }
+        let response = self.client.get(url).bearer_auth(&self.token).send().await.unwrap();
+        assert_eq!(response.status(), 200);
+        assert_eq!(response.headers()["content-type"], "text/event-stream");
+        Events { response, text: String::new() }
     }
 
-    async fn tls(&self) -> TlsStream<TcpStream> {
+    async fn connect_tls(&self) -> TlsStream<TcpStream> {
         use rustls::pki_types::pem::PemObject as _;
-        let pem = self.folder.path().join("data/ca.pem");
+        let pem = self.dir.path().join("data/ca.pem");
         let mut roots = rustls::RootCertStore::empty();
         roots.add(rustls::pki_types::CertificateDer::from_pem_file(pem).unwrap()).unwrap();
         let config = rustls::ClientConfig::builder().with_root_certificates(roots);
@@ -103,9 +107,10 @@ impl Node {
         for (name, value) in headers {
             request.headers_mut().insert(*name, value.parse().unwrap());
         }
-        let (socket, answer) = tokio_tungstenite::client_async(request, self.tls().await).await?;
-        assert_eq!(answer.headers()["sec-websocket-protocol"], "tertulia.v1");
-        Ok(Socket { socket, last: 0, pushed: Vec::new() })
+        let (socket, response) =
+            tokio_tungstenite::client_async(request, self.connect_tls().await).await?;
+        assert_eq!(response.headers()["sec-websocket-protocol"], "tertulia.v1");
+        Ok(Socket { socket, last_ref: 0, pushed: Vec::new() })
     }
 
     async fn connect(&self) -> Socket {
@@ -115,7 +120,7 @@ impl Node {
 
 /// An open event stream.
 struct Events {
-    answer: reqwest::Response,
+    response: reqwest::Response,
     text: String,
 }
 
@@ -134,13 +139,13 @@ impl Events {
                 }
                 assert!(block.starts_with(':'), "{block}");
             }
-            let chunk = tokio::time::timeout(Duration::from_secs(20), self.answer.chunk()).await;
+            let chunk = tokio::time::timeout(Duration::from_secs(20), self.response.chunk()).await;
             let chunk = chunk.expect("neither event nor comment").ok()??;
             self.text.push_str(std::str::from_utf8(&chunk).unwrap());
         }
     }
 
-    async fn message(&mut self) -> Value {
+    async fn next_message(&mut self) -> Value {
         let (event, data) = self.next().await.unwrap();
         assert_eq!(event, "message", "{data}");
         data
@@ -154,13 +159,13 @@ impl Events {
 /// An open WebSocket.
 struct Socket {
     socket: WebSocketStream<TlsStream<TcpStream>>,
-    last: i64,
+    last_ref: i64,
     /// Messages that came while an answer was waited for.
     pushed: Vec<Value>,
 }
 
 impl Socket {
-    async fn frame(&mut self) -> Result<Value, Option<CloseFrame>> {
+    async fn next_frame(&mut self) -> Result<Value, Option<CloseFrame>> {
         loop {
             let next = tokio::time::timeout(Duration::from_secs(20), self.socket.next()).await;
             match next.expect("nothing comes") {
@@ -173,39 +178,39 @@ impl Socket {
         }
     }
 
-    async fn closed(&mut self) -> u16 {
+    async fn wait_for_close(&mut self) -> u16 {
         loop {
-            if let Err(frame) = self.frame().await {
+            if let Err(frame) = self.next_frame().await {
                 return frame.expect("a close frame").code.into();
             }
         }
     }
 
-    async fn raw(&mut self, frame: &Value) {
+    async fn send_frame(&mut self, frame: &Value) {
         self.socket.send(Message::text(frame.to_string())).await.unwrap();
     }
 
     /// Asks, and answers the status and the body.
-    async fn ask(&mut self, mut frame: Value) -> (u64, Value) {
-        self.last += 1;
-        frame["ref"] = self.last.into();
-        self.raw(&frame).await;
+    async fn request(&mut self, mut frame: Value) -> (u64, Value) {
+        self.last_ref += 1;
+        frame["ref"] = self.last_ref.into();
+        self.send_frame(&frame).await;
         loop {
-            let answer = self.frame().await.unwrap();
-            if answer["event"] == "message" {
-                self.pushed.push(answer);
+            let response = self.next_frame().await.unwrap();
+            if response["event"] == "message" {
+                self.pushed.push(response);
                 continue;
             }
-            assert_eq!(answer["ref"], self.last, "{answer}");
-            return (answer["status"].as_u64().unwrap(), answer["body"].clone());
+            assert_eq!(response["ref"], self.last_ref, "{response}");
+            return (response["status"].as_u64().unwrap(), response["body"].clone());
         }
     }
 
-    async fn message(&mut self) -> Value {
+    async fn next_message(&mut self) -> Value {
         if !self.pushed.is_empty() {
             return self.pushed.remove(0)["message"].clone();
         }
-        let frame = self.frame().await.unwrap();
+        let frame = self.next_frame().await.unwrap();
         assert_eq!(frame["event"], "message", "{frame}");
         frame["message"].clone()
     }
@@ -213,103 +218,104 @@ impl Socket {
     async fn subscribe(&mut self, credit: i32) -> String {
         let frame =
             json!({ "op": "subscribe", "queue": "q", "credit": credit, "lease_seconds": 60 });
-        let (status, body) = self.ask(frame).await;
+        let (status, body) = self.request(frame).await;
         assert_eq!(status, 200, "{body}");
         body["consumer"].as_str().unwrap().to_owned()
     }
 }
 
 #[tokio::test]
-async fn an_event_stream_holds_its_window_and_opens_it_when_a_message_is_settled() {
+async fn event_stream_respects_max_in_flight() {
     let node = Node::start().await;
-    let mut events = node.stream("max_in_flight=2").await;
+    let mut events = node.open_stream("max_in_flight=2").await;
     node.send(3).await;
-    let first = events.message().await;
-    assert_eq!(events.message().await["body"], "1");
+    let first = events.next_message().await;
+    assert_eq!(events.next_message().await["body"], "1");
     assert!(events.is_silent().await, "two are unsettled");
     node.ack(&first).await;
-    assert_eq!(events.message().await["body"], "2");
+    assert_eq!(events.next_message().await["body"], "2");
     // An open stream takes no slot from requests.
     let metrics = node.client.get(format!("https://localhost:{}/metrics", node.port));
     let metrics = metrics.send().await.unwrap().text().await.unwrap();
     assert!(metrics.contains("tertulia_push_connections{kind=\"event_stream\"} 1"), "{metrics}");
     assert!(metrics.contains("tertulia_http_requests_in_flight 1\n"));
     drop(events);
-    let again = [node.receive().await, node.receive().await];
-    for message in again {
+    let redelivered = [node.receive().await, node.receive().await];
+    for message in redelivered {
         assert_eq!(message["failure_count"], 1, "{message}");
     }
-    for wrong in ["max_in_flight=0", "max_in_flight=101", "lease_seconds=x"] {
-        let url = node.url(&format!("queues/q/stream?{wrong}"));
-        let answer = node.client.get(url).bearer_auth(&node.token).send().await.unwrap();
-        assert_eq!(answer.status(), 422, "{wrong}");
+    for query in ["max_in_flight=0", "max_in_flight=101", "lease_seconds=x"] {
+        let url = node.url(&format!("queues/q/stream?{query}"));
+        let response = node.client.get(url).bearer_auth(&node.token).send().await.unwrap();
+        assert_eq!(response.status(), 422, "{query}");
     }
 }
 
 #[tokio::test]
-async fn an_event_stream_ends_with_its_session_and_with_its_node() {
+async fn event_stream_closes_on_logout_and_shutdown() {
     let mut node = Node::start().await;
-    let (ended, stays) = (node.token.clone(), node.log_in().await);
-    let mut events = node.stream("").await;
-    node.token = stays;
-    let gone = node.client.delete(node.url("sessions/current")).bearer_auth(ended).send().await;
-    assert_eq!(gone.unwrap().status(), 204);
+    let (old_token, new_token) = (node.token.clone(), node.log_in().await);
+    let mut events = node.open_stream("").await;
+    node.token = new_token;
+    let logout =
+        node.client.delete(node.url("sessions/current")).bearer_auth(old_token).send().await;
+    assert_eq!(logout.unwrap().status(), 204);
     let (event, data) = events.next().await.unwrap();
     assert_eq!((event.as_str(), &data["reason"]), ("closing", &json!("unauthenticated")));
     assert_eq!(events.next().await, None);
-    let mut events = node.stream("").await;
+    let mut events = node.open_stream("").await;
     node.process.terminate();
     let (event, data) = events.next().await.unwrap();
     assert_eq!((event.as_str(), &data["reason"]), ("closing", &json!("stopping")));
     assert_eq!(events.next().await, None);
-    assert!(node.process.ended());
+    assert!(node.process.wait_for_exit());
 }
 
 #[tokio::test]
-async fn a_websocket_does_what_the_routes_do() {
+async fn websocket_operations_match_http_routes() {
     let node = Node::start().await;
     let mut socket = node.connect().await;
     let messages = json!([{ "body": "a" }, { "body": "b" }, { "body": "c" }]);
     let (status, sent) =
-        socket.ask(json!({ "op": "send", "queue": "q", "messages": messages })).await;
+        socket.request(json!({ "op": "send", "queue": "q", "messages": messages })).await;
     assert_eq!((status, &sent["results"][2]["status"]), (201, &json!("stored")));
     let consumer = socket.subscribe(2).await;
-    let (a, b) = (socket.message().await, socket.message().await);
+    let (a, b) = (socket.next_message().await, socket.next_message().await);
     assert_eq!((&a["id"], &b["body"]), (&sent["results"][0]["id"], &json!("b")));
     let extend = json!({ "op": "extend", "receipt": a["receipt"], "lease_seconds": 600 });
-    let (status, lease) = socket.ask(extend).await;
+    let (status, lease) = socket.request(extend).await;
     assert_eq!((status, &lease["receipt"]), (200, &a["receipt"]));
     let ack = json!({ "op": "ack", "receipt": a["receipt"] });
-    assert_eq!(socket.ask(ack.clone()).await.0, 204);
-    assert_eq!(socket.ask(ack).await.0, 204, "again is fine");
+    assert_eq!(socket.request(ack.clone()).await.0, 204);
+    assert_eq!(socket.request(ack).await.0, 204, "again is fine");
     let release = json!({ "op": "release", "receipt": b["receipt"], "outcome": "failed" });
-    assert_eq!(socket.ask(release.clone()).await.0, 204);
+    assert_eq!(socket.request(release.clone()).await.0, 204);
     assert!(socket.pushed.is_empty(), "the credit is used up");
     assert_eq!(
-        socket.ask(json!({ "op": "credit", "consumer": consumer, "credit": 2 })).await.0,
+        socket.request(json!({ "op": "credit", "consumer": consumer, "credit": 2 })).await.0,
         204
     );
-    let rest = [socket.message().await, socket.message().await];
-    let b = rest.iter().find(|m| m["body"] == "b").unwrap();
+    let messages = [socket.next_message().await, socket.next_message().await];
+    let b = messages.iter().find(|m| m["body"] == "b").unwrap();
     assert_eq!(b["failure_count"], 1);
-    let (status, problem) = socket.ask(release).await;
+    let (status, problem) = socket.request(release).await;
     assert_eq!((status, &problem["code"]), (409, &json!("lease-lost")));
     assert!(!problem["request_id"].as_str().unwrap().is_empty());
-    assert_eq!(socket.ask(json!({ "op": "unsubscribe", "consumer": consumer })).await.0, 204);
+    assert_eq!(socket.request(json!({ "op": "unsubscribe", "consumer": consumer })).await.0, 204);
     let mut poison = json!({ "op": "release", "receipt": b["receipt"], "outcome": "poison" });
     poison["reason"] = "r".repeat(1_025).into();
-    let (status, problem) = socket.ask(poison.clone()).await;
+    let (status, problem) = socket.request(poison.clone()).await;
     assert_eq!((status, &problem["errors"][0]["field"]), (422, &json!("reason")));
     poison["reason"] = "the account is closed".into();
-    assert_eq!(socket.ask(poison).await.0, 204);
+    assert_eq!(socket.request(poison).await.0, 204);
     let (_, dead) = node.post("queues/q/leases", &json!({ "from": "dead" })).await;
-    let letter = &dead["messages"][0]["dead_letter"];
+    let dead_letter = &dead["messages"][0]["dead_letter"];
     assert_eq!(
-        (&letter["reason"], &letter["detail"]),
+        (&dead_letter["reason"], &dead_letter["detail"]),
         (&json!("poison"), &json!("the account is closed"))
     );
     let credit = json!({ "op": "credit", "consumer": consumer, "credit": 1 });
-    assert_eq!(socket.ask(credit).await.1["errors"][0]["field"], "consumer");
+    assert_eq!(socket.request(credit).await.1["errors"][0]["field"], "consumer");
 }
 
 fn keyed_send(key: &str) -> Value {
@@ -318,7 +324,7 @@ fn keyed_send(key: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_websocket_publishes_and_names_its_requests() {
+async fn websocket_supports_publish_and_idempotency_keys() {
     let node = Node::start().await;
     for path in ["topics/t", "topics/t/subscriptions/s"] {
         let put = node.client.put(node.url(path)).bearer_auth(&node.token).json(&json!({}));
@@ -329,45 +335,53 @@ async fn a_websocket_publishes_and_names_its_requests() {
         let messages = json!([{ "body": body }, { "body": "second" }]);
         json!({ "op": "publish", "topic": "t", "messages": messages, "idempotency_key": key })
     };
-    let (status, first) = socket.ask(publish("k", "a")).await;
+    let (status, first) = socket.request(publish("k", "a")).await;
     assert_eq!((status, &first["failed_count"]), (201, &json!(0)), "{first}");
     assert_eq!(first["results"][1]["matched_subscriptions"], 1);
-    let (status, again) = socket.ask(publish("k", "a")).await;
-    assert_eq!((status, &again["results"][0]["status"]), (201, &json!("duplicate")), "{again}");
-    assert_eq!(again["results"][0]["id"], first["results"][0]["id"]);
+    let (status, repeated) = socket.request(publish("k", "a")).await;
+    assert_eq!(
+        (status, &repeated["results"][0]["status"]),
+        (201, &json!("duplicate")),
+        "{repeated}"
+    );
+    assert_eq!(repeated["results"][0]["id"], first["results"][0]["id"]);
     // The HTTP route shares the keys with the WebSocket: both are the same request.
-    let by_route = node.client.post(node.url("topics/t/messages")).bearer_auth(&node.token);
+    let via_http = node.client.post(node.url("topics/t/messages")).bearer_auth(&node.token);
     let messages = json!({ "messages": [{ "body": "a" }, { "body": "second" }] });
-    let by_route = by_route.header("Idempotency-Key", "k").json(&messages).send().await.unwrap();
-    let by_route: Value = by_route.json().await.unwrap();
-    assert_eq!(by_route["results"][1]["id"], first["results"][1]["id"], "{by_route}");
-    let (status, mixed) = socket.ask(publish("k", "another")).await;
+    let via_http = via_http.header("Idempotency-Key", "k").json(&messages).send().await.unwrap();
+    let via_http: Value = via_http.json().await.unwrap();
+    assert_eq!(via_http["results"][1]["id"], first["results"][1]["id"], "{via_http}");
+    let (status, mixed) = socket.request(publish("k", "another")).await;
     assert_eq!((status, &mixed["failed_count"]), (201, &json!(1)), "{mixed}");
     assert_eq!(mixed["results"][0]["code"], "idempotency-mismatch");
     let subscribe = json!({ "op": "subscribe", "topic": "t", "subscription": "s", "credit": 9 });
-    assert_eq!(socket.ask(subscribe).await.0, 200);
-    assert_eq!(socket.message().await["body"], "a");
-    assert_eq!(socket.message().await["body"], "second");
+    assert_eq!(socket.request(subscribe).await.0, 200);
+    assert_eq!(socket.next_message().await["body"], "a");
+    assert_eq!(socket.next_message().await["body"], "second");
 
-    let (_, sent) = socket.ask(keyed_send("k")).await;
-    let (status, again) = socket.ask(keyed_send("k")).await;
-    assert_eq!((status, &again["results"][0]["status"]), (201, &json!("duplicate")), "{again}");
-    assert_eq!(again["results"][0]["id"], sent["results"][0]["id"]);
+    let (_, sent) = socket.request(keyed_send("k")).await;
+    let (status, repeated) = socket.request(keyed_send("k")).await;
+    assert_eq!(
+        (status, &repeated["results"][0]["status"]),
+        (201, &json!("duplicate")),
+        "{repeated}"
+    );
+    assert_eq!(repeated["results"][0]["id"], sent["results"][0]["id"]);
     assert!(socket.pushed.is_empty(), "each was stored once");
     // The problem names the field of the frame, where the HTTP route would name the header.
     let patch = node.client.patch(node.url("queues/q")).bearer_auth(&node.token);
-    let patch = patch.json(&json!({ "dedup_seconds": 0 })).send().await.unwrap();
+    let patch = patch.json(&json!({ "dedup_window_seconds": 0 })).send().await.unwrap();
     assert_eq!(patch.status(), 200);
-    let (status, problem) = socket.ask(keyed_send("k")).await;
+    let (status, problem) = socket.request(keyed_send("k")).await;
     assert_eq!((status, &problem["errors"][0]["field"]), (422, &json!("idempotency_key")));
     let missing = json!({ "op": "publish", "topic": "no", "messages": [{ "body": "a" }] });
-    let (status, problem) = socket.ask(missing).await;
+    let (status, problem) = socket.request(missing).await;
     assert_eq!((status, &problem["code"]), (404, &json!("topic-not-found")));
     assert!(!problem["request_id"].as_str().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn wrong_frames_are_named_and_large_ones_end_the_connection() {
+async fn invalid_frames_are_rejected_and_oversized_ones_close_connection() {
     let node = Node::start().await;
     let mut socket = node.connect().await;
     for (frame, field) in [
@@ -383,62 +397,62 @@ async fn wrong_frames_are_named_and_large_ones_end_the_connection() {
         (json!({ "op": "ack", "receipt": "x", "typo": 1 }), "typo"),
         (json!({}), "op"),
     ] {
-        let (status, problem) = socket.ask(frame.clone()).await;
+        let (status, problem) = socket.request(frame.clone()).await;
         assert_eq!((status, &problem["errors"][0]["field"]), (422, &json!(field)), "{frame}");
     }
     assert_eq!(
-        socket.ask(json!({ "op": "ack", "receipt": "x" })).await.1["code"],
+        socket.request(json!({ "op": "ack", "receipt": "x" })).await.1["code"],
         "receipt-invalid"
     );
-    socket.raw(&json!({ "op": "ack", "receipt": "x" })).await;
-    let answer = socket.frame().await.unwrap();
-    assert_eq!((&answer["status"], &answer["ref"]), (&json!(422), &Value::Null));
+    socket.send_frame(&json!({ "op": "ack", "receipt": "x" })).await;
+    let response = socket.next_frame().await.unwrap();
+    assert_eq!((&response["status"], &response["ref"]), (&json!(422), &Value::Null));
     let missing = json!({ "op": "subscribe", "queue": "missing", "credit": 1 });
-    assert_eq!(socket.ask(missing).await.1["code"], "queue-not-found");
+    assert_eq!(socket.request(missing).await.1["code"], "queue-not-found");
     socket.socket.send(Message::text("{")).await.unwrap();
-    assert_eq!(socket.frame().await.unwrap()["body"]["code"], "malformed");
+    assert_eq!(socket.next_frame().await.unwrap()["body"]["code"], "malformed");
     let _ = socket.socket.send(Message::text("x".repeat(1_048_577))).await;
-    assert_eq!(socket.closed().await, 1009);
+    assert_eq!(socket.wait_for_close().await, 1009);
 }
 
 #[tokio::test]
-async fn a_websocket_does_no_more_than_the_scopes_of_its_key() {
+async fn websocket_enforces_api_key_scopes() {
     let mut node = Node::start().await;
     node.send(1).await;
     let key = json!({ "name": "k", "scopes": ["receive"] });
     let (status, key) = node.post("api-keys", &key).await;
     assert_eq!(status, 201, "{key}");
     let owner = std::mem::replace(&mut node.token, key["secret"].as_str().unwrap().to_owned());
-    let mut greeted = node.open(&[]).await.unwrap();
-    assert_eq!(greeted.ask(json!({ "op": "hello", "token": node.token })).await.0, 204);
+    let mut authenticated = node.open(&[]).await.unwrap();
+    assert_eq!(authenticated.request(json!({ "op": "hello", "token": node.token })).await.0, 204);
     let put = node.client.put(node.url("topics/news")).bearer_auth(&owner).json(&json!({}));
     assert_eq!(put.send().await.unwrap().status(), 201);
     let publish = json!({ "op": "publish", "topic": "news", "messages": [{ "body": "a" }] });
-    assert_eq!(greeted.ask(publish).await.1["code"], "forbidden");
-    for mut socket in [node.connect().await, greeted] {
+    assert_eq!(authenticated.request(publish).await.1["code"], "forbidden");
+    for mut socket in [node.connect().await, authenticated] {
         let send = json!({ "op": "send", "queue": "q", "messages": [{ "body": "x" }] });
-        let (status, problem) = socket.ask(send).await;
+        let (status, problem) = socket.request(send).await;
         assert_eq!((status, &problem["code"]), (403, &json!("forbidden")));
         let read = json!({ "op": "subscribe", "topic": "t", "subscription": "s", "credit": 1 });
-        let (status, problem) = socket.ask(read).await;
+        let (status, problem) = socket.request(read).await;
         assert_eq!((status, &problem["code"]), (404, &json!("topic-not-found")));
         socket.subscribe(1).await;
-        let message = socket.message().await;
+        let message = socket.next_message().await;
         let release = json!({ "op": "release", "receipt": message["receipt"] });
-        assert_eq!(socket.ask(release).await.0, 204);
+        assert_eq!(socket.request(release).await.0, 204);
     }
 }
 
 #[tokio::test]
-async fn how_a_websocket_ends_decides_on_failures() {
+async fn only_abnormal_websocket_close_counts_as_failure() {
     let node = Node::start().await;
     node.send(1).await;
     let mut socket = node.connect().await;
     socket.subscribe(1).await;
-    socket.message().await;
-    let well = CloseFrame { code: 1000.into(), reason: "".into() };
-    socket.socket.close(Some(well)).await.unwrap();
-    socket.closed().await;
+    socket.next_message().await;
+    let normal_close = CloseFrame { code: 1000.into(), reason: "".into() };
+    socket.socket.close(Some(normal_close)).await.unwrap();
+    socket.wait_for_close().await;
     let message = node.receive().await;
     assert_eq!((&message["failure_count"], &message["receive_count"]), (&json!(0), &json!(2)));
     let receipt = message["receipt"].as_str().unwrap();
@@ -446,89 +460,89 @@ async fn how_a_websocket_ends_decides_on_failures() {
     assert_eq!(node.post(&release, &json!({})).await.0, 204);
     let mut socket = node.connect().await;
     socket.subscribe(1).await;
-    socket.message().await;
+    socket.next_message().await;
     // The connection is cut without a closing frame.
     drop(socket);
     assert_eq!(node.receive().await["failure_count"], 1);
 }
 
 #[tokio::test]
-async fn a_websocket_needs_credentials_and_a_fit_origin() {
+async fn websocket_requires_credentials_and_allowed_origin() {
     let mut node = Node::start().await;
     let mut socket = node.open(&[]).await.unwrap();
-    assert_eq!(socket.ask(json!({ "op": "hello", "token": node.token })).await.0, 204);
-    let again = socket.ask(json!({ "op": "hello", "token": node.token })).await;
-    assert_eq!(again.1["errors"][0]["field"], "op");
-    let mut stranger = node.open(&[]).await.unwrap();
-    assert_eq!(stranger.ask(json!({ "op": "hello", "token": "tts_wrong" })).await.0, 401);
-    assert_eq!(stranger.closed().await, 4401);
+    assert_eq!(socket.request(json!({ "op": "hello", "token": node.token })).await.0, 204);
+    let repeated = socket.request(json!({ "op": "hello", "token": node.token })).await;
+    assert_eq!(repeated.1["errors"][0]["field"], "op");
+    let mut anonymous = node.open(&[]).await.unwrap();
+    assert_eq!(anonymous.request(json!({ "op": "hello", "token": "tts_wrong" })).await.0, 401);
+    assert_eq!(anonymous.wait_for_close().await, 4401);
     let mut silent = node.open(&[]).await.unwrap();
-    assert_eq!(silent.closed().await, 4401);
-    let status = |opened: Result<Socket, Error>| match opened {
-        Err(Error::Http(answer)) => answer.status().as_u16(),
+    assert_eq!(silent.wait_for_close().await, 4401);
+    let status = |result: Result<Socket, Error>| match result {
+        Err(Error::Http(response)) => response.status().as_u16(),
         Err(error) => panic!("{error}"),
         Ok(_) => 101,
     };
-    let wrong = ("authorization", "Bearer tts_wrong".to_owned());
-    assert_eq!(status(node.open(&[wrong]).await), 401);
+    let bad_token = ("authorization", "Bearer tts_wrong".to_owned());
+    assert_eq!(status(node.open(&[bad_token]).await), 401);
     let foreign = ("origin", "https://elsewhere.example".to_owned());
     assert_eq!(status(node.open(&[foreign]).await), 403);
     let own = ("origin", format!("https://localhost:{}", node.port));
     assert_eq!(status(node.open(&[own]).await), 101);
     assert_eq!(status(node.open(&[("sec-websocket-protocol", "other".into())]).await), 422);
     // The session ends, and with it the connections that it opened.
-    let gone = node.client.delete(node.url("sessions/current")).bearer_auth(&node.token);
-    assert_eq!(gone.send().await.unwrap().status(), 204);
-    assert_eq!(socket.closed().await, 4401);
+    let logout = node.client.delete(node.url("sessions/current")).bearer_auth(&node.token);
+    assert_eq!(logout.send().await.unwrap().status(), 204);
+    assert_eq!(socket.wait_for_close().await, 4401);
     node.token = node.log_in().await;
     let mut socket = node.connect().await;
     socket.subscribe(1).await;
     node.process.terminate();
-    assert_eq!(socket.frame().await.unwrap(), json!({ "event": "closing" }));
-    assert_eq!(socket.closed().await, 1001);
-    drop((socket, stranger, silent));
-    assert!(node.process.ended());
+    assert_eq!(socket.next_frame().await.unwrap(), json!({ "event": "closing" }));
+    assert_eq!(socket.wait_for_close().await, 1001);
+    drop((socket, anonymous, silent));
+    assert!(node.process.wait_for_exit());
 }
 
 /// The client of the first receive is gone, so that receive must not take the message.
 #[tokio::test]
-async fn a_receive_ends_with_its_client_also_by_a_subscription() {
+async fn subscription_long_poll_is_canceled_on_disconnect() {
     let node = Node::start().await;
     for path in ["topics/news", "topics/news/subscriptions/s"] {
         let put = node.client.put(node.url(path)).bearer_auth(&node.token);
         assert_eq!(put.json(&json!({})).send().await.unwrap().status(), 201);
     }
     let path = "topics/news/subscriptions/s/leases";
-    let waits = node.client.post(node.url(path)).bearer_auth(&node.token);
-    let waits = waits.json(&json!({ "wait_seconds": 30, "auto_ack": true })).send();
-    assert!(tokio::time::timeout(Duration::from_secs(1), waits).await.is_err(), "it waits");
+    let long_poll = node.client.post(node.url(path)).bearer_auth(&node.token);
+    let long_poll = long_poll.json(&json!({ "wait_seconds": 30, "auto_ack": true })).send();
+    assert!(tokio::time::timeout(Duration::from_secs(1), long_poll).await.is_err(), "it waits");
     let message = json!({ "messages": [{ "body": "x" }] });
     assert_eq!(node.post("topics/news/messages", &message).await.0, 201);
-    let (_, got) = node.post(path, &json!({ "wait_seconds": 10 })).await;
-    assert_eq!(got["messages"][0]["receive_count"], 1, "{got}");
+    let (_, body) = node.post(path, &json!({ "wait_seconds": 10 })).await;
+    assert_eq!(body["messages"][0]["receive_count"], 1, "{body}");
 }
 
 #[tokio::test]
-async fn what_is_acknowledged_with_the_last_words_is_acknowledged() {
+async fn ack_sent_just_before_close_is_applied() {
     let node = Node::start().await;
     node.send(20).await;
     for _ in 0..20 {
         let mut socket = node.connect().await;
         socket.subscribe(1).await;
-        let message = socket.message().await;
+        let message = socket.next_message().await;
         let ack = json!({ "op": "ack", "ref": 99, "receipt": message["receipt"] });
         socket.socket.feed(Message::text(ack.to_string())).await.unwrap();
-        let well = CloseFrame { code: 1000.into(), reason: "".into() };
-        socket.socket.close(Some(well)).await.unwrap();
-        socket.closed().await;
+        let normal_close = CloseFrame { code: 1000.into(), reason: "".into() };
+        socket.socket.close(Some(normal_close)).await.unwrap();
+        socket.wait_for_close().await;
     }
-    let (_, got) = node.post("queues/q/leases", &json!({ "max_messages": 100 })).await;
-    assert_eq!(got["messages"], json!([]));
+    let (_, body) = node.post("queues/q/leases", &json!({ "max_messages": 100 })).await;
+    assert_eq!(body["messages"], json!([]));
 }
 
 /// Otherwise the client would see a broken connection instead of the answer that it has to log in.
 #[tokio::test]
-async fn an_unauthenticated_client_gets_its_401_despite_a_large_body() {
+async fn unauthenticated_client_gets_401_despite_large_body() {
     let node = Node::start().await;
     let body = json!({ "messages": [{ "body": "x".repeat(1_000_000) }] }).to_string();
     for _ in 0..20 {

@@ -1,7 +1,7 @@
 //! The checkers of `common::check` find what they are for. Several programs use them; only this one tests them.
 
 mod history;
-mod laws;
+mod invariants;
+mod linearizability;
 mod names;
-mod orders;
-mod rights;
+mod permissions;

@@ -1,6 +1,6 @@
 //! Deduplication keys that are reused after their window, and different bodies that race under one key.
 
-use super::{Delivery, Session, TOLERANCE_MS, acknowledged, now_ms};
+use super::{Delivery, Session, TOLERANCE_MS, now_ms, send_result};
 use crate::common::reply::Reply;
 use crate::sometimes;
 use futures_util::future::join_all;
@@ -9,29 +9,30 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
 const QUEUE: &str = "queues/cron";
-const DEAD: &str = "queues/cron-dead";
+const DEAD_LETTER_QUEUE: &str = "queues/cron-dead";
 const TOPIC: &str = "topics/cron";
 const LINK: &str = "topics/cron/subscriptions/link";
-const RACE: &str = "queues/race";
+const RACE_QUEUE: &str = "queues/race";
 /// The longest deduplication window, in seconds.
 const WINDOW_S: u64 = 3;
 const JOBS: u64 = 4;
 
-/// Periodic jobs send the same body under the same key, directly or through a link, while `dedup_seconds` changes.
+/// Periodic jobs send the same body under the same key, directly or through a link, while `dedup_window_seconds` changes.
 /// Each acknowledged run must become a message of its own, even if the previous one is still queued or dead.
-pub(super) async fn reuse([mut sender, mut worker]: [Session; 2]) {
-    sender.0.put(DEAD, &json!({ "max_failures": 0 })).await;
-    let config = json!({ "dedup_seconds": 2, "dead_letter": "cron-dead", "max_failures": 0 });
+pub(super) async fn reuse([mut sender, mut consumer]: [Session; 2]) {
+    sender.0.put(DEAD_LETTER_QUEUE, &json!({ "max_failures": 0 })).await;
+    let config =
+        json!({ "dedup_window_seconds": 2, "dead_letter": "cron-dead", "max_failures": 0 });
     sender.0.put(QUEUE, &config).await;
-    sender.0.put(TOPIC, &json!({ "dedup_seconds": 2 })).await;
+    sender.0.put(TOPIC, &json!({ "dedup_window_seconds": 2 })).await;
     sender.0.put(LINK, &json!({ "deliver_to": "cron" })).await;
-    let (runs, mut deliveries) = tokio::join!(send_runs(&mut sender), consume(&mut worker));
-    deliveries.extend(worker.drain(&[LINK], &[QUEUE, DEAD]).await);
+    let (runs, mut deliveries) = tokio::join!(send_runs(&mut sender), consume(&mut consumer));
+    deliveries.extend(consumer.drain(&[LINK], &[QUEUE, DEAD_LETTER_QUEUE]).await);
     for (body, runs) in runs {
-        let of_job = deliveries.iter().filter(|delivery| delivery.body == body);
-        let messages: BTreeSet<_> = of_job.map(|it| (it.source, &it.id)).collect();
-        if messages.len() < runs && worker.has_good_clocks() {
-            worker.violation(format!("run_lost: {runs} runs of {body}, delivered: {messages:?}"));
+        let job_deliveries = deliveries.iter().filter(|delivery| delivery.body == body);
+        let messages: BTreeSet<_> = job_deliveries.map(|it| (it.source, &it.id)).collect();
+        if messages.len() < runs && consumer.has_good_clocks() {
+            consumer.violation(format!("run_lost: {runs} runs of {body}, delivered: {messages:?}"));
         }
     }
 }
@@ -41,20 +42,20 @@ async fn send_runs(session: &mut Session) -> BTreeMap<String, usize> {
     let (mut runs, mut next_ms) = (BTreeMap::new(), [0; JOBS as usize]);
     while session.is_running() {
         session.0.pause(500).await;
-        let job = session.below(JOBS) as usize;
+        let job = session.random_below(JOBS) as usize;
         let (target, body) = ([QUEUE, TOPIC][job % 2], format!("job{job}"));
         if now_ms() < next_ms[job] {
-            if session.below(8) == 0 {
-                let change = json!({ "dedup_seconds": 1 + session.below(WINDOW_S) });
+            if session.random_below(8) == 0 {
+                let change = json!({ "dedup_window_seconds": 1 + session.random_below(WINDOW_S) });
                 session.call(Method::PATCH, target, Some(change)).await;
             }
             continue;
         }
         for _ in 0..3 {
             let reply = session.send(target, json!({ "body": body, "dedup_id": body })).await;
-            if acknowledged(&reply).is_some() {
+            if send_result(&reply).is_some() {
                 let count: &mut usize = runs.entry(body.clone()).or_default();
-                session.0.shared.saw(sometimes::SAME_BODY_AGAIN, u64::from(*count > 0));
+                session.0.shared.hit(sometimes::BODY_RESENT, u64::from(*count > 0));
                 *count += 1;
                 break;
             }
@@ -70,7 +71,7 @@ async fn consume(session: &mut Session) -> Vec<Delivery> {
     while session.is_running() {
         session.0.pause(8_000).await;
         for delivery in session.receive(QUEUE, 3, 3).await {
-            if session.below(2) == 0 {
+            if session.random_below(2) == 0 {
                 session.poison(&delivery).await;
             } else {
                 session.ack(&delivery).await;
@@ -84,7 +85,7 @@ async fn consume(session: &mut Session) -> Vec<Delivery> {
 /// Three clients send different bodies under one key at once. At most one is acknowledged, that one is delivered,
 /// a rejected one is not, and 422 means that another body is delivered.
 pub(super) async fn race(mut sessions: [Session; 3]) {
-    sessions[0].0.put(RACE, &json!({ "ordering": "group", "max_failures": 0 })).await;
+    sessions[0].0.put(RACE_QUEUE, &json!({ "ordering": "group", "max_failures": 0 })).await;
     let (mut races, mut deliveries) = (Vec::new(), Vec::new());
     while sessions[0].is_running() {
         let key = races.len();
@@ -94,29 +95,29 @@ pub(super) async fn race(mut sessions: [Session; 3]) {
             if key % 2 == 0 {
                 message["group"] = json!(format!("g{}", key % 8));
             }
-            (body, session.send(RACE, message).await)
+            (body, session.send(RACE_QUEUE, message).await)
         });
         races.push(join_all(sends).await);
-        for delivery in sessions[0].receive(RACE, 5, 3).await {
+        for delivery in sessions[0].receive(RACE_QUEUE, 5, 3).await {
             sessions[0].ack(&delivery).await;
             deliveries.push(delivery);
         }
         sessions[0].0.pause(1_500).await;
     }
     let session = &mut sessions[0];
-    deliveries.extend(session.drain(&[], &[RACE]).await);
+    deliveries.extend(session.drain(&[], &[RACE_QUEUE]).await);
     let is_delivered = |body: &String| deliveries.iter().any(|it| it.body == *body);
     for race in races {
-        let winners = race.iter().filter(|(_, reply)| acknowledged(reply).is_some()).count();
-        let is_wrong = |(body, reply): &(String, Reply)| match reply {
-            Reply::Answer(201, _) => !is_delivered(body),
-            Reply::Answer(422, _) => {
-                session.0.shared.saw(sometimes::RACE_LOST, 1);
+        let winners = race.iter().filter(|(_, reply)| send_result(reply).is_some()).count();
+        let is_violation = |(body, reply): &(String, Reply)| match reply {
+            Reply::Response(201, _) => !is_delivered(body),
+            Reply::Response(422, _) => {
+                session.0.shared.hit(sometimes::RACE_LOST, 1);
                 is_delivered(body) || !race.iter().any(|(other, _)| is_delivered(other))
             }
             _ => false,
         };
-        if (winners > 1 && session.has_good_clocks()) || race.iter().any(is_wrong) {
+        if (winners > 1 && session.has_good_clocks()) || race.iter().any(is_violation) {
             let delivered: Vec<_> = race.iter().map(|(body, _)| is_delivered(body)).collect();
             session.violation(format!("key_race: {race:?}, delivered: {delivered:?}"));
         }

@@ -1,10 +1,10 @@
 //! What a manager does to a queue or subscription: gets and lists messages, ends leases, redrives and purges.
 //! One sequential client uses each source, so it knows the state of a message unless a response was lost.
 
-use super::{Delivery, IN_FLIGHT_MS, Session, acknowledged, now_ms, text};
+use super::{Delivery, IN_FLIGHT_MS, Session, now_ms, send_result, text};
 use crate::common::reply::Reply;
 use crate::sometimes;
-use crate::workload::DRAIN;
+use crate::workload::DRAIN_TIMEOUT;
 use hyper::Method;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 const QUEUE: &str = "queues/managed";
 const TOPIC: &str = "topics/managed";
 const SUBSCRIPTION: &str = "topics/managed/subscriptions/all";
-const BRIEF_TOPIC: &str = "topics/brief";
-const BRIEF_SUBSCRIPTION: &str = "topics/brief/subscriptions/all";
+const TEMP_TOPIC: &str = "topics/brief";
+const TEMP_SUBSCRIPTION: &str = "topics/brief/subscriptions/all";
 const LEASE_S: u64 = 6;
 
 /// What the client knows about an acknowledged message.
@@ -27,7 +27,7 @@ enum State {
     /// A request of unknown outcome may kill or redrive it at any time.
     Unknown,
     /// Acknowledged or purged.
-    Gone,
+    Removed,
 }
 
 #[derive(Debug)]
@@ -35,7 +35,7 @@ struct Message {
     body: String,
     state: State,
     /// Whether an acknowledgement or purge may have removed it.
-    may_be_gone: bool,
+    may_be_removed: bool,
 }
 
 struct Manager {
@@ -49,12 +49,12 @@ struct Manager {
     redriving_until_ms: u64,
 }
 
-pub(super) async fn of_queue(mut session: Session) {
+pub(super) async fn manage_queue(mut session: Session) {
     session.0.put(QUEUE, &json!({ "max_failures": 0, "backoff_max_seconds": 0 })).await;
     Manager::new(session, QUEUE).run(QUEUE).await;
 }
 
-pub(super) async fn of_subscription(mut session: Session) {
+pub(super) async fn manage_subscription(mut session: Session) {
     session.0.put(TOPIC, &json!({})).await;
     session.0.put(SUBSCRIPTION, &json!({ "max_failures": 0, "backoff_max_seconds": 0 })).await;
     Manager::new(session, SUBSCRIPTION).run(TOPIC).await;
@@ -73,7 +73,7 @@ impl Manager {
 
     async fn run(mut self, target: &str) {
         while self.session.is_running() {
-            match self.session.below(24) {
+            match self.session.random_below(24) {
                 0..7 => self.send(target).await,
                 7..10 => self.get().await,
                 10..12 => self.list().await,
@@ -86,19 +86,20 @@ impl Manager {
         self.drain().await;
     }
 
-    fn violation(&self, law: &str, id: &str) {
+    fn violation(&self, invariant: &str, id: &str) {
         let (source, message) = (self.source, self.messages.get(id));
-        self.session.violation(format!("{law}: {source} {id} at {} ms: {message:?}", now_ms()));
+        self.session
+            .violation(format!("{invariant}: {source} {id} at {} ms: {message:?}", now_ms()));
     }
 
     /// The ids of the messages that certainly exist and match `filter`.
     fn ids(&self, filter: impl Fn(State) -> bool) -> Vec<String> {
-        let present = self.messages.iter().filter(|(_, it)| !it.may_be_gone && filter(it.state));
+        let present = self.messages.iter().filter(|(_, it)| !it.may_be_removed && filter(it.state));
         present.map(|(id, _)| id.clone()).collect()
     }
 
     fn choose(&mut self, ids: &[String]) -> Option<String> {
-        ids.get(self.session.below(ids.len().max(1) as u64) as usize).cloned()
+        ids.get(self.session.random_below(ids.len().max(1) as u64) as usize).cloned()
     }
 
     fn set_state(&mut self, id: &str, state: State) {
@@ -106,11 +107,10 @@ impl Manager {
     }
 
     async fn send(&mut self, target: &str) {
-        let (body, may_be_gone) = (format!("t{}", now_ms()), now_ms() < self.purging_until_ms);
-        if let Some(result) =
-            acknowledged(&self.session.send(target, json!({ "body": body })).await)
+        let (body, may_be_removed) = (format!("t{}", now_ms()), now_ms() < self.purging_until_ms);
+        if let Some(result) = send_result(&self.session.send(target, json!({ "body": body })).await)
         {
-            let message = Message { body, state: State::Fresh, may_be_gone };
+            let message = Message { body, state: State::Fresh, may_be_removed };
             self.messages.insert(text(&result["id"]), message);
         }
     }
@@ -119,10 +119,12 @@ impl Manager {
         let Some(id) = self.choose(&self.ids(|_| true)) else { return };
         match self.session.call(Method::GET, &format!("{}/messages/{id}", self.source), None).await
         {
-            Reply::Answer(200, it) if it["id"] == id && it["body"] == self.messages[&id].body => {
-                self.session.0.shared.saw(sometimes::FOUND_BY_ID, 1);
+            Reply::Response(200, message)
+                if message["id"] == id && message["body"] == self.messages[&id].body =>
+            {
+                self.session.0.shared.hit(sometimes::FOUND_BY_ID, 1);
             }
-            Reply::Answer(200 | 404, _) => self.violation("get_wrong", &id),
+            Reply::Response(200 | 404, _) => self.violation("get_wrong", &id),
             _ => {}
         }
     }
@@ -130,7 +132,7 @@ impl Manager {
     async fn list(&mut self) {
         let Some(items) = self.session.list(self.source).await else { return };
         for id in self.ids(|_| true) {
-            self.session.0.shared.saw(sometimes::LISTED, 1);
+            self.session.0.shared.hit(sometimes::LISTED, 1);
             if !items.iter().any(|item| item["id"] == id) {
                 self.violation("listing_incomplete", &id);
             }
@@ -143,7 +145,7 @@ impl Manager {
         let deliveries = self.session.lease(self.source, request).await;
         for Delivery { id, .. } in &deliveries {
             match (self.messages.get(id).map(|message| message.state), from) {
-                (Some(State::Gone), _) => self.violation("back_after_removal", id),
+                (Some(State::Removed), _) => self.violation("back_after_removal", id),
                 (Some(State::Dead), "ready") => self.violation("dead_delivered", id),
                 (Some(State::Fresh | State::Live), "dead") => self.violation("still_dead", id),
                 _ => {}
@@ -156,7 +158,7 @@ impl Manager {
         for delivery in self.receive("ready", 1).await {
             // Only once for each message, because a delayed request could end a later lease.
             if self.ids(|state| state == State::Fresh).contains(&delivery.id) {
-                self.end_lease(&delivery).await;
+                self.force_release(&delivery).await;
             } else {
                 self.ack(&delivery).await;
             }
@@ -167,15 +169,17 @@ impl Manager {
         let reply = self.session.ack(delivery).await;
         let Some(message) = self.messages.get_mut(&delivery.id) else { return };
         match reply {
-            Reply::Answer(204, _) => (message.state, message.may_be_gone) = (State::Gone, true),
-            Reply::Answer(400..500, _) | Reply::NotSent => {}
-            _ => message.may_be_gone = true,
+            Reply::Response(204, _) => {
+                (message.state, message.may_be_removed) = (State::Removed, true)
+            }
+            Reply::Response(400..500, _) | Reply::NotSent => {}
+            _ => message.may_be_removed = true,
         }
     }
 
     /// A running lease must be found, and its receipt must be invalid afterwards.
-    async fn end_lease(&mut self, Delivery { source, id, receipt, began_ms, .. }: &Delivery) {
-        let (outcome, state) = match self.session.below(3) {
+    async fn force_release(&mut self, Delivery { source, id, receipt, started_ms, .. }: &Delivery) {
+        let (outcome, state) = match self.session.random_below(3) {
             0 => ("handed_back", State::Live),
             _ if now_ms() < self.redriving_until_ms => ("poison", State::Unknown),
             _ => ("poison", State::Dead),
@@ -183,17 +187,17 @@ impl Manager {
         let path = format!("{source}/messages/{id}/releases");
         self.set_state(id, State::Unknown);
         match self.session.call(Method::POST, &path, Some(json!({ "outcome": outcome }))).await {
-            Reply::Answer(204, _) => {
+            Reply::Response(204, _) => {
                 self.set_state(id, state);
-                self.session.0.shared.saw(sometimes::LEASE_ENDED, 1);
+                self.session.0.shared.hit(sometimes::FORCE_RELEASED, 1);
                 let (path, request) =
                     (format!("{source}/leases/{receipt}"), json!({ "lease_seconds": LEASE_S }));
                 let reply = self.session.call(Method::PATCH, &path, Some(request)).await;
-                if let Reply::Answer(200, _) = reply {
+                if let Reply::Response(200, _) = reply {
                     self.violation("lease_survived", id);
                 }
             }
-            Reply::Answer(404 | 409, _) if now_ms() < began_ms + LEASE_S * 1_000 => {
+            Reply::Response(404 | 409, _) if now_ms() < started_ms + LEASE_S * 1_000 => {
                 self.violation("lease_not_found", id);
             }
             _ => {}
@@ -204,7 +208,7 @@ impl Manager {
     async fn redrive(&mut self) {
         let mut ids = self.ids(|state| state == State::Dead);
         let Some(id) = self.choose(&ids) else { return };
-        let is_by_id = self.session.below(3) > 0;
+        let is_by_id = self.session.random_below(3) > 0;
         let request = if is_by_id { json!({ "message_ids": [id] }) } else { json!({}) };
         // The count in the response identifies the messages only if no others can be among them.
         let mut is_exact = true;
@@ -212,19 +216,19 @@ impl Manager {
             ids = vec![id];
         } else {
             let may_be_dead = |it: &Message| matches!(it.state, State::Dead | State::Unknown);
-            let all = self.messages.iter().filter(|(_, it)| may_be_dead(it));
-            let all: Vec<_> = all.map(|(id, _)| id.clone()).collect();
-            (is_exact, ids) = (all == ids, all);
+            let candidates = self.messages.iter().filter(|(_, it)| may_be_dead(it));
+            let candidates: Vec<_> = candidates.map(|(id, _)| id.clone()).collect();
+            (is_exact, ids) = (candidates == ids, candidates);
         }
         let path = format!("{}/redrives", self.source);
         let reply = self.session.call(Method::POST, &path, Some(request)).await;
         let is_done = is_exact
-            && matches!(&reply, Reply::Answer(200, result) if result["moved_count"] == ids.len());
-        if !is_by_id && !matches!(reply, Reply::Answer(200, _) | Reply::NotSent) {
+            && matches!(&reply, Reply::Response(200, result) if result["moved_count"] == ids.len());
+        if !is_by_id && !matches!(reply, Reply::Response(200, _) | Reply::NotSent) {
             self.redriving_until_ms = now_ms() + IN_FLIGHT_MS;
         }
         let point = if is_by_id { sometimes::REDRIVEN_BY_ID } else { sometimes::REDRIVEN };
-        self.session.0.shared.saw(point, u64::from(is_done));
+        self.session.0.shared.hit(point, u64::from(is_done));
         for id in ids {
             self.set_state(&id, if is_done { State::Live } else { State::Unknown });
         }
@@ -233,27 +237,27 @@ impl Manager {
     async fn purge(&mut self) {
         let path = format!("{}/messages", self.source);
         let is_done = match self.session.call(Method::DELETE, &path, None).await {
-            Reply::Answer(200, _) => true,
-            Reply::Answer(400..500, _) | Reply::NotSent => return,
+            Reply::Response(200, _) => true,
+            Reply::Response(400..500, _) | Reply::NotSent => return,
             _ => false,
         };
         if !is_done {
             self.purging_until_ms = now_ms() + IN_FLIGHT_MS;
         } else if self.source == SUBSCRIPTION {
             let purged = self.ids(|_| true).len() as u64;
-            self.session.0.shared.saw(sometimes::SUBSCRIPTION_PURGED, purged);
+            self.session.0.shared.hit(sometimes::SUBSCRIPTION_PURGED, purged);
         }
         for message in self.messages.values_mut() {
-            message.may_be_gone = true;
+            message.may_be_removed = true;
             if is_done {
-                message.state = State::Gone;
+                message.state = State::Removed;
             }
         }
     }
 
     /// Consumes the ready and the dead messages. Every message that nothing has removed must be among them.
     async fn drain(&mut self) {
-        let until_ms = now_ms() + DRAIN.as_millis() as u64;
+        let deadline_ms = now_ms() + DRAIN_TIMEOUT.as_millis() as u64;
         loop {
             for from in ["ready", "dead"] {
                 for delivery in self.receive(from, 100).await {
@@ -263,7 +267,7 @@ impl Manager {
             if self.session.is_drained(self.source).await {
                 break;
             }
-            if now_ms() >= until_ms {
+            if now_ms() >= deadline_ms {
                 return self.session.violation(format!("not_drained: {}", self.source));
             }
             self.session.0.pause(1_000).await;
@@ -277,23 +281,23 @@ pub(super) async fn delete_topics(mut session: Session) {
     let (mut published, mut deleted) = (Vec::new(), Vec::new());
     while session.is_running() {
         let mut is_new = true;
-        for path in [BRIEF_TOPIC, BRIEF_SUBSCRIPTION] {
+        for path in [TEMP_TOPIC, TEMP_SUBSCRIPTION] {
             let reply = session.call(Method::PUT, path, Some(json!({}))).await;
-            is_new &= matches!(reply, Reply::Answer(201, _));
+            is_new &= matches!(reply, Reply::Response(201, _));
         }
         // Only a confirmed creation is known to every node (G10).
         if is_new && !deleted.is_empty() {
-            session.0.shared.saw(sometimes::TOPIC_RECREATED, 1);
-            let deliveries = session.receive(BRIEF_SUBSCRIPTION, 10, 1).await;
+            session.0.shared.hit(sometimes::TOPIC_RECREATED, 1);
+            let deliveries = session.receive(TEMP_SUBSCRIPTION, 10, 1).await;
             if let Some(old) = deliveries.iter().find(|it| deleted.contains(&it.body)) {
                 session.violation(format!("back_after_delete: {old:?}"));
             }
         }
         let body = format!("b{}", now_ms());
-        if acknowledged(&session.send(BRIEF_TOPIC, json!({ "body": body })).await).is_some() {
+        if send_result(&session.send(TEMP_TOPIC, json!({ "body": body })).await).is_some() {
             published.push(body);
         }
-        if let Reply::Answer(204, _) = session.call(Method::DELETE, BRIEF_TOPIC, None).await {
+        if let Reply::Response(204, _) = session.call(Method::DELETE, TEMP_TOPIC, None).await {
             deleted.append(&mut published);
         }
         session.0.pause(8_000).await;

@@ -10,7 +10,7 @@ mod order;
 mod timers;
 
 use crate::common::reply::{Reply, is_empty};
-use crate::workload::{Client, DRAIN, Shared};
+use crate::workload::{Client, DRAIN_TIMEOUT, Shared};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;
@@ -33,8 +33,8 @@ struct Delivery {
     body: String,
     receipt: String,
     /// When the receive request began and ended, in ms.
-    began_ms: u64,
-    ended_ms: u64,
+    started_ms: u64,
+    returned_ms: u64,
 }
 
 /// A scenario's connection to the cluster.
@@ -46,11 +46,11 @@ impl Session {
     }
 
     fn is_running(&self) -> bool {
-        !self.0.shared.healed.get()
+        !self.0.shared.is_healed.get()
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0.dice.below(bound)
+    fn random_below(&mut self, bound: u64) -> u64 {
+        self.0.rng.below(bound)
     }
 
     async fn call(&mut self, method: Method, path: &str, body: Option<Value>) -> Reply {
@@ -69,12 +69,12 @@ impl Session {
     }
 
     async fn lease(&mut self, source: &'static str, request: Value) -> Vec<Delivery> {
-        let began_ms = now_ms();
+        let started_ms = now_ms();
         let reply = self.call(Method::POST, &format!("{source}/leases"), Some(request)).await;
-        let Reply::Answer(200, response) = reply else { return Vec::new() };
+        let Reply::Response(200, response) = reply else { return Vec::new() };
         let delivery = |message: &Value| {
             let [id, body, receipt] = ["id", "body", "receipt"].map(|field| text(&message[field]));
-            Delivery { source, id, body, receipt, began_ms, ended_ms: now_ms() }
+            Delivery { source, id, body, receipt, started_ms, returned_ms: now_ms() }
         };
         response["messages"].as_array().unwrap().iter().map(delivery).collect()
     }
@@ -84,7 +84,7 @@ impl Session {
         let (mut items, mut cursor) = (Vec::new(), String::new());
         loop {
             let path = format!("{source}/messages?limit=8{cursor}");
-            let Reply::Answer(200, page) = self.call(Method::GET, &path, None).await else {
+            let Reply::Response(200, page) = self.call(Method::GET, &path, None).await else {
                 return None;
             };
             items.extend_from_slice(page["items"].as_array().unwrap());
@@ -107,8 +107,9 @@ impl Session {
 
     /// Receives and acknowledges messages until `links` and then `sources` are empty, in that order.
     async fn drain(&mut self, links: &[&str], sources: &[&'static str]) -> Vec<Delivery> {
-        let (mut deliveries, until_ms) = (Vec::new(), now_ms() + DRAIN.as_millis() as u64);
-        while now_ms() < until_ms {
+        let (mut deliveries, deadline_ms) =
+            (Vec::new(), now_ms() + DRAIN_TIMEOUT.as_millis() as u64);
+        while now_ms() < deadline_ms {
             let count = deliveries.len();
             for source in sources {
                 for delivery in self.receive(source, 100, 5).await {
@@ -134,15 +135,15 @@ impl Session {
 
     /// Whether all replicas agree that a queue or subscription is empty.
     async fn is_drained(&mut self, path: &str) -> bool {
-        let Reply::Answer(200, view) = self.call(Method::GET, path, None).await else {
+        let Reply::Response(200, view) = self.call(Method::GET, path, None).await else {
             return false;
         };
         is_empty(&view["stats"]) && view["stats"]["approximate"] == false
     }
 
     /// Records a broken law.
-    fn violation(&self, what: String) {
-        self.0.shared.violations.borrow_mut().push(what);
+    fn violation(&self, message: String) {
+        self.0.shared.violations.borrow_mut().push(message);
     }
 
     /// Whether the laws about time apply to this run.
@@ -156,9 +157,9 @@ fn text(value: &Value) -> String {
 }
 
 /// The result of a send of one message, if it was acknowledged.
-fn acknowledged(reply: &Reply) -> Option<&Value> {
+fn send_result(reply: &Reply) -> Option<&Value> {
     match reply {
-        Reply::Answer(201, response) => Some(&response["results"][0]),
+        Reply::Response(201, response) => Some(&response["results"][0]),
         _ => None,
     }
 }
@@ -172,7 +173,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
         tasks.extend([
             spawn_local(keys::reuse([0, 1].map(session))),
             spawn_local(moves::run([2, 3, 4].map(session))),
-            spawn_local(management::of_subscription(session(12))),
+            spawn_local(management::manage_subscription(session(12))),
         ]);
     }
     if !is_first_half || shared.runs_all_scenarios {
@@ -180,7 +181,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(keys::race([5, 6, 7].map(session))),
             spawn_local(timers::run([8, 9].map(session))),
             spawn_local(order::run([10, 11].map(session))),
-            spawn_local(management::of_queue(session(13))),
+            spawn_local(management::manage_queue(session(13))),
             spawn_local(management::delete_topics(session(14))),
         ]);
     }

@@ -1,7 +1,7 @@
 //! Moves and redrives beside a running worker. No message is lost, and a 204 is final unless a move was
 //! interrupted.
 
-use super::{Delivery, IN_FLIGHT_MS, Session, acknowledged, now_ms, text};
+use super::{Delivery, IN_FLIGHT_MS, Session, now_ms, send_result, text};
 use crate::common::reply::Reply;
 use crate::sometimes;
 use hyper::Method;
@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Its dead letters go to [`RIGHT`], and a redrive there brings them back.
-const FRAIL: &str = "queues/frail";
+const SOURCE: &str = "queues/frail";
 const LEFT: &str = "queues/left";
 const RIGHT: &str = "queues/right";
-const QUEUES: [&str; 3] = [FRAIL, LEFT, RIGHT];
+const QUEUES: [&str; 3] = [SOURCE, LEFT, RIGHT];
 
 /// What the worker did.
 #[derive(Default)]
-struct Work {
+struct ConsumerLog {
     deliveries: Vec<Delivery>,
     /// By body: when its first 204 came, in ms. `None`: the outcome of an acknowledgement is unknown.
     acked_ms: BTreeMap<String, Option<u64>>,
@@ -25,40 +25,41 @@ struct Work {
 
 /// What the mover did.
 #[derive(Default)]
-struct Moves {
+struct MoveLog {
     /// The times in which a move may have been interrupted between its copy and its acknowledgement.
     interrupted: Vec<Range<u64>>,
     /// By the id that a request named: when its move was confirmed, in ms.
     moved_ms: BTreeMap<String, u64>,
 }
 
-pub(super) async fn run([mut sender, mut worker, mut mover]: [Session; 3]) {
+pub(super) async fn run([mut sender, mut consumer, mut mover]: [Session; 3]) {
     for queue in [LEFT, RIGHT] {
         sender.0.put(queue, &json!({ "max_failures": 0, "backoff_max_seconds": 0 })).await;
     }
-    sender.0.put(FRAIL, &json!({ "max_failures": 1, "dead_letter": "right" })).await;
-    let (sent, mut work, Moves { interrupted, moved_ms }) =
-        tokio::join!(send(&mut sender), work(&mut worker), move_around(&mut mover));
-    for delivery in worker.drain(&[], &QUEUES).await {
-        work.acked_ms.entry(delivery.body.clone()).or_default();
-        work.deliveries.push(delivery);
+    sender.0.put(SOURCE, &json!({ "max_failures": 1, "dead_letter": "right" })).await;
+    let (sent, mut log, MoveLog { interrupted, moved_ms }) =
+        tokio::join!(send(&mut sender), consume(&mut consumer), move_messages(&mut mover));
+    for delivery in consumer.drain(&[], &QUEUES).await {
+        log.acked_ms.entry(delivery.body.clone()).or_default();
+        log.deliveries.push(delivery);
     }
-    for delivery in &work.deliveries {
-        if let Some(ms) = moved_ms.get(&delivery.id).filter(|ms| **ms < delivery.began_ms) {
-            worker.violation(format!("back_after_move: moved by id at {ms} ms: {delivery:?}"));
+    for delivery in &log.deliveries {
+        if let Some(ms) = moved_ms.get(&delivery.id).filter(|ms| **ms < delivery.started_ms) {
+            consumer.violation(format!("back_after_move: moved by id at {ms} ms: {delivery:?}"));
         }
     }
     for (body, sent_ms) in sent {
-        let Some(acked_ms) = work.acked_ms.get(&body) else {
-            worker.violation(format!("lost_in_move: {body}"));
+        let Some(acked_ms) = log.acked_ms.get(&body) else {
+            consumer.violation(format!("lost_in_move: {body}"));
             continue;
         };
         let Some(acked_ms) = *acked_ms else { continue };
         let may_be_in_both = interrupted.iter().any(|it| it.start < acked_ms && sent_ms < it.end);
-        let again = work.deliveries.iter().find(|it| it.body == body && it.began_ms > acked_ms);
-        if let Some(Delivery { source, began_ms, .. }) = again.filter(|_| !may_be_in_both) {
-            let what = format!("{body} at {acked_ms} ms, and from {source} at {began_ms} ms");
-            worker.violation(format!("back_after_move: {what}"));
+        let redelivery =
+            log.deliveries.iter().find(|it| it.body == body && it.started_ms > acked_ms);
+        if let Some(Delivery { source, started_ms, .. }) = redelivery.filter(|_| !may_be_in_both) {
+            let details = format!("{body} at {acked_ms} ms, and from {source} at {started_ms} ms");
+            consumer.violation(format!("back_after_move: {details}"));
         }
     }
 }
@@ -70,53 +71,53 @@ async fn send(session: &mut Session) -> Vec<(String, u64)> {
         if !session.is_running() {
             break;
         }
-        let (body, began_ms) = (format!("m{number}"), now_ms());
+        let (body, started_ms) = (format!("m{number}"), now_ms());
         let mut message = json!({ "body": body });
-        if session.below(2) == 0 {
+        if session.random_below(2) == 0 {
             message["dedup_id"] = json!(body);
         }
-        let queue = QUEUES[session.below(3) as usize];
-        if acknowledged(&session.send(queue, message).await).is_some() {
-            sent.push((body, began_ms));
+        let queue = QUEUES[session.random_below(3) as usize];
+        if send_result(&session.send(queue, message).await).is_some() {
+            sent.push((body, started_ms));
         }
         session.0.pause(300).await;
     }
     sent
 }
 
-async fn work(session: &mut Session) -> Work {
-    let (mut work, mut late) = (Work::default(), Vec::<Delivery>::new());
+async fn consume(session: &mut Session) -> ConsumerLog {
+    let (mut log, mut late) = (ConsumerLog::default(), Vec::<Delivery>::new());
     while session.is_running() {
-        let queue = QUEUES[session.below(3) as usize];
+        let queue = QUEUES[session.random_below(3) as usize];
         // Acknowledged long after their leases have expired.
-        let mut due: Vec<_> = late.extract_if(.., |it| it.ended_ms + 4_000 < now_ms()).collect();
+        let mut due: Vec<_> = late.extract_if(.., |it| it.returned_ms + 4_000 < now_ms()).collect();
         for delivery in session.receive(queue, 2, 2).await {
-            work.deliveries.push(delivery.clone());
-            match session.below(4) {
+            log.deliveries.push(delivery.clone());
+            match session.random_below(4) {
                 0 => late.push(delivery),
-                1 if queue == FRAIL => session.poison(&delivery).await,
+                1 if queue == SOURCE => session.poison(&delivery).await,
                 _ => due.push(delivery),
             }
         }
         for delivery in due {
             match session.ack(&delivery).await {
-                Reply::Answer(204, _) => {
-                    work.acked_ms.entry(delivery.body).or_default().get_or_insert(now_ms());
+                Reply::Response(204, _) => {
+                    log.acked_ms.entry(delivery.body).or_default().get_or_insert(now_ms());
                 }
-                Reply::Answer(400..500, _) | Reply::NotSent => {}
-                _ => _ = work.acked_ms.entry(delivery.body).or_default(),
+                Reply::Response(400..500, _) | Reply::NotSent => {}
+                _ => _ = log.acked_ms.entry(delivery.body).or_default(),
             }
         }
         session.0.pause(400).await;
     }
-    work
+    log
 }
 
-async fn move_around(session: &mut Session) -> Moves {
-    let mut moves = Moves::default();
+async fn move_messages(session: &mut Session) -> MoveLog {
+    let mut moves = MoveLog::default();
     while session.is_running() {
         session.0.pause(1_500).await;
-        let (source, action, mut request) = match session.below(3) {
+        let (source, action, mut request) = match session.random_below(3) {
             0 => (LEFT, "moves", json!({ "to": "right", "max_messages": 1_000 })),
             1 => (RIGHT, "moves", json!({ "to": "left", "max_messages": 1_000 })),
             _ => (RIGHT, "redrives", json!({ "max_messages": 1_000 })),
@@ -125,18 +126,18 @@ async fn move_around(session: &mut Session) -> Moves {
         if !ids.is_empty() {
             request["message_ids"] = json!(ids);
         }
-        let began_ms = now_ms();
+        let started_ms = now_ms();
         match session.call(Method::POST, &format!("{source}/{action}"), Some(request)).await {
-            Reply::Answer(200, result) if result["remaining_count"] == 0 => {
+            Reply::Response(200, result) if result["remaining_count"] == 0 => {
                 let point = match (action, ids.is_empty()) {
-                    ("moves", true) => sometimes::MOVED_BY_HAND,
+                    ("moves", true) => sometimes::MOVED_MANUALLY,
                     ("moves", false) => sometimes::MOVED_BY_ID,
-                    (_, true) => sometimes::SENT_BACK,
-                    (_, false) => sometimes::SENT_BACK_BY_ID,
+                    (_, true) => sometimes::REDRIVEN_TO_SOURCE,
+                    (_, false) => sometimes::REDRIVEN_TO_SOURCE_BY_ID,
                 };
                 let [moved, skipped] =
                     ["moved_count", "skipped_count"].map(|field| result[field].as_u64().unwrap());
-                session.0.shared.saw(point, moved);
+                session.0.shared.hit(point, moved);
                 if !ids.is_empty() && moved + skipped != ids.len() as u64 {
                     session.violation(format!("miscounted: {action} of {ids:?}: {result}"));
                 } else if skipped == 0 {
@@ -144,8 +145,8 @@ async fn move_around(session: &mut Session) -> Moves {
                 }
             }
             Reply::NotSent => {}
-            Reply::Answer(..) => moves.interrupted.push(began_ms..now_ms()),
-            Reply::Lost => moves.interrupted.push(began_ms..now_ms() + IN_FLIGHT_MS),
+            Reply::Response(..) => moves.interrupted.push(started_ms..now_ms()),
+            Reply::Lost => moves.interrupted.push(started_ms..now_ms() + IN_FLIGHT_MS),
         }
     }
     moves
@@ -153,7 +154,7 @@ async fn move_around(session: &mut Session) -> Moves {
 
 /// The ids that a move or redrive names. None in half of the calls: it then takes the oldest messages.
 async fn choose_ids(session: &mut Session, source: &str, is_redrive: bool) -> Vec<String> {
-    if session.below(2) == 0 {
+    if session.random_below(2) == 0 {
         return Vec::new();
     }
     let items = session.list(source).await.unwrap_or_default();

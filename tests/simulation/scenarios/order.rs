@@ -1,7 +1,7 @@
 //! A group keeps its order from the publish to the consumer: through a link that is paused now and then, and on a
 //! subscription.
 
-use super::{Delivery, Session, acknowledged};
+use super::{Delivery, Session, send_result};
 use crate::common::check::Outcome;
 use crate::sometimes;
 use hyper::Method;
@@ -13,22 +13,22 @@ const SUBSCRIPTION: &str = "topics/feed/subscriptions/direct";
 const QUEUE: &str = "queues/ordered";
 const GROUPS: u64 = 3;
 
-pub(super) async fn run([mut publisher, mut worker]: [Session; 2]) {
+pub(super) async fn run([mut publisher, mut consumer]: [Session; 2]) {
     let ordered = json!({ "ordering": "group", "max_failures": 0, "backoff_max_seconds": 0 });
     publisher.0.put(QUEUE, &ordered).await;
     publisher.0.put(TOPIC, &json!({})).await;
     publisher.0.put(LINK, &json!({ "deliver_to": "ordered" })).await;
     publisher.0.put(SUBSCRIPTION, &ordered).await;
-    let (published, mut deliveries) = tokio::join!(publish(&mut publisher), consume(&mut worker));
-    deliveries.extend(worker.drain(&[LINK], &[QUEUE, SUBSCRIPTION]).await);
+    let (published, mut deliveries) = tokio::join!(publish(&mut publisher), consume(&mut consumer));
+    deliveries.extend(consumer.drain(&[LINK], &[QUEUE, SUBSCRIPTION]).await);
     for source in [QUEUE, SUBSCRIPTION] {
         for group in &published {
-            let first =
+            let first_position =
                 |body| deliveries.iter().position(|it| (it.source, &it.body) == (source, body));
-            let positions: Vec<_> = group.iter().map(first).collect();
-            worker.0.shared.saw(sometimes::IN_ORDER, positions.len() as u64);
-            if positions.contains(&None) || (!positions.is_sorted() && worker.has_good_clocks()) {
-                worker.violation(format!("out_of_order: {source}: {group:?} at {positions:?}"));
+            let positions: Vec<_> = group.iter().map(first_position).collect();
+            consumer.0.shared.hit(sometimes::IN_ORDER, positions.len() as u64);
+            if positions.contains(&None) || (!positions.is_sorted() && consumer.has_good_clocks()) {
+                consumer.violation(format!("out_of_order: {source}: {group:?} at {positions:?}"));
             }
         }
     }
@@ -41,13 +41,13 @@ async fn publish(session: &mut Session) -> Vec<Vec<String>> {
         if !session.is_running() {
             break;
         }
-        if session.below(8) == 0 {
-            let change = json!({ "paused": session.below(2) == 0 });
+        if session.random_below(8) == 0 {
+            let change = json!({ "paused": session.random_below(2) == 0 });
             session.call(Method::PATCH, LINK, Some(change)).await;
         }
-        let (group, body) = (session.below(GROUPS), format!("o{number}"));
+        let (group, body) = (session.random_below(GROUPS), format!("o{number}"));
         let message = json!({ "body": body, "group": format!("g{group}") });
-        if acknowledged(&session.send(TOPIC, message).await).is_some() {
+        if send_result(&session.send(TOPIC, message).await).is_some() {
             published[group as usize].push(body);
         }
         session.0.pause(800).await;
@@ -55,7 +55,9 @@ async fn publish(session: &mut Session) -> Vec<Vec<String>> {
     // A pause of unknown outcome may still be in flight.
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     let resume = json!({ "paused": false });
-    while session.call(Method::PATCH, LINK, Some(resume.clone())).await.settled() != Outcome::Done {
+    while session.call(Method::PATCH, LINK, Some(resume.clone())).await.settle_outcome()
+        != Outcome::Done
+    {
         session.0.pause(500).await;
     }
     published
@@ -64,7 +66,7 @@ async fn publish(session: &mut Session) -> Vec<Vec<String>> {
 async fn consume(session: &mut Session) -> Vec<Delivery> {
     let mut deliveries = Vec::new();
     while session.is_running() {
-        let source = [QUEUE, SUBSCRIPTION][session.below(2) as usize];
+        let source = [QUEUE, SUBSCRIPTION][session.random_below(2) as usize];
         for delivery in session.receive(source, 5, 3).await {
             session.ack(&delivery).await;
             deliveries.push(delivery);

@@ -1,6 +1,6 @@
 //! Long delays and TTLs that outlast reboots and layout changes, rescheduling, deletion by id, and listings.
 
-use super::{Delivery, Session, TOLERANCE_MS, acknowledged, now_ms, text};
+use super::{Delivery, Session, TOLERANCE_MS, now_ms, send_result, text};
 use crate::common::reply::Reply;
 use crate::sometimes;
 use hyper::Method;
@@ -26,64 +26,71 @@ struct Timer {
 /// A complete listing: when it began and ended, and the state of each id.
 type Listing = (u64, u64, BTreeMap<String, String>);
 
-pub(super) async fn run([mut manager, mut worker]: [Session; 2]) {
+pub(super) async fn run([mut manager, mut consumer]: [Session; 2]) {
     manager.0.put(QUEUE, &json!({ "max_failures": 0, "backoff_max_seconds": 0 })).await;
     let (timers, (mut deliveries, listings)) =
-        tokio::join!(manage(&mut manager), watch(&mut worker));
-    deliveries.extend(worker.drain(&[], &[QUEUE]).await);
+        tokio::join!(manage(&mut manager), watch(&mut consumer));
+    deliveries.extend(consumer.drain(&[], &[QUEUE]).await);
     for timer in timers {
-        let own: Vec<_> = deliveries.iter().filter(|it| it.id == timer.id).collect();
-        for law in broken_laws(&timer, &own, &listings, worker.has_good_clocks()) {
-            let times: Vec<_> = own.iter().map(|it| (it.began_ms, it.ended_ms)).collect();
-            worker.violation(format!("{law}: {timer:?}, delivered: {times:?}"));
+        let timer_deliveries: Vec<_> = deliveries.iter().filter(|it| it.id == timer.id).collect();
+        for invariant in
+            violated_invariants(&timer, &timer_deliveries, &listings, consumer.has_good_clocks())
+        {
+            let times: Vec<_> =
+                timer_deliveries.iter().map(|it| (it.started_ms, it.returned_ms)).collect();
+            consumer.violation(format!("{invariant}: {timer:?}, delivered: {times:?}"));
         }
     }
 }
 
-fn broken_laws(
+fn violated_invariants(
     timer: &Timer,
     deliveries: &[&Delivery],
     listings: &[Listing],
     has_good_clocks: bool,
 ) -> Vec<&'static str> {
     let Timer { id, sent_ms, due_ms, expires_ms, deleted_ms } = timer;
-    let first_ms = deliveries.iter().map(|it| it.ended_ms).min().unwrap_or(NEVER);
-    let last_ms = deliveries.iter().map(|it| it.began_ms).max().unwrap_or(0);
-    let is_mortal = expires_ms.0 < NEVER;
-    let expired_ms = match has_good_clocks || !is_mortal {
+    let first_ms = deliveries.iter().map(|it| it.returned_ms).min().unwrap_or(NEVER);
+    let last_ms = deliveries.iter().map(|it| it.started_ms).max().unwrap_or(0);
+    let has_ttl = expires_ms.0 < NEVER;
+    let expired_ms = match has_good_clocks || !has_ttl {
         true => expires_ms.0 - TOLERANCE_MS,
         false => 0,
     };
-    let gone_ms = first_ms.min(deleted_ms.0).min(expired_ms);
-    let is_missing = |(began_ms, ended_ms, states): &Listing| {
-        sent_ms < began_ms && *ended_ms < gone_ms && !states.contains_key(id)
+    let removed_ms = first_ms.min(deleted_ms.0).min(expired_ms);
+    let is_missing = |(started_ms, returned_ms, states): &Listing| {
+        sent_ms < started_ms && *returned_ms < removed_ms && !states.contains_key(id)
     };
     // A message that failed once may be delayed again, but this queue has no backoff.
-    let is_overdue = |(began_ms, _, states): &Listing| {
-        *began_ms > due_ms.1 + TOLERANCE_MS && states.get(id).is_some_and(|it| it == "delayed")
+    let is_overdue = |(started_ms, _, states): &Listing| {
+        *started_ms > due_ms.1 + TOLERANCE_MS && states.get(id).is_some_and(|it| it == "delayed")
     };
-    let laws = [
-        ("timer_lost", deliveries.is_empty() && !is_mortal && deleted_ms.0 == NEVER),
+    let invariants = [
+        ("timer_lost", deliveries.is_empty() && !has_ttl && deleted_ms.0 == NEVER),
         ("back_after_delete", last_ms > deleted_ms.1),
         ("listing_incomplete", listings.iter().any(is_missing)),
         ("due_early", has_good_clocks && first_ms + TOLERANCE_MS < due_ms.0),
         ("due_late", has_good_clocks && listings.iter().any(is_overdue)),
         ("expired_late", has_good_clocks && last_ms > expires_ms.1 + TOLERANCE_MS),
     ];
-    laws.into_iter().filter(|(_, is_broken)| *is_broken).map(|(law, _)| law).collect()
+    invariants
+        .into_iter()
+        .filter(|(_, is_violated)| *is_violated)
+        .map(|(invariant, _)| invariant)
+        .collect()
 }
 
 async fn manage(session: &mut Session) -> Vec<Timer> {
     let mut timers: Vec<Timer> = Vec::new();
     while session.is_running() {
         session.0.pause(900).await;
-        let chosen = session.below(timers.len().max(1) as u64) as usize;
-        match (session.below(6), timers.get_mut(chosen)) {
+        let chosen = session.random_below(timers.len().max(1) as u64) as usize;
+        match (session.random_below(6), timers.get_mut(chosen)) {
             (0 | 1, Some(timer)) => reschedule(session, timer).await,
             (2, Some(timer)) => {
                 timer.deleted_ms.0 = timer.deleted_ms.0.min(now_ms());
                 let path = format!("{QUEUE}/messages/{}", timer.id);
-                if let Reply::Answer(204, _) = session.call(Method::DELETE, &path, None).await {
+                if let Reply::Response(204, _) = session.call(Method::DELETE, &path, None).await {
                     timer.deleted_ms.1 = timer.deleted_ms.1.min(now_ms());
                 }
             }
@@ -94,36 +101,36 @@ async fn manage(session: &mut Session) -> Vec<Timer> {
 }
 
 async fn send(session: &mut Session) -> Option<Timer> {
-    let (began_ms, seconds) = (now_ms(), 4 + session.below(12));
-    let is_delayed = session.below(3) > 0;
+    let (started_ms, seconds) = (now_ms(), 4 + session.random_below(12));
+    let is_delayed = session.random_below(3) > 0;
     let mut message = json!({ "body": "timer" });
     message[if is_delayed { "delay_seconds" } else { "ttl_seconds" }] = json!(seconds);
-    if session.below(2) == 0 {
-        message["dedup_id"] = json!(began_ms.to_string());
+    if session.random_below(2) == 0 {
+        message["dedup_id"] = json!(started_ms.to_string());
     }
-    let id = text(&acknowledged(&session.send(QUEUE, message).await)?["id"]);
+    let id = text(&send_result(&session.send(QUEUE, message).await)?["id"]);
     let (sent_ms, never) = (now_ms(), (NEVER, NEVER));
-    let deadline = (began_ms + seconds * 1_000, sent_ms + seconds * 1_000);
+    let deadline = (started_ms + seconds * 1_000, sent_ms + seconds * 1_000);
     let (due_ms, expires_ms) =
         if is_delayed { (deadline, never) } else { ((0, sent_ms), deadline) };
     Some(Timer { id, sent_ms, due_ms, expires_ms, deleted_ms: never })
 }
 
 async fn reschedule(session: &mut Session, timer: &mut Timer) {
-    let (began_ms, seconds) = (now_ms(), session.below(15));
+    let (started_ms, seconds) = (now_ms(), session.random_below(15));
     let (path, request) =
         (format!("{QUEUE}/messages/{}", timer.id), json!({ "delay_seconds": seconds }));
-    let earliest_ms = began_ms + seconds * 1_000;
+    let earliest_ms = started_ms + seconds * 1_000;
     match session.call(Method::PATCH, &path, Some(request)).await {
-        Reply::Answer(200, result) if result["id"] != *timer.id => {
+        Reply::Response(200, result) if result["id"] != *timer.id => {
             session.violation(format!("id_changed: {timer:?}"));
             timer.deleted_ms.0 = 0;
         }
-        Reply::Answer(200, _) if timer.due_ms.1 < NEVER => {
-            session.0.shared.saw(sometimes::RESCHEDULED, 1);
+        Reply::Response(200, _) if timer.due_ms.1 < NEVER => {
+            session.0.shared.hit(sometimes::RESCHEDULED, 1);
             timer.due_ms = (earliest_ms, now_ms() + seconds * 1_000);
         }
-        Reply::Answer(400..500, _) | Reply::NotSent => {}
+        Reply::Response(400..500, _) | Reply::NotSent => {}
         // This attempt, or an earlier one, may take effect at any time.
         _ => timer.due_ms = (timer.due_ms.0.min(earliest_ms), NEVER),
     }
@@ -133,12 +140,12 @@ async fn watch(session: &mut Session) -> (Vec<Delivery>, Vec<Listing>) {
     let (mut deliveries, mut listings) = (Vec::new(), Vec::new());
     while session.is_running() {
         session.0.pause(1_000).await;
-        let began_ms = now_ms();
+        let started_ms = now_ms();
         if let Some(items) = session.list(QUEUE).await {
             let states = items.iter().map(|item| (text(&item["id"]), text(&item["state"])));
-            listings.push((began_ms, now_ms(), states.collect()));
+            listings.push((started_ms, now_ms(), states.collect()));
         }
-        if session.below(4) == 0 {
+        if session.random_below(4) == 0 {
             for delivery in session.receive(QUEUE, 4, 3).await {
                 session.ack(&delivery).await;
                 deliveries.push(delivery);

@@ -1,11 +1,11 @@
 //! Consumers of the main workload: they poll or stream, and settle one by one or in batches. Every delivery and
 //! verdict goes into the history, so the same laws check all of these.
 
-use super::{Client, Taken, path_of};
+use super::{Client, Lease, path_of};
 use crate::clock::sim_now;
 use crate::common::check::{Op, Outcome};
-use crate::link::{Reply, now_ns};
-use crate::{deaths, sometimes};
+use crate::connection::{Reply, now_ns};
+use crate::{dead_letters, sometimes};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -17,37 +17,39 @@ const STREAM_MESSAGES_MAX: u64 = 6;
 
 impl Client {
     /// Consumes a few messages of a queue or subscription.
-    pub async fn work(&mut self, queue: &'static str) {
-        let (max, lease_s) = (1 + self.dice.below(4), 1 + self.dice.below(6));
+    pub async fn consume(&mut self, queue: &'static str) {
+        let (max, lease_s) = (1 + self.rng.below(4), 1 + self.rng.below(6));
         // An unsettled message fails when its stream closes. The clients of `deaths` decide that themselves.
-        if self.dice.below(16) == 0 && ![deaths::MORTAL, deaths::MORGUE].contains(&queue) {
+        if self.rng.below(16) == 0
+            && ![dead_letters::SOURCE_QUEUE, dead_letters::DEAD_LETTER_QUEUE].contains(&queue)
+        {
             return self.consume_stream(queue, max, lease_s).await;
         }
         let deliveries = self.receive(queue, max, lease_s).await;
-        if !deliveries.is_empty() && self.dice.below(5) == 0 {
+        if !deliveries.is_empty() && self.rng.below(5) == 0 {
             return self.settle_batch(queue, &deliveries).await;
         }
-        for taken in deliveries {
-            match self.dice.below(20) {
-                0 => self.settle(&taken, Op::Release, 0, "failed").await,
-                1 => self.settle(&taken, Op::Release, 0, "handed_back").await,
-                2 => self.settle(&taken, Op::Release, 0, "poison").await,
+        for lease in deliveries {
+            match self.rng.below(20) {
+                0 => self.settle(&lease, Op::Release, 0, "failed").await,
+                1 => self.settle(&lease, Op::Release, 0, "handed_back").await,
+                2 => self.settle(&lease, Op::Release, 0, "poison").await,
                 // The client is gone, and its lease lapses.
                 3 => continue,
                 n @ 4..6 => {
-                    let lease_s = 1 + self.dice.below(8);
-                    self.settle(&taken, Op::Extend, lease_s, "").await;
+                    let lease_s = 1 + self.rng.below(8);
+                    self.settle(&lease, Op::Extend, lease_s, "").await;
                     if n == 4 {
                         self.pause(2_000).await;
-                        self.settle(&taken, Op::Ack, 0, "").await;
+                        self.settle(&lease, Op::Ack, 0, "").await;
                     }
                 }
                 // The client acknowledges, perhaps after its lease has ended.
                 6 => {
                     self.pause(lease_s * 2_000).await;
-                    self.settle(&taken, Op::Ack, 0, "").await;
+                    self.settle(&lease, Op::Ack, 0, "").await;
                 }
-                _ => self.settle(&taken, Op::Ack, 0, "").await,
+                _ => self.settle(&lease, Op::Ack, 0, "").await,
             }
         }
     }
@@ -57,41 +59,41 @@ impl Client {
         &self,
         queue: &'static str,
         message: &Value,
-        began_ns: u64,
+        started_ns: u64,
         lease_ms: Option<u64>,
-    ) -> Taken {
+    ) -> Lease {
         let text = |field: &str| message[field].as_str().unwrap().to_owned();
         let (body, fence) = (text("body"), message["fence"].as_i64().unwrap());
-        let mut line = self.line(Op::Receive, queue, &body);
-        line.invoked_ns = began_ns;
+        let mut line = self.new_line(Op::Receive, queue, &body);
+        line.invoked_ns = started_ns;
         (line.fence, line.id, line.lease_ms) = (Some(fence), Some(text("id")), lease_ms);
-        self.enter(vec![line], &[Outcome::Delivered]);
-        Taken { queue, body, receipt: text("receipt"), fence, at: self.link.at }
+        self.record(vec![line], &[Outcome::Delivered]);
+        Lease { queue, body, receipt: text("receipt"), fence, node: self.connection.node }
     }
 
     /// Acknowledges, extends and releases leases in one request.
-    async fn settle_batch(&mut self, queue: &'static str, deliveries: &[Taken]) {
-        let mut items: Vec<_> = deliveries.iter().map(|it| (self.dice.below(8), it)).collect();
+    async fn settle_batch(&mut self, queue: &'static str, deliveries: &[Lease]) {
+        let mut items: Vec<_> = deliveries.iter().map(|lease| (self.rng.below(8), lease)).collect();
         // The verdicts come in this order: acknowledgements, extensions, releases.
         items.sort_by_key(|(choice, _)| *choice);
         let (mut request, mut lines) = (json!({ "ack": [], "extend": [], "release": [] }), vec![]);
-        for (choice, Taken { body, receipt, fence, .. }) in &items {
+        for (choice, Lease { body, receipt, fence, .. }) in &items {
             let (op, list, item) = match choice {
                 0..6 => (Op::Ack, "ack", json!(receipt)),
                 6 => (Op::Extend, "extend", json!({ "receipt": receipt, "lease_seconds": 3 })),
                 _ => (Op::Release, "release", json!({ "receipt": receipt, "outcome": "failed" })),
             };
             request[list].as_array_mut().unwrap().push(item);
-            let mut line = self.line(op, queue, body);
+            let mut line = self.new_line(op, queue, body);
             (line.fence, line.lease_ms) = (Some(*fence), (op == Op::Extend).then_some(3_000));
             lines.push(line);
         }
         let path = format!("{}/settlements", path_of(queue));
         let reply = self.call(Method::POST, &path, None, Some(request), 0).await;
-        let outcome = |(index, (_, taken)): (usize, &(u64, &Taken))| {
-            let Reply::Answer(200, response) = &reply else { return reply.settled() };
+        let outcome = |(index, (_, lease)): (usize, &(u64, &Lease))| {
+            let Reply::Response(200, response) = &reply else { return reply.settle_outcome() };
             let result = &response["results"][index];
-            assert_eq!(result["receipt"], taken.receipt, "verdicts are in request order");
+            assert_eq!(result["receipt"], lease.receipt, "verdicts are in request order");
             match result["status"].as_str().unwrap() {
                 "done" => Outcome::Done,
                 "lost" => Outcome::Lost,
@@ -100,9 +102,9 @@ impl Client {
             }
         };
         let outcomes: Vec<_> = items.iter().enumerate().map(outcome).collect();
-        let done = outcomes.iter().filter(|outcome| **outcome == Outcome::Done).count();
-        self.shared.saw(sometimes::BATCH_SETTLED, u64::from(done > 1));
-        self.enter(lines, &outcomes);
+        let done_count = outcomes.iter().filter(|outcome| **outcome == Outcome::Done).count();
+        self.shared.hit(sometimes::BATCH_SETTLED, u64::from(done_count > 1));
+        self.record(lines, &outcomes);
     }
 
     /// Consumes server-sent events. Some messages are held past their lease time, and some are still unsettled when
@@ -110,22 +112,22 @@ impl Client {
     async fn consume_stream(&mut self, queue: &'static str, window: u64, lease_s: u64) {
         let path =
             format!("{}/stream?max_in_flight={window}&lease_seconds={lease_s}", path_of(queue));
-        let (began_ns, token) = (now_ns(), self.shared.token.borrow().clone());
-        let Some(mut stream) = self.link.open_stream(&path, &token).await else { return };
-        let node = self.link.at;
-        for _ in 0..=self.dice.below(STREAM_MESSAGES_MAX) {
+        let (started_ns, token) = (now_ns(), self.shared.token.borrow().clone());
+        let Some(mut stream) = self.connection.open_stream(&path, &token).await else { return };
+        let node = self.connection.node;
+        for _ in 0..=self.rng.below(STREAM_MESSAGES_MAX) {
             let next = tokio::time::timeout(STREAM_IDLE, stream.next_message()).await;
             let Ok(Some(message)) = next else { return };
-            self.shared.note(sim_now(), &format!("c{} <- n{node} {message}", self.process));
-            self.shared.saw(sometimes::PUSHED, 1);
+            self.shared.log(sim_now(), &format!("c{} <- n{node} {message}", self.process));
+            self.shared.hit(sometimes::PUSHED, 1);
             // No lease time is certain: the node releases the message as soon as it considers the stream closed.
-            let taken = Taken { at: node, ..self.record_delivery(queue, &message, began_ns, None) };
-            match self.dice.below(12) {
+            let lease = Lease { node, ..self.record_delivery(queue, &message, started_ns, None) };
+            match self.rng.below(12) {
                 0 => continue,
                 1 => self.pause(lease_s * 2_000).await,
                 _ => {}
             }
-            self.settle(&taken, Op::Ack, 0, "").await;
+            self.settle(&lease, Op::Ack, 0, "").await;
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::testing::*;
 use futures_util::{pin_mut, poll};
 use tertulia_base::clock::Clock as _;
 
-async fn fail(broker: &Broker, name: &str, address: IpAddr) -> Refusal {
+async fn fail_login(broker: &Broker, name: &str, address: IpAddr) -> BrokerError {
     broker.access.log_in(name, "a wrong guess", 600, address).await.err().unwrap()
 }
 
@@ -15,88 +15,96 @@ fn new_password(password: &str) -> UserPatch {
 }
 
 #[tokio::test]
-async fn a_session_is_its_user_until_it_ends() {
+async fn session_authenticates_until_it_expires() {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
-    let new = broker.access.log_in("ana", PASSWORD, 600, HERE).await.unwrap();
-    assert!(new.token.as_str().starts_with("tts_"));
-    assert_eq!((new.user_name.as_str(), new.session.address.as_str()), ("ana", "192.0.2.1"));
-    assert_eq!(new.session.expires_ms, clock.wall_ms() + 600_000);
-    let caller = broker.access.authenticate_bearer(new.token.as_str(), HERE).await.unwrap();
-    assert_eq!((caller.user, caller.admin), (ana.user, true));
-    assert!(matches!(&caller.credential, Credential::Session { id, .. } if *id == new.session.id));
+    let login = broker.access.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap();
+    assert!(login.token.as_str().starts_with("tts_"));
+    assert_eq!((login.user_name.as_str(), login.session.address.as_str()), ("ana", "192.0.2.1"));
+    assert_eq!(login.session.expires_ms, clock.wall_ms() + 600_000);
+    let caller = broker.access.authenticate_bearer(login.token.as_str(), CLIENT_IP).await.unwrap();
+    assert_eq!((caller.user, caller.is_admin), (ana.user, true));
+    assert!(
+        matches!(&caller.credential, Credential::Session { id, .. } if *id == login.session.id)
+    );
     clock.advance_ms(599_999);
-    assert!(broker.access.authenticate_bearer(new.token.as_str(), HERE).await.is_ok());
-    assert!(broker.access.is_current(&caller));
+    assert!(broker.access.authenticate_bearer(login.token.as_str(), CLIENT_IP).await.is_ok());
+    assert!(broker.access.is_credential_valid(&caller));
     clock.advance_ms(1);
-    assert!(!broker.access.is_current(&caller));
-    let refused = async |token: &str| broker.access.authenticate_bearer(token, HERE).await.err();
-    assert_eq!(refused(new.token.as_str()).await, Some(Refusal::Unauthenticated));
-    let (unknown, _) = broker.access.keys.mint_token(TokenKind::Session, &*broker.access.rng);
+    assert!(!broker.access.is_credential_valid(&caller));
+    let auth_error =
+        async |token: &str| broker.access.authenticate_bearer(token, CLIENT_IP).await.err();
+    assert_eq!(auth_error(login.token.as_str()).await, Some(BrokerError::Unauthenticated));
+    let (unknown, _) = broker.access.keys.generate_token(TokenKind::Session, &*broker.access.rng);
     for token in ["", "tts_", "nonsense", unknown.as_str()] {
-        assert_eq!(refused(token).await, Some(Refusal::Unauthenticated));
+        assert_eq!(auth_error(token).await, Some(BrokerError::Unauthenticated));
     }
 }
 
 #[tokio::test]
-async fn a_session_lives_a_minute_to_30_days() {
+async fn session_ttl_is_1_minute_to_30_days() {
     let broker = broker();
     user(&broker, "ana").await;
-    for bad in [59, 0, -1, 2_592_001, i32::MAX] {
-        let refused = broker.access.log_in("ana", PASSWORD, bad, HERE).await.err().unwrap();
-        assert_eq!(fault(&refused), "ttl_seconds");
+    for ttl_seconds in [59, 0, -1, 2_592_001, i32::MAX] {
+        let error =
+            broker.access.log_in("ana", PASSWORD, ttl_seconds, CLIENT_IP).await.err().unwrap();
+        assert_eq!(invalid_field(&error), "ttl_seconds");
     }
-    for good in [60, 2_592_000] {
-        broker.access.log_in("ana", PASSWORD, good, HERE).await.unwrap();
+    for ttl_seconds in [60, 2_592_000] {
+        broker.access.log_in("ana", PASSWORD, ttl_seconds, CLIENT_IP).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn every_refused_login_costs_one_scrypt_and_says_the_same() {
+async fn failed_logins_cost_one_hash_and_return_same_error() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "off").await;
-    let off = UserPatch { disabled: Some(true), ..UserPatch::default() };
-    broker.access.update_user(&root, "off", off, None).await.unwrap();
+    let disable = UserPatch { disabled: Some(true), ..UserPatch::default() };
+    broker.access.update_user(&root, "off", disable, None).await.unwrap();
     for (name, password) in
         [("root", "a wrong guess"), ("nobody", PASSWORD), ("off", PASSWORD), ("no name", PASSWORD)]
     {
-        let before = broker.access.passwords.hashes();
-        let refused = broker.access.log_in(name, password, 600, HERE).await.err();
-        assert_eq!(refused, Some(Refusal::BadCredentials), "{name}");
-        assert_eq!(broker.access.passwords.hashes(), before + 1, "{name}");
-        let refused = broker.access.authenticate_basic(name, password, HERE).await.err();
-        assert_eq!(refused, Some(Refusal::BadCredentials), "{name}");
-        assert_eq!(broker.access.passwords.hashes(), before + 2, "{name}");
+        let before = broker.access.passwords.hash_count();
+        let error = broker.access.log_in(name, password, 600, CLIENT_IP).await.err();
+        assert_eq!(error, Some(BrokerError::BadCredentials), "{name}");
+        assert_eq!(broker.access.passwords.hash_count(), before + 1, "{name}");
+        let error = broker.access.authenticate_basic(name, password, CLIENT_IP).await.err();
+        assert_eq!(error, Some(BrokerError::BadCredentials), "{name}");
+        assert_eq!(broker.access.passwords.hash_count(), before + 2, "{name}");
     }
 }
 
 #[tokio::test]
-async fn a_name_fails_10_times_a_minute_at_an_address_known_or_not() {
+async fn failed_logins_are_limited_for_known_and_unknown_names() {
     let (broker, clock) = broker_and_clock();
     user(&broker, "ana").await;
     for name in ["ana", "nobody"] {
         for n in 0..10 {
-            let refused = if n % 2 == 0 {
-                fail(&broker, name, HERE).await
+            let error = if n % 2 == 0 {
+                fail_login(&broker, name, CLIENT_IP).await
             } else {
-                broker.access.authenticate_basic(name, "a wrong guess", HERE).await.unwrap_err()
+                broker
+                    .access
+                    .authenticate_basic(name, "a wrong guess", CLIENT_IP)
+                    .await
+                    .unwrap_err()
             };
-            assert_eq!(refused, Refusal::BadCredentials);
+            assert_eq!(error, BrokerError::BadCredentials);
         }
-        let before = broker.access.passwords.hashes();
-        let refused = broker.access.log_in(name, PASSWORD, 600, HERE).await.err();
-        assert_eq!(refused, Some(Refusal::RateLimited { retry_after_seconds: 60 }));
-        let refused = broker.access.authenticate_basic(name, PASSWORD, HERE).await.err();
-        assert_eq!(refused, Some(Refusal::RateLimited { retry_after_seconds: 60 }));
-        assert_eq!(broker.access.passwords.hashes(), before);
+        let before = broker.access.passwords.hash_count();
+        let error = broker.access.log_in(name, PASSWORD, 600, CLIENT_IP).await.err();
+        assert_eq!(error, Some(BrokerError::RateLimited { retry_after_seconds: 60 }));
+        let error = broker.access.authenticate_basic(name, PASSWORD, CLIENT_IP).await.err();
+        assert_eq!(error, Some(BrokerError::RateLimited { retry_after_seconds: 60 }));
+        assert_eq!(broker.access.passwords.hash_count(), before);
     }
     clock.advance_ms(60_000);
     log_in(&broker, "ana").await;
 }
 
 #[tokio::test]
-async fn logins_that_succeed_are_no_failures() {
+async fn successful_logins_do_not_count_as_failures() {
     let broker = broker();
     user(&broker, "ana").await;
     for _ in 0..30 {
@@ -105,66 +113,69 @@ async fn logins_that_succeed_are_no_failures() {
 }
 
 #[tokio::test]
-async fn an_address_logs_in_300_times_a_minute() {
+async fn address_is_limited_to_300_logins_per_minute() {
     let broker = broker();
     user(&broker, "ana").await;
-    broker.access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
+    broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
     for n in 1..300 {
-        assert_eq!(fail(&broker, &format!("u{n}"), HERE).await, Refusal::BadCredentials);
+        assert_eq!(
+            fail_login(&broker, &format!("u{n}"), CLIENT_IP).await,
+            BrokerError::BadCredentials
+        );
     }
-    assert!(matches!(fail(&broker, "ana", HERE).await, Refusal::RateLimited { .. }));
+    assert!(matches!(fail_login(&broker, "ana", CLIENT_IP).await, BrokerError::RateLimited { .. }));
     // The limit holds for cached passwords, too: otherwise the cache would answer guesses without limit.
-    let refused = broker.access.authenticate_basic("ana", PASSWORD, HERE).await;
-    assert!(matches!(refused, Err(Refusal::RateLimited { .. })));
-    broker.access.authenticate_basic("ana", PASSWORD, THERE).await.unwrap();
+    let result = broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await;
+    assert!(matches!(result, Err(BrokerError::RateLimited { .. })));
+    broker.access.authenticate_basic("ana", PASSWORD, OTHER_IP).await.unwrap();
 }
 
 #[tokio::test]
-async fn f21_basic_remembers_and_asks_the_user_as_it_is_now() {
+async fn f21_password_cache_checks_current_user_record() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
-    let before = broker.access.passwords.hashes();
+    let before = broker.access.passwords.hash_count();
     for _ in 0..500 {
-        let caller = broker.access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
+        let caller = broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
         assert!(matches!(caller.credential, Credential::Password { .. }));
     }
-    assert_eq!(broker.access.passwords.hashes(), before + 1);
-    let basic = |password| broker.access.authenticate_basic("ana", password, HERE);
-    let refused = Some(Refusal::BadCredentials);
-    assert_eq!(basic("a wrong guess").await.err(), refused);
-    let disabled = |yes| UserPatch { disabled: Some(yes), ..UserPatch::default() };
+    assert_eq!(broker.access.passwords.hash_count(), before + 1);
+    let basic = |password| broker.access.authenticate_basic("ana", password, CLIENT_IP);
+    let bad_credentials = Some(BrokerError::BadCredentials);
+    assert_eq!(basic("a wrong guess").await.err(), bad_credentials);
+    let disabled = |is_disabled| UserPatch { disabled: Some(is_disabled), ..UserPatch::default() };
     broker.access.update_user(&root, "ana", disabled(true), None).await.unwrap();
-    assert_eq!(basic(PASSWORD).await.err(), refused);
+    assert_eq!(basic(PASSWORD).await.err(), bad_credentials);
     broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
-    let made_admin = UserPatch { admin: Some(true), ..UserPatch::default() };
-    broker.access.update_user(&root, "ana", made_admin, None).await.unwrap();
-    assert!(basic(PASSWORD).await.unwrap().admin);
+    let promote = UserPatch { admin: Some(true), ..UserPatch::default() };
+    broker.access.update_user(&root, "ana", promote, None).await.unwrap();
+    assert!(basic(PASSWORD).await.unwrap().is_admin);
     broker.access.update_user(&root, "ana", new_password("another one"), None).await.unwrap();
-    assert_eq!(basic(PASSWORD).await.err(), refused);
-    broker.objects.delete_user(&root, "ana", crate::Owned::Refuse, None).await.unwrap();
-    assert_eq!(basic("another one").await.err(), refused);
-    let again = broker.access.register(None, HERE, "ana", "a fourth one").await.unwrap();
-    assert_eq!(again.value.password_version, 1);
-    assert_eq!(basic(PASSWORD).await.err(), refused);
+    assert_eq!(basic(PASSWORD).await.err(), bad_credentials);
+    broker.objects.delete_user(&root, "ana", crate::OwnershipPolicy::Fail, None).await.unwrap();
+    assert_eq!(basic("another one").await.err(), bad_credentials);
+    let recreated = broker.access.register(None, CLIENT_IP, "ana", "a fourth one").await.unwrap();
+    assert_eq!(recreated.value.password_version, 1);
+    assert_eq!(basic(PASSWORD).await.err(), bad_credentials);
 }
 
 #[tokio::test]
-async fn f21_what_is_remembered_at_one_address_is_not_at_another() {
+async fn f21_password_cache_is_per_address() {
     let broker = broker();
     user(&broker, "ana").await;
-    broker.access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
+    broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
     for _ in 0..10 {
-        fail(&broker, "ana", THERE).await;
+        fail_login(&broker, "ana", OTHER_IP).await;
     }
     // The client's requests go on; from another address even the right password is refused.
-    broker.access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
-    let refused = broker.access.authenticate_basic("ana", PASSWORD, THERE).await;
-    assert!(matches!(refused, Err(Refusal::RateLimited { .. })));
+    broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
+    let result = broker.access.authenticate_basic("ana", PASSWORD, OTHER_IP).await;
+    assert!(matches!(result, Err(BrokerError::RateLimited { .. })));
 }
 
 #[tokio::test]
-async fn a_login_that_crosses_a_new_password_does_not_outlive_it() {
+async fn password_change_revokes_concurrent_login() {
     let broker = broker();
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
@@ -173,30 +184,30 @@ async fn a_login_that_crosses_a_new_password_does_not_outlive_it() {
     loop {
         let old = if round == 0 { PASSWORD.to_owned() } else { format!("password {round}") };
         let new = format!("password {}", round + 1);
-        let login = broker.access.log_in("ana", &old, 600, HERE);
+        let login = broker.access.log_in("ana", &old, 600, CLIENT_IP);
         pin_mut!(login);
         let mut finished = None;
         for _ in 0..round {
-            if let std::task::Poll::Ready(done) = poll!(&mut login) {
-                finished = Some(done);
+            if let std::task::Poll::Ready(result) = poll!(&mut login) {
+                finished = Some(result);
                 break;
             }
             tokio::task::yield_now().await;
         }
-        let over = finished.is_some();
+        let is_finished = finished.is_some();
         broker.access.update_user(&root, "ana", new_password(&new), None).await.unwrap();
-        let answer = match finished {
-            Some(done) => done,
+        let result = match finished {
+            Some(result) => result,
             None => login.await,
         };
-        if let Ok(new) = answer {
+        if let Ok(new) = result {
             assert!(
-                broker.access.authenticate_bearer(new.token.as_str(), HERE).await.is_err(),
+                broker.access.authenticate_bearer(new.token.as_str(), CLIENT_IP).await.is_err(),
                 "round {round}"
             );
         }
         assert!(broker.records.catalog.sessions_of(ana.user).is_empty(), "round {round}");
-        if over || round > 200 {
+        if is_finished || round > 200 {
             break;
         }
         round += 1;
@@ -205,32 +216,37 @@ async fn a_login_that_crosses_a_new_password_does_not_outlive_it() {
 }
 
 #[tokio::test]
-async fn above_100_sessions_the_oldest_end() {
+async fn oldest_sessions_beyond_100_are_revoked() {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
     let mut tokens = Vec::new();
     for _ in 0..SESSIONS_PER_USER_MAX + 2 {
-        tokens.push(broker.access.log_in("ana", PASSWORD, 600, HERE).await.unwrap().token);
+        tokens.push(broker.access.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap().token);
         clock.advance_ms(10);
     }
     // The login itself ended no session: the worker does that.
-    assert_eq!(broker.access.end_surplus().await, Ok(2));
-    let lives =
-        async |token: &Token| broker.access.authenticate_bearer(token.as_str(), HERE).await.is_ok();
-    let living = futures_util::future::join_all(tokens.iter().map(&lives)).await;
-    assert_eq!(living.into_iter().filter(|lives| *lives).count(), SESSIONS_PER_USER_MAX);
-    assert!(!lives(&tokens[0]).await && !lives(&tokens[1]).await && lives(&tokens[2]).await);
+    assert_eq!(broker.access.revoke_excess_sessions().await, Ok(2));
+    let is_valid = async |token: &Token| {
+        broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_ok()
+    };
+    let validity = futures_util::future::join_all(tokens.iter().map(&is_valid)).await;
+    assert_eq!(validity.into_iter().filter(|is_valid| *is_valid).count(), SESSIONS_PER_USER_MAX);
+    assert!(
+        !is_valid(&tokens[0]).await && !is_valid(&tokens[1]).await && is_valid(&tokens[2]).await
+    );
     assert_eq!(broker.records.catalog.sessions_of(ana.user).len(), SESSIONS_PER_USER_MAX);
 }
 
 #[tokio::test]
-async fn sessions_are_listed_to_their_owner_alone() {
+async fn users_list_only_their_own_sessions() {
     let (broker, clock) = broker_and_clock();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
     let mut ids = Vec::new();
     for n in 0..5 {
-        ids.push(broker.access.log_in("ana", PASSWORD, 60 + n, HERE).await.unwrap().session.id);
+        ids.push(
+            broker.access.log_in("ana", PASSWORD, 60 + n, CLIENT_IP).await.unwrap().session.id,
+        );
         clock.advance_ms(1);
     }
     let ana = log_in(&broker, "ana").await;
@@ -240,56 +256,56 @@ async fn sessions_are_listed_to_their_owner_alone() {
     };
     let (first, next) = list(None, 4).await;
     assert_eq!(first, ids[..4]);
-    let (rest, end) = list(next.clone(), 4).await;
-    assert_eq!((rest[0], rest.len(), end), (ids[4], 2, None));
+    let (second, cursor_after) = list(next.clone(), 4).await;
+    assert_eq!((second[0], second.len(), cursor_after), (ids[4], 2, None));
     assert!(broker.access.list_sessions(&root, None, 100).await.unwrap().items.is_empty());
-    let foreign = broker.access.list_sessions(&root, next.as_deref(), 4).await.unwrap_err();
-    assert_eq!(fault(&foreign), "query.cursor");
+    let error = broker.access.list_sessions(&root, next.as_deref(), 4).await.unwrap_err();
+    assert_eq!(invalid_field(&error), "query.cursor");
     clock.advance_ms(60_000);
     assert_eq!(list(None, 100).await.0.len(), 5);
 }
 
 #[tokio::test]
-async fn ending_a_session_needs_permission() {
+async fn revoking_session_requires_owner_or_admin() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
     user(&broker, "eva").await;
-    let (one, two) = (log_in(&broker, "ana").await, log_in(&broker, "ana").await);
+    let (first, second) = (log_in(&broker, "ana").await, log_in(&broker, "ana").await);
     let eva = log_in(&broker, "eva").await;
     let id = |caller: &Caller| match &caller.credential {
         Credential::Session { id, .. } => id.to_string(),
         _ => unreachable!(),
     };
-    let missing = Err(Refusal::SessionNotFound);
-    assert_eq!(broker.access.delete_session(&eva, &id(&one)).await, missing);
-    assert_eq!(broker.access.delete_session(&eva, "nonsense").await, missing);
-    broker.access.delete_session(&two, &id(&one)).await.unwrap();
-    assert!(!broker.access.is_current(&one));
-    assert_eq!(broker.access.delete_session(&two, &id(&one)).await, missing);
-    broker.access.delete_session(&root, &id(&two)).await.unwrap();
-    assert!(!broker.access.is_current(&two));
+    let not_found = Err(BrokerError::SessionNotFound);
+    assert_eq!(broker.access.delete_session(&eva, &id(&first)).await, not_found);
+    assert_eq!(broker.access.delete_session(&eva, "nonsense").await, not_found);
+    broker.access.delete_session(&second, &id(&first)).await.unwrap();
+    assert!(!broker.access.is_credential_valid(&first));
+    assert_eq!(broker.access.delete_session(&second, &id(&first)).await, not_found);
+    broker.access.delete_session(&root, &id(&second)).await.unwrap();
+    assert!(!broker.access.is_credential_valid(&second));
     broker.access.log_out_current(&eva).await.unwrap();
-    assert!(!broker.access.is_current(&eva));
+    assert!(!broker.access.is_credential_valid(&eva));
     // Logging out twice succeeds, as two requests at once may.
     broker.access.log_out_current(&eva).await.unwrap();
-    assert_eq!(broker.access.log_out_current(&root).await, missing);
+    assert_eq!(broker.access.log_out_current(&root).await, not_found);
 }
 
 #[tokio::test]
-async fn what_expired_is_swept_in_batches() {
+async fn expired_sessions_are_swept_in_batches() {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
     for _ in 0..3 {
         log_in(&broker, "ana").await;
     }
-    let session = broker.access.log_in("ana", PASSWORD, 100_000, HERE).await.unwrap();
+    let session = broker.access.log_in("ana", PASSWORD, 100_000, CLIENT_IP).await.unwrap();
     clock.advance_ms(600_000);
     assert_eq!(broker.access.sweep().await, Ok(0), "this clock may be wrong");
-    clock.advance_ms(limits::SWEEP_LATE_MS);
+    clock.advance_ms(limits::CREDENTIAL_GC_DELAY_MS);
     assert_eq!(broker.access.sweep().await, Ok(3));
     assert_eq!(broker.access.sweep().await, Ok(0));
-    assert!(broker.access.authenticate_bearer(session.token.as_str(), HERE).await.is_ok());
+    assert!(broker.access.authenticate_bearer(session.token.as_str(), CLIENT_IP).await.is_ok());
     assert_eq!(broker.records.catalog.sessions_of(ana.user).len(), 1);
     for n in 0..501u32 {
         let value = Value::Session(Session {
@@ -298,35 +314,35 @@ async fn what_expired_is_swept_in_batches() {
             ..session.session.clone()
         });
         let key = RecordKey::new(Kind::Session, n.to_be_bytes());
-        broker.access.create(&key, value).await.unwrap();
+        broker.access.add_credential(&key, value).await.unwrap();
     }
     assert_eq!(broker.access.sweep().await, Ok(500));
     assert_eq!(broker.access.sweep().await, Ok(1));
 }
 
 #[tokio::test]
-async fn a_bound_session_is_good_from_its_address_alone() {
+async fn bound_session_is_valid_only_from_its_address() {
     let broker = broker();
     user(&broker, "ana").await;
-    let bound = SessionTerms { ttl_seconds: 600, bound: true };
-    let token = broker.access.log_in("ana", PASSWORD, bound, HERE).await.unwrap().token;
-    let from =
+    let bound = SessionOptions { ttl_seconds: 600, is_address_bound: true };
+    let token = broker.access.log_in("ana", PASSWORD, bound, CLIENT_IP).await.unwrap().token;
+    let auth_error =
         async |address| broker.access.authenticate_bearer(token.as_str(), address).await.err();
-    assert_eq!(from(HERE).await, None);
-    assert_eq!(from(THERE).await, Some(Refusal::Unauthenticated));
-    let mapped: std::net::Ipv4Addr = HERE.to_string().parse().unwrap();
-    assert_eq!(from(mapped.to_ipv6_mapped().into()).await, None);
-    let free = broker.access.log_in("ana", PASSWORD, 600, HERE).await.unwrap().token;
-    assert!(broker.access.authenticate_bearer(free.as_str(), THERE).await.is_ok());
+    assert_eq!(auth_error(CLIENT_IP).await, None);
+    assert_eq!(auth_error(OTHER_IP).await, Some(BrokerError::Unauthenticated));
+    let mapped: std::net::Ipv4Addr = CLIENT_IP.to_string().parse().unwrap();
+    assert_eq!(auth_error(mapped.to_ipv6_mapped().into()).await, None);
+    let unbound = broker.access.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap().token;
+    assert!(broker.access.authenticate_bearer(unbound.as_str(), OTHER_IP).await.is_ok());
 }
 
 /// Drives an update until its user's record has changed, and then drops it, as a crash would: no
 /// record of a session is cleared away.
-async fn crash_after_the_change(broker: &Broker, by: &Caller, name: &str, patch: UserPatch) {
+async fn update_and_crash(broker: &Broker, caller: &Caller, name: &str, patch: UserPatch) {
     let user = UserName::parse(name).unwrap();
     let epoch = || broker.records.catalog.user(&user).unwrap().user().unwrap().sessions_epoch;
     let before = epoch();
-    let update = broker.access.update_user(by, name, patch, None);
+    let update = broker.access.update_user(caller, name, patch, None);
     pin_mut!(update);
     while epoch() == before {
         assert!(poll!(&mut update).is_pending(), "it ended before it was seen half done");
@@ -335,54 +351,54 @@ async fn crash_after_the_change(broker: &Broker, by: &Caller, name: &str, patch:
 }
 
 #[tokio::test]
-async fn a_crash_right_after_the_change_leaves_no_ended_session() {
+async fn sessions_are_revoked_despite_crash_before_cleanup() {
     let broker = broker();
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
-    let disabled = |yes| UserPatch { disabled: Some(yes), ..UserPatch::default() };
-    let by_self = UserPatch {
+    let disabled = |is_disabled| UserPatch { disabled: Some(is_disabled), ..UserPatch::default() };
+    let own_change = UserPatch {
         password: Some("password two".into()),
         current_password: Some(PASSWORD.into()),
         ..UserPatch::default()
     };
-    let (own, other) = (log_in(&broker, "ana").await, log_in(&broker, "ana").await);
-    crash_after_the_change(&broker, &own, "ana", by_self).await;
+    let (current, other) = (log_in(&broker, "ana").await, log_in(&broker, "ana").await);
+    update_and_crash(&broker, &current, "ana", own_change).await;
     assert_eq!(broker.records.catalog.sessions_of(ana.user).len(), 2, "nothing was cleared");
-    assert!(broker.access.is_current(&own));
-    assert!(!broker.access.is_current(&other));
+    assert!(broker.access.is_credential_valid(&current));
+    assert!(!broker.access.is_credential_valid(&other));
     let listed = broker.access.list_sessions(&ana, None, 100).await.unwrap().items;
     assert_eq!(listed.len(), 1);
-    let again = broker.access.log_in("ana", "password two", 600, HERE).await.unwrap();
-    assert!(broker.access.authenticate_bearer(again.token.as_str(), HERE).await.is_ok());
-    crash_after_the_change(&broker, &root, "ana", new_password("password three")).await;
-    assert!(!broker.access.is_current(&own));
-    assert!(broker.access.authenticate_bearer(again.token.as_str(), HERE).await.is_err());
-    let third = broker.access.log_in("ana", "password three", 600, HERE).await.unwrap();
-    crash_after_the_change(&broker, &root, "ana", disabled(true)).await;
+    let second = broker.access.log_in("ana", "password two", 600, CLIENT_IP).await.unwrap();
+    assert!(broker.access.authenticate_bearer(second.token.as_str(), CLIENT_IP).await.is_ok());
+    update_and_crash(&broker, &root, "ana", new_password("password three")).await;
+    assert!(!broker.access.is_credential_valid(&current));
+    assert!(broker.access.authenticate_bearer(second.token.as_str(), CLIENT_IP).await.is_err());
+    let third = broker.access.log_in("ana", "password three", 600, CLIENT_IP).await.unwrap();
+    update_and_crash(&broker, &root, "ana", disabled(true)).await;
     broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
-    assert!(broker.access.authenticate_bearer(third.token.as_str(), HERE).await.is_err());
+    assert!(broker.access.authenticate_bearer(third.token.as_str(), CLIENT_IP).await.is_err());
 }
 
 #[tokio::test]
-async fn a_session_that_was_ended_does_not_spare_itself() {
+async fn password_change_does_not_revive_revoked_session() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
-    let own = log_in(&broker, "ana").await;
-    let disabled = |yes| UserPatch { disabled: Some(yes), ..UserPatch::default() };
-    crash_after_the_change(&broker, &root, "ana", disabled(true)).await;
+    let current = log_in(&broker, "ana").await;
+    let disabled = |is_disabled| UserPatch { disabled: Some(is_disabled), ..UserPatch::default() };
+    update_and_crash(&broker, &root, "ana", disabled(true)).await;
     broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
-    let by_self = UserPatch {
+    let own_change = UserPatch {
         password: Some("password two".into()),
         current_password: Some(PASSWORD.into()),
         ..UserPatch::default()
     };
-    broker.access.update_user(&own, "ana", by_self, None).await.unwrap();
-    assert!(!broker.access.is_current(&own));
+    broker.access.update_user(&current, "ana", own_change, None).await.unwrap();
+    assert!(!broker.access.is_credential_valid(&current));
 }
 
 #[test]
-fn a_session_of_a_later_epoch_is_good_where_the_user_is_late() {
+fn session_with_newer_epoch_is_valid_against_stale_user() {
     let user = User {
         id: tertulia_base::ids::UserId([1; 16]),
         password: String::new(),
@@ -392,12 +408,12 @@ fn a_session_of_a_later_epoch_is_good_where_the_user_is_late() {
         created_ms: 0,
         updated_ms: 0,
         sessions_epoch: 2,
-        spared: None,
+        exempt_session: None,
         keys_epoch: 0,
         is_trusted: true,
         quotas: Default::default(),
     };
-    let of = |epoch| Session {
+    let session_at = |epoch| Session {
         id: SessionId([2; 16]),
         user: user.id,
         user_name: "ana".into(),
@@ -405,44 +421,49 @@ fn a_session_of_a_later_epoch_is_good_where_the_user_is_late() {
         expires_ms: 1,
         address: String::new(),
         epoch,
-        bound: false,
+        is_address_bound: false,
         kernel_boot_id: 0,
         expires_boottime_ms: 0,
     };
-    assert_eq!([1, 2, 3].map(|epoch| user.keeps(&of(epoch))), [false, true, true]);
-    let other = Session { user: tertulia_base::ids::UserId([3; 16]), ..of(2) };
-    assert!(!user.keeps(&other));
+    assert_eq!(
+        [1, 2, 3].map(|epoch| user.is_session_valid(&session_at(epoch))),
+        [false, true, true]
+    );
+    let other = Session { user: tertulia_base::ids::UserId([3; 16]), ..session_at(2) };
+    assert!(!user.is_session_valid(&other));
 }
 
 #[tokio::test]
 async fn concurrent_password_guesses_reveal_no_more_than_sequential_ones() {
     let broker = broker();
     user(&broker, "ana").await;
-    let guesses = (0..30).map(|_| fail(&broker, "ana", HERE));
-    let refused = futures_util::future::join_all(guesses).await;
-    let judged = refused.iter().filter(|refusal| **refusal == Refusal::BadCredentials).count();
-    assert_eq!(judged, 10, "{refused:?}");
+    let guesses = (0..30).map(|_| fail_login(&broker, "ana", CLIENT_IP));
+    let errors = futures_util::future::join_all(guesses).await;
+    let wrong_count = errors.iter().filter(|error| **error == BrokerError::BadCredentials).count();
+    assert_eq!(wrong_count, 10, "{errors:?}");
 }
 
 #[tokio::test]
-async fn a_lone_node_ends_a_session_after_its_time_whatever_the_wall_clock_does() {
+async fn single_node_session_expiry_ignores_wall_clock_steps() {
     const DAY_MS: u64 = 86_400_000;
     let (broker, clock) = broker_and_clock();
     user(&broker, "ana").await;
     let access = &broker.access;
-    let log_in = async || access.log_in("ana", PASSWORD, 600, HERE).await.unwrap();
-    let works = async |new: &NewSession| access.authenticate_bearer(new.token.as_str(), HERE).await;
-    let before = log_in().await;
-    clock.set_ahead_ms(3 * DAY_MS);
+    let log_in = async || access.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap();
+    let authenticate = async |login: &NewSession| {
+        access.authenticate_bearer(login.token.as_str(), CLIENT_IP).await
+    };
+    let before_step = log_in().await;
+    clock.set_offset_ms(3 * DAY_MS);
     assert_eq!(access.sweep().await, Ok(0));
-    let (ana, meanwhile) = (works(&before).await.unwrap(), log_in().await);
-    assert!(access.is_current(&ana));
+    let (ana, during_step) = (authenticate(&before_step).await.unwrap(), log_in().await);
+    assert!(access.is_credential_valid(&ana));
     assert_eq!(access.list_sessions(&ana, None, 10).await.unwrap().items.len(), 2);
-    let of_another_boot = Session { kernel_boot_id: 2, ..before.session.clone() };
-    assert!(access.has_expired(&of_another_boot, access.clock.wall_ms()));
-    clock.set_ahead_ms(0);
+    let from_previous_boot = Session { kernel_boot_id: 2, ..before_step.session.clone() };
+    assert!(access.has_expired(&from_previous_boot, access.clock.wall_ms()));
+    clock.set_offset_ms(0);
     clock.advance_ms(599_999);
-    assert!(works(&before).await.is_ok() && works(&meanwhile).await.is_ok());
+    assert!(authenticate(&before_step).await.is_ok() && authenticate(&during_step).await.is_ok());
     clock.advance_ms(1);
-    assert!(works(&before).await.is_err() && works(&meanwhile).await.is_err());
+    assert!(authenticate(&before_step).await.is_err() && authenticate(&during_step).await.is_err());
 }

@@ -7,21 +7,21 @@ use crate::{
 };
 use std::sync::Arc;
 
-async fn receive(broker: &Broker, by: &Caller, queue: &str, max: i32) -> Vec<ReceivedMessage> {
+async fn receive(broker: &Broker, caller: &Caller, queue: &str, max: i32) -> Vec<ReceivedMessage> {
     let request = ReceiveRequest { max_messages: max, ..ReceiveRequest::default() };
-    broker.messages.receive(by, Source::Queue(queue), request, || ()).await.unwrap()
+    broker.messages.receive(caller, Source::Queue(queue), request, || ()).await.unwrap()
 }
 
-/// A broker with one dead letter of the queue `q` for each of `groups`. They are in `holder`: `q` or `dlq`.
-async fn with_dead_letters(holder: &str, groups: &[Option<&str>]) -> (Arc<Broker>, Caller) {
+/// A broker with one dead letter of the queue `q` for each of `groups`. They are in `queue`: `q` or `dlq`.
+async fn broker_with_dead_letters(queue: &str, groups: &[Option<&str>]) -> (Arc<Broker>, Caller) {
     let broker = broker();
     let ana = user(&broker, "ana").await;
-    let dead_letter = (holder != "q").then(|| holder.to_owned());
+    let dead_letter_queue = (queue != "q").then(|| queue.to_owned());
     broker.objects.put_queue(&ana, "dlq", QueueChange::default()).await.unwrap();
-    let change = QueueChange { dead_letter, ..QueueChange::default() };
+    let change = QueueChange { dead_letter_queue, ..QueueChange::default() };
     broker.objects.put_queue(&ana, "q", change).await.unwrap();
     let message = |group: &Option<&str>| {
-        let mut message = OutgoingMessage::of(Body::Text("x".into()));
+        let mut message = OutgoingMessage::from_body(Body::Text("x".into()));
         message.content.group = group.map(str::to_owned);
         message
     };
@@ -31,26 +31,27 @@ async fn with_dead_letters(holder: &str, groups: &[Option<&str>]) -> (Arc<Broker
     let received = receive(&broker, &ana, "q", 100).await.into_iter();
     let poison = received.map(|it| Settlement::new(it.receipt.unwrap(), action)).collect();
     broker.messages.settle(&ana, Source::Queue("q"), poison).await.unwrap();
-    broker.messages.attend(queue_record(&broker, "q").generation).await.unwrap();
+    broker.messages.maintain_stream(queue_record(&broker, "q").generation).await.unwrap();
     (broker, ana)
 }
 
 /// The ids of a queue's messages, newest first.
-async fn ids(broker: &Broker, by: &Caller, queue: &str) -> Letters {
-    let page = broker.messages.browse(by, Source::Queue(queue), None, None, 100).await.unwrap();
-    Letters::Named(page.items.into_iter().rev().map(|it| it.id).collect())
+async fn select_all_by_id(broker: &Broker, caller: &Caller, queue: &str) -> Selection {
+    let page = broker.messages.browse(caller, Source::Queue(queue), None, None, 100).await.unwrap();
+    Selection::Ids(page.items.into_iter().rev().map(|it| it.id).collect())
 }
 
 /// Four clients repeat a redrive of one message until none remains.
-async fn redrive_concurrently(holder: &'static str) {
-    let (broker, ana) = with_dead_letters(holder, &[None; 100]).await;
+async fn redrive_concurrently(queue: &'static str) {
+    let (broker, ana) = broker_with_dead_letters(queue, &[None; 100]).await;
     let client = |_| {
         let (broker, ana) = (broker.clone(), ana.clone());
         tokio::spawn(async move {
             let mut moved = 0;
             loop {
-                let one = broker.messages.redrive(&ana, Source::Queue(holder), Letters::Oldest(1));
-                let report = one.await.unwrap();
+                let request =
+                    broker.messages.redrive(&ana, Source::Queue(queue), Selection::Oldest(1));
+                let report = request.await.unwrap();
                 moved += report.moved;
                 if report.remaining == 0 {
                     return moved;
@@ -76,32 +77,37 @@ async fn concurrent_redrives_in_place_all_succeed() {
 }
 
 #[tokio::test]
-async fn a_leased_dead_letter_holds_back_its_group_and_no_other() {
+async fn leased_dead_letter_blocks_only_its_group() {
     for is_by_id in [true, false] {
-        let (broker, ana) = with_dead_letters("dlq", &[Some("a"), Some("a"), Some("b")]).await;
+        let (broker, ana) =
+            broker_with_dead_letters("dlq", &[Some("a"), Some("a"), Some("b")]).await;
         receive(&broker, &ana, "dlq", 1).await;
-        let letters = if is_by_id { ids(&broker, &ana, "dlq").await } else { Letters::Oldest(1) };
-        let report = broker.messages.redrive(&ana, Source::Queue("dlq"), letters).await.unwrap();
+        let selection = if is_by_id {
+            select_all_by_id(&broker, &ana, "dlq").await
+        } else {
+            Selection::Oldest(1)
+        };
+        let report = broker.messages.redrive(&ana, Source::Queue("dlq"), selection).await.unwrap();
         assert_eq!((report.moved, report.skipped), (1, 2), "by id: {is_by_id}");
         assert_eq!(receive(&broker, &ana, "q", 9).await[0].content.group.as_deref(), Some("b"));
     }
 }
 
 #[tokio::test]
-async fn a_leased_dead_letter_holds_back_its_group_in_a_redrive_in_place_by_id() {
-    let (broker, ana) = with_dead_letters("q", &[Some("a"), Some("a"), Some("b")]).await;
-    let (source, letters) = (Source::Queue("q"), ids(&broker, &ana, "q").await);
-    let first = ReceiveRequest { max_messages: 1, from_dead: true, ..ReceiveRequest::default() };
-    broker.messages.receive(&ana, source, first, || ()).await.unwrap();
-    let report = broker.messages.redrive(&ana, source, letters).await;
+async fn leased_dead_letter_blocks_its_group_in_redrive_in_place_by_id() {
+    let (broker, ana) = broker_with_dead_letters("q", &[Some("a"), Some("a"), Some("b")]).await;
+    let (source, selection) = (Source::Queue("q"), select_all_by_id(&broker, &ana, "q").await);
+    let request = ReceiveRequest { max_messages: 1, from_dead: true, ..ReceiveRequest::default() };
+    broker.messages.receive(&ana, source, request, || ()).await.unwrap();
+    let report = broker.messages.redrive(&ana, source, selection).await;
     assert_eq!(report, Ok(RedriveReport { moved: 1, remaining: 0, skipped: 2 }));
 }
 
 #[tokio::test]
-async fn a_leased_message_holds_back_its_group_in_a_move_by_id() {
-    let (broker, ana) = with_dead_letters("dlq", &[Some("a"), Some("a"), Some("b")]).await;
+async fn leased_message_blocks_its_group_in_move_by_id() {
+    let (broker, ana) = broker_with_dead_letters("dlq", &[Some("a"), Some("a"), Some("b")]).await;
     receive(&broker, &ana, "dlq", 1).await;
-    let named = ids(&broker, &ana, "dlq").await;
-    let report = broker.messages.move_messages(&ana, ("dlq", "q"), named).await;
+    let selection = select_all_by_id(&broker, &ana, "dlq").await;
+    let report = broker.messages.move_messages(&ana, ("dlq", "q"), selection).await;
     assert_eq!(report, Ok(RedriveReport { moved: 1, remaining: 0, skipped: 2 }));
 }

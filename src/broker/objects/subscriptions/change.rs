@@ -17,28 +17,28 @@ pub struct SubscriptionChange {
 }
 
 impl SubscriptionChange {
-    pub(super) fn check(&self) -> BrokerResult<()> {
+    pub(super) fn validate(&self) -> BrokerResult<()> {
         self.delivery.validate()?;
-        let mut faults = Vec::new();
+        let mut violations = Vec::new();
         if let Some(Err(error)) = self.filter.as_ref().map(Filter::check) {
-            faults.push(Fault::new(
+            violations.push(FieldViolation::new(
                 &format!("filter.{}", error.field()),
                 "filter",
                 error.to_string(),
             ));
         }
         if let Some(Err(error)) = self.deliver_to.as_deref().map(QueueName::parse) {
-            faults.push(Fault::new("deliver_to", "name", error.to_string()));
+            violations.push(FieldViolation::new("deliver_to", "name", error.to_string()));
         }
-        if faults.is_empty() { Ok(()) } else { Err(Refusal::Invalid(faults)) }
+        if violations.is_empty() { Ok(()) } else { Err(BrokerError::Invalid(violations)) }
     }
 
     /// Refuses to change a fixed setting.
-    pub(super) fn check_fixed(&self, subscription: &Subscription) -> BrokerResult<()> {
-        match self.fixed_differences(subscription).first() {
+    pub(super) fn check_immutable(&self, subscription: &Subscription) -> BrokerResult<()> {
+        match self.immutable_differences(subscription).first() {
             Some(Difference { field, .. }) => {
                 let message = format!("`{field}` is fixed once the subscription exists");
-                Err(Refusal::invalid(field, "immutable", message))
+                Err(BrokerError::invalid(field, "immutable", message))
             }
             None => Ok(()),
         }
@@ -46,30 +46,30 @@ impl SubscriptionChange {
 
     /// The given settings that differ from those of the subscription.
     pub(super) fn differences(&self, subscription: &Subscription) -> Vec<Difference> {
-        let mut found = self.fixed_differences(subscription);
-        found.extend(self.delivery.differences(&subscription.config));
-        found
+        let mut differences = self.immutable_differences(subscription);
+        differences.extend(self.delivery.differences(&subscription.config));
+        differences
     }
 
-    fn fixed_differences(&self, subscription: &Subscription) -> Vec<Difference> {
-        let filter = self.filter.as_ref().map(filter_text);
-        let start = self.start.map(start_text);
+    fn immutable_differences(&self, subscription: &Subscription) -> Vec<Difference> {
+        let filter = self.filter.as_ref().map(format_filter);
+        let start = self.start.map(start_as_str);
         let target = subscription.deliver_to.as_ref().map(|it| it.name.as_str());
         let fields = [
-            differing("filter", filter.as_deref(), &filter_text(&subscription.filter)),
-            differing("start", start, start_text(subscription.start)),
-            differing("deliver_to", self.deliver_to.as_deref(), target.unwrap_or_default()),
+            diff_field("filter", filter.as_deref(), &format_filter(&subscription.filter)),
+            diff_field("start", start, start_as_str(subscription.start)),
+            diff_field("deliver_to", self.deliver_to.as_deref(), target.unwrap_or_default()),
         ];
         fields.into_iter().flatten().collect()
     }
 }
 
-fn differing(field: &'static str, wanted: Option<&str>, actual: &str) -> Option<Difference> {
-    let wanted = wanted.filter(|wanted| *wanted != actual)?;
-    Some(Difference { field, wanted: wanted.to_owned(), actual: actual.to_owned() })
+fn diff_field(field: &'static str, requested: Option<&str>, actual: &str) -> Option<Difference> {
+    let requested = requested.filter(|requested| *requested != actual)?;
+    Some(Difference { field, requested: requested.to_owned(), actual: actual.to_owned() })
 }
 
-fn start_text(start: Start) -> &'static str {
+fn start_as_str(start: Start) -> &'static str {
     match start {
         Start::New => "new",
         Start::Earliest => "earliest",
@@ -77,6 +77,6 @@ fn start_text(start: Start) -> &'static str {
 }
 
 /// A filter as one line of text; equal filters have equal texts.
-fn filter_text(filter: &Filter) -> String {
+fn format_filter(filter: &Filter) -> String {
     format!("routing_key {:?}, attributes {:?}", filter.routing_key, filter.attributes)
 }

@@ -16,54 +16,55 @@ pub(crate) fn readers_key(topic: Generation) -> RecordKey {
 impl Objects {
     /// A subscription's topic, as operations on its messages see it; `None` when the topic is gone
     /// or being deleted.
-    pub(crate) fn topic_of(&self, subscription: &Record) -> Option<(Arc<Record>, StreamRef)> {
+    pub(crate) fn topic_stream(&self, subscription: &Record) -> Option<(Arc<Record>, StreamRef)> {
         let Value::Subscription(value) = &subscription.value else { return None };
         let (_, record) = self.catalog.stream_by_generation(value.topic)?;
-        let topic = Topic::of(&record.value).filter(|_| record.state == RecordState::Live)?;
-        let stream = self.stream_of(&record, topic).ok()?;
+        let topic =
+            Topic::from_value(&record.value).filter(|_| record.state == RecordState::Live)?;
+        let stream = self.stream_ref(&record, topic).ok()?;
         Some((record, stream))
     }
 
     /// A new subscription becomes a reader: it gets what is published from now on and, if it asks
     /// for it, what is still kept for others. Safe to repeat until it is active.
-    pub(super) async fn begin_reading(&self, starting: &Record) -> BrokerResult<()> {
+    pub(super) async fn attach_reader(&self, starting: &Record) -> BrokerResult<()> {
         let Value::Subscription(value) = &starting.value else { return Ok(()) };
-        let (_, stream) = self.topic_of(starting).ok_or(Refusal::TopicNotFound)?;
-        let id = SubscriptionId::of(starting.generation);
-        let begins = self.join_readers(&stream, id, value).await?;
+        let (_, stream) = self.topic_stream(starting).ok_or(BrokerError::TopicNotFound)?;
+        let id = SubscriptionId::from_generation(starting.generation);
+        let needs_backfill = self.join_readers(&stream, id, value).await?;
         if value.start == Start::Earliest {
             // Another node may have given it the kept messages without reaching all replicas afterwards.
-            let mut has_any = true;
-            if begins {
-                let adopted = self.operations.adopt_kept(&stream, id, &value.filter).await;
-                has_any = self.or_refusal_of_topic(value.topic, adopted).await?;
+            let mut has_backlog = true;
+            if needs_backfill {
+                let result = self.operations.adopt_backlog(&stream, id, &value.filter).await;
+                has_backlog = self.map_topic_error(value.topic, result).await?;
             }
-            self.begin_reader(value.topic, &stream, id, has_any).await?;
+            self.finish_backfill(value.topic, &stream, id, has_backlog).await?;
         }
         Ok(())
     }
 
     /// Removes a subscription that ends from its topic's readers. If the topic is gone, so are its readers.
-    pub(super) async fn end_reading(&self, key: &RecordKey, sealed: &Record) -> BrokerResult<()> {
+    pub(super) async fn detach_reader(&self, key: &RecordKey, sealed: &Record) -> BrokerResult<()> {
         let Value::Subscription(value) = &sealed.value else { return Ok(()) };
-        let name = name_of(key);
+        let name = record_name(key);
         let topic_key = RecordKey::new(Kind::Topic, name.split_once('/').map_or("", |it| it.0));
         if self.catalog.stream_by_generation(value.topic).is_none() {
             self.records.confirm(&topic_key).await?;
         }
-        if let Some((_, stream)) = self.topic_of(sealed) {
-            let id = SubscriptionId::of(sealed.generation);
+        if let Some((_, stream)) = self.topic_stream(sealed) {
+            let id = SubscriptionId::from_generation(sealed.generation);
             match self.leave_readers(value.topic, &stream, id).await {
-                Err(Refusal::TopicNotFound) => self.records.confirm(&topic_key).await?,
-                left => return left,
+                Err(BrokerError::TopicNotFound) => self.records.confirm(&topic_key).await?,
+                result => return result,
             }
         }
         // A topic that is deleted only if it is empty may stay. Until that is decided the subscription stays
         // sealed, and the deletion worker tries again.
         let record = self.catalog.stream_by_generation(value.topic);
-        match record.as_ref().and_then(|(_, record)| Topic::of(&record.value)) {
-            Some(topic) if topic.ending != Ending::Discard => {
-                Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown })
+        match record.as_ref().and_then(|(_, record)| Topic::from_value(&record.value)) {
+            Some(topic) if topic.deletion != DeletionState::Discard => {
+                Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
             }
             _ => Ok(()),
         }
@@ -81,31 +82,31 @@ impl Objects {
         let add = |set: &mut SubscriptionSet| {
             let is_new = set.filters.insert(id, filter.clone()).is_none();
             if is_new && *start == Start::Earliest {
-                set.beginning.insert(id);
+                set.backfilling.insert(id);
             }
             is_new
         };
-        let set = self.change_readers(*topic, add).await?;
-        let put = self.operations.put_set(stream, &set).await;
-        self.or_refusal_of_topic(*topic, put).await?;
-        Ok(set.beginning.contains(&id))
+        let set = self.update_readers(*topic, add).await?;
+        let result = self.operations.activate_set(stream, &set).await;
+        self.map_topic_error(*topic, result).await?;
+        Ok(set.backfilling.contains(&id))
     }
 
     /// Notes that a subscription has been given the older messages: from now on replicas tell each other
     /// which of them it has settled. If there were any, this must be in force at every replica.
-    async fn begin_reader(
+    async fn finish_backfill(
         &self,
         topic: Generation,
         stream: &StreamRef,
         id: SubscriptionId,
-        has_any: bool,
+        has_backlog: bool,
     ) -> BrokerResult<()> {
-        let set = self.change_readers(topic, |set| set.beginning.remove(&id)).await?;
-        let put = match has_any {
-            true => self.operations.put_set_at_all(stream, &set).await,
-            false => self.operations.put_set(stream, &set).await,
+        let set = self.update_readers(topic, |set| set.backfilling.remove(&id)).await?;
+        let result = match has_backlog {
+            true => self.operations.activate_set_on_all(stream, &set).await,
+            false => self.operations.activate_set(stream, &set).await,
         };
-        self.or_refusal_of_topic(topic, put).await
+        self.map_topic_error(topic, result).await
     }
 
     /// Removes a subscription from its topic's readers. Its unsettled messages are dropped for it.
@@ -116,16 +117,16 @@ impl Objects {
         id: SubscriptionId,
     ) -> BrokerResult<()> {
         let remove = |set: &mut SubscriptionSet| {
-            set.beginning.remove(&id);
+            set.backfilling.remove(&id);
             set.filters.remove(&id).is_some()
         };
-        let set = self.change_readers(topic, remove).await?;
-        let put = self.operations.put_set(stream, &set).await;
-        self.or_refusal_of_topic(topic, put).await
+        let set = self.update_readers(topic, remove).await?;
+        let result = self.operations.activate_set(stream, &set).await;
+        self.map_topic_error(topic, result).await
     }
 
     /// Decides the next version of the set, unless nothing changes. Returns the set as decided.
-    async fn change_readers(
+    async fn update_readers(
         &self,
         topic: Generation,
         change: impl Fn(&mut SubscriptionSet) -> bool + Send + Sync,
@@ -134,10 +135,10 @@ impl Objects {
             let mut set = match latest.map(|latest| &latest.value) {
                 Some(Value::Readers(set)) => set.clone(),
                 // The register was freed with its topic.
-                Some(_) => return Err(Refusal::TopicNotFound),
+                Some(_) => return Err(BrokerError::TopicNotFound),
                 // The register was freed with its topic, and forgotten [F28].
                 None if self.catalog.stream_by_generation(topic).is_none() => {
-                    return Err(Refusal::TopicNotFound);
+                    return Err(BrokerError::TopicNotFound);
                 }
                 None => SubscriptionSet::default(),
             };
@@ -148,14 +149,17 @@ impl Objects {
             }
             if set.filters.len() > SUBSCRIPTIONS_PER_TOPIC_MAX {
                 let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
-                return Err(Refusal::Quota { what: "subscriptions of one topic", limit });
+                return Err(BrokerError::QuotaExceeded {
+                    resource: "subscriptions of one topic",
+                    limit,
+                });
             }
             set.version += 1;
             let value = Value::Readers(set);
             Ok(Step::Write(Draft { generation: topic, state: RecordState::Live, value }))
         };
-        let decided = self.records.alter(&readers_key(topic), rule).await?;
-        let Value::Readers(set) = &decided.value else { return Err(Refusal::Internal) };
+        let record = self.records.update(&readers_key(topic), rule).await?;
+        let Value::Readers(set) = &record.value else { return Err(BrokerError::Internal) };
         Ok(set.clone())
     }
 
@@ -165,34 +169,34 @@ impl Objects {
     }
 
     /// The result of asking replicas about a topic as a whole, with a refusal translated for the client.
-    pub(crate) async fn or_refusal_of_topic<T>(
+    pub(crate) async fn map_topic_error<T>(
         &self,
         topic: Generation,
-        told: Result<T, op::ReplicaRefusal>,
+        result: Result<T, op::ReplicaError>,
     ) -> BrokerResult<T> {
-        match told {
-            Ok(told) => Ok(told),
-            Err(op::ReplicaRefusal::Sealed) => Err(self.refusal_of_sealed_topic(topic).await),
+        match result {
+            Ok(result) => Ok(result),
+            Err(op::ReplicaError::Sealed) => Err(self.sealed_topic_error(topic).await),
             Err(
-                op::ReplicaRefusal::DiskFull
-                | op::ReplicaRefusal::Overloaded
-                | op::ReplicaRefusal::Stopping
-                | op::ReplicaRefusal::Damaged,
-            ) => Err(Refusal::Overloaded { why: "the topic takes no change at the moment" }),
-            Err(_) => Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }),
+                op::ReplicaError::DiskFull
+                | op::ReplicaError::Overloaded
+                | op::ReplicaError::Stopping
+                | op::ReplicaError::Corrupt,
+            ) => Err(BrokerError::Overloaded { reason: "the topic takes no change at the moment" }),
+            Err(_) => Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
         }
     }
 
     /// A replica refuses a topic that it does not know yet like one that is being deleted, so the homes are
     /// asked.
-    async fn refusal_of_sealed_topic(&self, topic: Generation) -> Refusal {
+    async fn sealed_topic_error(&self, topic: Generation) -> BrokerError {
         let Some((key, _)) = self.catalog.stream_by_generation(topic) else {
-            return Refusal::TopicNotFound;
+            return BrokerError::TopicNotFound;
         };
-        let is_unsure = self.records.confirm(&key).await.is_err();
-        match is_unsure || self.catalog.live(&key).is_some_and(|it| it.generation == topic) {
-            true => CHANGED,
-            false => Refusal::TopicNotFound,
+        let is_unconfirmed = self.records.confirm(&key).await.is_err();
+        match is_unconfirmed || self.catalog.live(&key).is_some_and(|it| it.generation == topic) {
+            true => CHANGED_CONCURRENTLY,
+            false => BrokerError::TopicNotFound,
         }
     }
 }

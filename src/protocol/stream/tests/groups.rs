@@ -1,5 +1,5 @@
 //! Groups: one message of a group is out at a time, in order, and no group gets stuck.
-use super::bench::*;
+use super::harness::*;
 use crate::message::envelope::GroupHash;
 use crate::op::{Purpose, SettleAction, SettleItem, SettleVote};
 use crate::stream::*;
@@ -17,139 +17,142 @@ enum Step {
         duration_ms: u64,
     },
     /// A lease of any one message, as another dispatcher would ask for it.
-    Grab {
-        which: usize,
+    LeaseAny {
+        index: usize,
     },
     Settle {
-        which: usize,
+        index: usize,
         action: u8,
     },
     Redrive,
-    Attend,
+    Maintenance,
     Purge {
-        share: u64,
+        divisor: u64,
     },
     Wait(u64),
     Restart,
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let some = |max: u64| prop_oneof![3 => Just(0), 1 => 1..max];
+    let zero_or_up_to = |max: u64| prop_oneof![3 => Just(0), 1 => 1..max];
     prop_oneof![
-        6 => (0..3u8, some(500), some(3_000))
+        6 => (0..3u8, zero_or_up_to(500), zero_or_up_to(3_000))
             .prop_map(|(group, delay_ms, ttl_ms)| Step::Send { group, delay_ms, ttl_ms }),
         6 => (1..4usize, 1..900u64)
             .prop_map(|(max, duration_ms)| Step::Receive { max, duration_ms }),
-        2 => any::<usize>().prop_map(|which| Step::Grab { which }),
-        7 => (any::<usize>(), 0..7u8).prop_map(|(which, action)| Step::Settle { which, action }),
+        2 => any::<usize>().prop_map(|index| Step::LeaseAny { index }),
+        7 => (any::<usize>(), 0..7u8).prop_map(|(index, action)| Step::Settle { index, action }),
         1 => Just(Step::Redrive),
-        2 => Just(Step::Attend),
-        1 => (2..4u64).prop_map(|share| Step::Purge { share }),
+        2 => Just(Step::Maintenance),
+        1 => (2..4u64).prop_map(|divisor| Step::Purge { divisor }),
         5 => (1..700u64).prop_map(Step::Wait),
         2 => Just(Step::Restart),
     ]
 }
 
-struct Run {
-    bench: Bench,
+struct Scenario {
+    replica: TestReplica,
     now: u64,
-    boot: u64,
-    sent: u64,
+    incarnation: u64,
+    sent_count: u64,
     items: Vec<SettleItem>,
 }
 
-impl Run {
-    fn mates(&self, place: Place) -> Vec<Place> {
-        let group = |place: &Place| self.bench.marks.get(&place.1).and_then(|mark| mark.group);
-        let Some(of) = group(&place) else { return Vec::new() };
-        let mate = |other: &&Place| **other != place && group(other) == Some(of);
-        self.bench.messages.keys().filter(mate).copied().collect()
+impl Scenario {
+    fn group_siblings(&self, position: Position) -> Vec<Position> {
+        let group = |position: &Position| {
+            self.replica.delivery_meta.get(&position.1).and_then(|mark| mark.group)
+        };
+        let Some(own_group) = group(&position) else { return Vec::new() };
+        let sibling = |other: &&Position| **other != position && group(other) == Some(own_group);
+        self.replica.messages.keys().filter(sibling).copied().collect()
     }
 
     /// Each message that was just handed out is the only one of its group, and came in its turn.
-    fn check(&self, got: &[SettleItem]) {
-        for item in got {
-            for mate in self.mates(item.place) {
-                let standing = self.bench.stream.standing(Q, mate, self.now);
-                let attempt = self.bench.stream.attempt(Q, mate.1);
+    fn check(&self, items: &[SettleItem]) {
+        for item in items {
+            for sibling in self.group_siblings(item.position) {
+                let state = self.replica.stream.message_state(Q, sibling, self.now);
+                let attempt = self.replica.stream.attempt(Q, sibling.1);
                 // Messages that are out of the order: settled ones (a purge leaves rows for a while), and
                 // dead ones, whose time may be over meanwhile.
-                let is_dead = attempt.is_some_and(|attempt| attempt.death.is_some());
-                let is_out = standing == Standing::Settled || is_dead;
-                assert!(is_out || mate > item.place, "before its turn: {standing:?}");
-                assert!(standing != Standing::Leased || is_dead, "two of a group at a time");
+                let is_dead = attempt.is_some_and(|attempt| attempt.dead_letter.is_some());
+                let is_exempt = state == MessageState::Settled || is_dead;
+                assert!(is_exempt || sibling > item.position, "before its turn: {state:?}");
+                assert!(state != MessageState::Leased || is_dead, "two of a group at a time");
             }
         }
     }
 
-    fn take(&mut self, step: Step) {
+    fn apply(&mut self, step: Step) {
         let now = self.now;
         match step {
             Step::Send { group, delay_ms, ttl_ms } => {
-                self.sent += 1;
-                self.bench.send_with(self.sent, now, |h| {
+                self.sent_count += 1;
+                self.replica.send_with(self.sent_count, now, |h| {
                     // A third of the messages has no group.
                     h.group = (group < 2).then_some(GroupHash([group; 16]));
                     (h.delay_ms, h.ttl_ms) = (delay_ms, ttl_ms);
                 });
             }
             Step::Receive { max, duration_ms } => {
-                let got = self.bench.receive(max, duration_ms, now);
-                self.check(&got);
-                self.items.extend(got);
+                let items = self.replica.receive(max, duration_ms, now);
+                self.check(&items);
+                self.items.extend(items);
             }
-            Step::Grab { which } => {
-                let places: Vec<Place> = self.bench.messages.keys().copied().collect();
-                if !places.is_empty() {
-                    let place = places[which % places.len()];
-                    let got = self.bench.lease(Q, vec![place], Purpose::Deliver, 300, now);
-                    self.check(&got);
-                    self.items.extend(got);
+            Step::LeaseAny { index } => {
+                let positions: Vec<Position> = self.replica.messages.keys().copied().collect();
+                if !positions.is_empty() {
+                    let position = positions[index % positions.len()];
+                    let items = self.replica.lease(Q, vec![position], Purpose::Deliver, 300, now);
+                    self.check(&items);
+                    self.items.extend(items);
                 }
             }
-            Step::Settle { which, action } if !self.items.is_empty() => {
-                let item = self.items[which % self.items.len()];
+            Step::Settle { index, action } if !self.items.is_empty() => {
+                let item = self.items[index % self.items.len()];
                 let action = match action {
                     0 | 1 => SettleAction::Ack,
                     2 => SettleAction::Extend { duration_ms: 400 },
-                    3 => BACK,
+                    3 => REQUEUE,
                     4 => SettleAction::Withdraw,
                     5 => SettleAction::Remove,
                     _ => FAILED,
                 };
-                self.bench.settle(item, action, now);
+                self.replica.settle(item, action, now);
             }
             Step::Settle { .. } => {}
             Step::Redrive => self.redrive(),
-            Step::Attend => self.bench.attend(Q, now),
-            Step::Purge { share } => {
-                let mut some = crate::crdt::context::DotSet::new();
-                for place in self.bench.messages.keys().filter(|p| p.0.wall_ms % share == 0) {
-                    some.insert(place.1);
+            Step::Maintenance => self.replica.run_maintenance(Q, now),
+            Step::Purge { divisor } => {
+                let mut dots = crate::crdt::context::DotSet::new();
+                for position in self.replica.messages.keys().filter(|p| p.0.wall_ms % divisor == 0)
+                {
+                    dots.insert(position.1);
                 }
-                let (_, changes) = self.bench.stream.purge(1, Q, &some, now).unwrap();
-                self.bench.commit(changes);
+                let (_, changes) = self.replica.stream.purge(1, Q, &dots, now).unwrap();
+                self.replica.commit(changes);
             }
             Step::Wait(ms) => self.now += ms,
             Step::Restart => {
-                self.boot += 1;
-                self.bench.restart(Boot(self.boot), now);
+                self.incarnation += 1;
+                self.replica.restart(Incarnation(self.incarnation), now);
             }
         }
     }
 
     fn redrive(&mut self) {
-        self.bench.stream.wake(Q, self.now);
-        for place in self.bench.stream.dead(Q, None, usize::MAX) {
+        self.replica.stream.wake(Q, self.now);
+        for position in self.replica.stream.dead_positions(Q, None, usize::MAX) {
             let item = SettleItem {
-                place,
+                position,
                 requester: tertulia_base::ids::RequesterId([0xff; 16]),
                 counter: 0,
                 receive_count: 0,
                 failure_count: 0,
                 action: SettleAction::Redrive,
             };
-            self.bench.settle(item, SettleAction::Redrive, self.now);
+            self.replica.settle(item, SettleAction::Redrive, self.now);
         }
     }
 
@@ -157,22 +160,22 @@ impl Run {
     fn drain(&mut self) {
         self.now += 10_000;
         let mut rounds = 0;
-        while self.bench.stream.count() > 0 {
+        while self.replica.stream.count() > 0 {
             rounds += 1;
-            assert!(rounds <= self.sent * 4 + 4, "stuck: {:?}", self.bench.messages.keys());
-            self.bench.attend(Q, self.now);
-            let got = self.bench.receive(usize::MAX, 1_000, self.now);
-            self.check(&got);
-            if got.is_empty() {
+            assert!(rounds <= self.sent_count * 4 + 4, "stuck: {:?}", self.replica.messages.keys());
+            self.replica.run_maintenance(Q, self.now);
+            let items = self.replica.receive(usize::MAX, 1_000, self.now);
+            self.check(&items);
+            if items.is_empty() {
                 self.redrive();
             }
-            for item in got {
-                let vote = self.bench.settle(item, SettleAction::Ack, self.now);
-                assert_eq!(vote, SettleVote::Counted);
+            for item in items {
+                let vote = self.replica.settle(item, SettleAction::Ack, self.now);
+                assert_eq!(vote, SettleVote::Accepted);
             }
             self.now += 10;
         }
-        self.bench.attend(Q, self.now);
+        self.replica.run_maintenance(Q, self.now);
     }
 }
 
@@ -180,7 +183,7 @@ proptest! {
     /// At most one message of a group is out at a time, none before its turn, a failed one holds
     /// its group until it is settled or dead, and no group is stuck [F25].
     #[test]
-    fn a_group_comes_one_by_one_in_order_and_is_never_stuck(
+    fn group_is_delivered_in_order_and_never_stalls(
         max_failures in 0..4u32,
         backoff_min_ms in prop_oneof![Just(0u64), Just(200u64)],
         steps in prop::collection::vec(step(), 1..120),
@@ -192,12 +195,12 @@ proptest! {
             backoff_max_ms: 1_000,
             ..rules()
         };
-        let bench = Bench::of(StreamKind::Queue, rules);
-        let mut run = Run { bench, now: 0, boot: 1, sent: 0, items: Vec::new() };
+        let replica = TestReplica::with_rules(StreamKind::Queue, rules);
+        let mut scenario = Scenario { replica, now: 0, incarnation: 1, sent_count: 0, items: Vec::new() };
         for step in steps {
-            run.take(step);
+            scenario.apply(step);
         }
-        run.drain();
-        prop_assert!(run.bench.is_clean(), "{:?} {:?}", run.bench.attempts, run.bench.grants);
+        scenario.drain();
+        prop_assert!(scenario.replica.is_clean(), "{:?} {:?}", scenario.replica.attempts, scenario.replica.grants);
     }
 }

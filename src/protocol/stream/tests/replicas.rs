@@ -1,9 +1,9 @@
 //! Three replicas of a queue, with nothing but the decisions of their streams: requests reach random
 //! replicas, and what the protocol promises holds.
-use super::bench::*;
+use super::harness::*;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::KeyedId;
-use crate::message::envelope::{Envelope, Kept};
+use crate::message::envelope::{Envelope, StoredMessage};
 use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, SettleAction, SettleItem, SettleVote, StoreVote,
 };
@@ -13,12 +13,12 @@ use proptest::test_runner::RngSeed;
 use std::collections::BTreeSet;
 use tertulia_base::ids::RequesterId;
 
-mod contents;
+mod convergence;
 mod gate;
-mod healing;
+mod key_conflicts;
 mod moves;
 mod redrives;
-mod withdrawing;
+mod withdrawals;
 
 const LEASE_MS: u64 = 1_000;
 const MAJORITY: usize = 2;
@@ -26,214 +26,231 @@ const MAJORITY: usize = 2;
 /// The next step of a test. Masks name the replicas that requests reach.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Send { at: usize, reach: u8 },
-    Keyed { at: usize, key: u8, reach: u8 },
-    Lease { at: usize, reach: u8, withdrawn: u8 },
-    Settle { lease: usize, how: u8, reach: u8 },
-    Repair { at: usize, from: usize },
-    CheckLeases { at: usize, from: usize },
-    Bury { at: usize, reach: u8 },
-    Redrive { at: usize, reach: u8 },
-    Purge { asked: u8, reach: u8 },
-    Retire { at: usize },
-    Restart { at: usize },
-    TellLives { at: usize },
-    EndLives { reach: u8 },
-    Pass { ms: u64 },
+    Send { node: usize, mask: u8 },
+    SendKeyed { node: usize, key: u8, mask: u8 },
+    Lease { node: usize, mask: u8, withdraw_mask: u8 },
+    Settle { index: usize, action_code: u8, mask: u8 },
+    Repair { node: usize, peer: usize },
+    CheckLeases { node: usize, peer: usize },
+    DeadLetter { node: usize, mask: u8 },
+    Redrive { node: usize, mask: u8 },
+    Purge { read_mask: u8, mask: u8 },
+    RetireKeys { node: usize },
+    Restart { node: usize },
+    ReportIncarnations { node: usize },
+    RetireIncarnations { mask: u8 },
+    Wait { ms: u64 },
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (at, reach) = (0..3usize, 0..8u8);
-    let ends = reach.clone().prop_map(|reach| Step::EndLives { reach });
+    let (node, mask) = (0..3usize, 0..8u8);
+    let retire = mask.clone().prop_map(|mask| Step::RetireIncarnations { mask });
     prop_oneof![
-        4 => (at.clone(), reach.clone()).prop_map(|(at, reach)| Step::Send { at, reach }),
-        3 => (at.clone(), 0..3u8, reach.clone())
-            .prop_map(|(at, key, reach)| Step::Keyed { at, key, reach }),
-        6 => (at.clone(), reach.clone(), reach.clone())
-            .prop_map(|(at, reach, withdrawn)| Step::Lease { at, reach, withdrawn }),
-        6 => (0..8usize, 0..8u8, reach.clone())
-            .prop_map(|(lease, how, reach)| Step::Settle { lease, how, reach }),
-        4 => (at.clone(), at.clone()).prop_map(|(at, from)| Step::Repair { at, from }),
-        3 => (at.clone(), at.clone()).prop_map(|(at, from)| Step::CheckLeases { at, from }),
-        1 => (at.clone(), reach.clone()).prop_map(|(at, reach)| Step::Bury { at, reach }),
-        1 => (at.clone(), reach.clone()).prop_map(|(at, reach)| Step::Redrive { at, reach }),
-        1 => (reach.clone(), reach).prop_map(|(asked, reach)| Step::Purge { asked, reach }),
-        2 => at.clone().prop_map(|at| Step::Retire { at }),
-        2 => at.clone().prop_map(|at| Step::Restart { at }),
-        3 => at.prop_map(|at| Step::TellLives { at }),
-        1 => ends,
-        3 => (0..1_500u64).prop_map(|ms| Step::Pass { ms }),
+        4 => (node.clone(), mask.clone()).prop_map(|(node, mask)| Step::Send { node, mask }),
+        3 => (node.clone(), 0..3u8, mask.clone())
+            .prop_map(|(node, key, mask)| Step::SendKeyed { node, key, mask }),
+        6 => (node.clone(), mask.clone(), mask.clone())
+            .prop_map(|(node, mask, withdraw_mask)| Step::Lease { node, mask, withdraw_mask }),
+        6 => (0..8usize, 0..8u8, mask.clone())
+            .prop_map(|(index, action_code, mask)| Step::Settle { index, action_code, mask }),
+        4 => (node.clone(), node.clone()).prop_map(|(node, peer)| Step::Repair { node, peer }),
+        3 => (node.clone(), node.clone()).prop_map(|(node, peer)| Step::CheckLeases { node, peer }),
+        1 => (node.clone(), mask.clone()).prop_map(|(node, mask)| Step::DeadLetter { node, mask }),
+        1 => (node.clone(), mask.clone()).prop_map(|(node, mask)| Step::Redrive { node, mask }),
+        1 => (mask.clone(), mask).prop_map(|(read_mask, mask)| Step::Purge { read_mask, mask }),
+        2 => node.clone().prop_map(|node| Step::RetireKeys { node }),
+        2 => node.clone().prop_map(|node| Step::Restart { node }),
+        3 => node.prop_map(|node| Step::ReportIncarnations { node }),
+        1 => retire,
+        3 => (0..1_500u64).prop_map(|ms| Step::Wait { ms }),
     ]
 }
 
 /// A lease that a majority granted.
-struct Won {
+struct GrantedLease {
     item: SettleItem,
     until_ms: u64,
-    is_given_back: bool,
+    is_released: bool,
 }
 
 struct Cluster {
-    replicas: Vec<Bench>,
-    boots: [u64; 3],
+    replicas: Vec<TestReplica>,
+    incarnations: [u64; 3],
     now_ms: u64,
-    stamps: u64,
-    requests: u64,
+    last_stamp_ms: u64,
+    request_count: u64,
     /// Sends that a majority stored, and all that were tried.
-    sent: BTreeSet<Dot>,
-    tried: BTreeSet<Dot>,
-    won: Vec<Won>,
+    stored: BTreeSet<Dot>,
+    attempted: BTreeSet<Dot>,
+    leases: Vec<GrantedLease>,
     /// Messages whose ack or purge a majority counted, and those for which one was tried.
-    done: BTreeSet<Dot>,
-    maybe_done: BTreeSet<Dot>,
+    settled: BTreeSet<Dot>,
+    maybe_settled: BTreeSet<Dot>,
     fences: std::collections::BTreeMap<Dot, u64>,
     /// What each replica has told of the nodes' boots, at its own time.
-    lives: [Option<Lives>; 3],
+    incarnation_reports: [Option<IncarnationRanges>; 3],
     /// The replica that does not respond when repair resolves a conflict.
-    away: Option<usize>,
+    offline: Option<usize>,
 }
 
-fn reached(at: Option<usize>, mask: u8) -> impl Iterator<Item = usize> {
-    (0..3).filter(move |n| Some(*n) == at || mask >> n & 1 == 1)
+fn select_nodes(node: Option<usize>, mask: u8) -> impl Iterator<Item = usize> {
+    (0..3).filter(move |n| Some(*n) == node || mask >> n & 1 == 1)
 }
 
 impl Cluster {
     fn new() -> Self {
         let rules = Rules { max_failures: 2, ..rules() };
         let nodes = (1..=3).map(NodeId);
-        let replicas: Vec<Bench> =
-            nodes.map(|me| Bench::at(me, StreamKind::Queue, rules)).collect();
+        let replicas: Vec<TestReplica> =
+            nodes.map(|node| TestReplica::on_node(node, StreamKind::Queue, rules)).collect();
 
         Self {
             replicas,
-            boots: [1; 3],
+            incarnations: [1; 3],
             now_ms: 10,
-            stamps: 0,
-            requests: 0,
-            sent: BTreeSet::new(),
-            tried: BTreeSet::new(),
-            won: Vec::new(),
-            done: BTreeSet::new(),
-            maybe_done: BTreeSet::new(),
+            last_stamp_ms: 0,
+            request_count: 0,
+            stored: BTreeSet::new(),
+            attempted: BTreeSet::new(),
+            leases: Vec::new(),
+            settled: BTreeSet::new(),
+            maybe_settled: BTreeSet::new(),
             fences: std::collections::BTreeMap::new(),
-            lives: [const { None }; 3],
-            away: None,
+            incarnation_reports: [const { None }; 3],
+            offline: None,
         }
     }
 
     /// Forgets keyed messages that are over at all replicas.
-    fn retire(&mut self, at: usize) {
+    fn retire_keys(&mut self, node: usize) {
         let now_ms = self.now_ms;
-        let mut ids = self.replicas[at].stream.retirable(now_ms, 0, 100);
-        for n in reached(None, 7).filter(|n| *n != at) {
-            let windows = self.replicas[at].stream.windows(&ids);
-            let mut settled = self.replicas[n].stream.are_over(&windows, now_ms).into_iter();
-            ids.retain(|_| settled.next().unwrap());
+        let mut ids = self.replicas[node].stream.retirable_keys(now_ms, 0, 100);
+        for n in select_nodes(None, 7).filter(|n| *n != node) {
+            let windows = self.replicas[node].stream.dedup_windows(&ids);
+            let mut votes =
+                self.replicas[n].stream.vote_on_retirement(&windows, now_ms).into_iter();
+            ids.retain(|_| votes.next().unwrap());
         }
-        let changes = self.replicas[at].stream.retire(&ids, now_ms);
-        self.replicas[at].commit(changes);
+        let changes = self.replicas[node].stream.retire_keys(&ids, now_ms);
+        self.replicas[node].commit(changes);
     }
 
-    fn wake(&mut self, at: usize) {
+    fn wake(&mut self, node: usize) {
         let now_ms = self.now_ms;
-        self.replicas[at].stream.wake(Q, now_ms);
+        self.replicas[node].stream.wake(Q, now_ms);
     }
 
-    fn store(&mut self, at: usize, dot: Dot, reach: u8) {
-        self.stamps = (self.stamps + 1).max(self.now_ms);
-        let message = envelope(dot, self.stamps);
-        self.tried.insert(dot);
+    fn store(&mut self, node: usize, dot: Dot, mask: u8) {
+        self.last_stamp_ms = (self.last_stamp_ms + 1).max(self.now_ms);
+        let message = envelope(dot, self.last_stamp_ms);
+        self.attempted.insert(dot);
         let mut votes = 0;
-        for n in reached(Some(at), reach) {
+        for n in select_nodes(Some(node), mask) {
             let op = store_op(vec![message.clone()]);
-            let stored = self.replicas[n].stream.store(&op, BOUNDS, self.now_ms, true);
-            if let Ok((vote, changes)) = stored {
-                votes += usize::from(!matches!(vote[0], StoreVote::KeyTaken { .. }));
+            let result = self.replicas[n].stream.store(&op, LIMITS, self.now_ms, true);
+            if let Ok((vote, changes)) = result {
+                votes += usize::from(!matches!(vote[0], StoreVote::KeyInUse { .. }));
                 self.replicas[n].commit(changes);
             }
         }
         if votes >= MAJORITY {
-            self.sent.insert(dot);
+            self.stored.insert(dot);
         }
     }
 
     /// Asks replicas for a lease, which is won if a majority granted it.
-    fn lease(&mut self, at: usize, purpose: Purpose, place: Place, reach: u8, withdrawn: u8) {
-        self.requests += 1;
-        let requester = RequesterId((u128::from(self.requests)).to_be_bytes());
-        let counter = self.replicas[at].stream.next_counter(Q);
-        let kept = self.kept(at, place);
-        let payload = kept.map(|kept| kept.envelope);
-        let failures = self.replicas[at].stream.failures(Q, place.1, self.now_ms);
+    fn lease(
+        &mut self,
+        node: usize,
+        purpose: Purpose,
+        position: Position,
+        mask: u8,
+        withdraw_mask: u8,
+    ) {
+        self.request_count += 1;
+        let requester = RequesterId((u128::from(self.request_count)).to_be_bytes());
+        let counter = self.replicas[node].stream.next_counter(Q);
+        let stored = self.stored_message(node, position);
+        let payload = stored.map(|stored| stored.envelope);
+        let failures = self.replicas[node].stream.failures(Q, position.1, self.now_ms);
         let (mut votes, mut counts, mut exhausted) = (0, (0, 0), (0, 0));
-        for n in reached(Some(at), reach) {
+        for n in select_nodes(Some(node), mask) {
             self.wake(n);
-            let ask = |envelope: Option<std::sync::Arc<Envelope>>| LeaseOp {
-                header: header(1),
+            let lease_op = |envelope: Option<std::sync::Arc<Envelope>>| LeaseOp {
+                header: op_header(1),
                 reader: Q,
                 requester,
                 holder: "bob".into(),
                 purpose,
                 counter,
                 duration_ms: LEASE_MS,
-                dots: vec![LeaseDot { place, envelope, open: Vec::new(), retained_from_ms: 0 }],
+                dots: vec![LeaseDot {
+                    position,
+                    envelope,
+                    pending: Vec::new(),
+                    retained_from_ms: 0,
+                }],
                 failures: vec![failures],
             };
-            let mut answer = self.lease_at(n, &ask(None));
-            if answer == LeaseVote::NeedsPayload {
-                answer = self.lease_at(n, &ask(payload.clone()));
+            let mut vote = self.lease_at(n, &lease_op(None));
+            if vote == LeaseVote::NeedsPayload {
+                vote = self.lease_at(n, &lease_op(payload.clone()));
             }
-            match answer {
+            match vote {
                 LeaseVote::Granted { receive_count, failure_count } => {
                     votes += 1;
                     counts = (receive_count.max(counts.0), failure_count.max(counts.1));
                 }
-                LeaseVote::LowBallot { above } => self.replicas[at].stream.raise(Q, above),
+                LeaseVote::LowBallot { above } => {
+                    self.replicas[node].stream.raise_counter(Q, above)
+                }
                 LeaseVote::Exhausted { failures } => exhausted = exhausted.max(failures),
                 _ => {}
             }
         }
-        self.replicas[at].stream.raise_failures(Q, place.1, exhausted);
+        self.replicas[node].stream.raise_failures(Q, position.1, exhausted);
         let (receive_count, failure_count) = counts;
         let action = SettleAction::Withdraw;
-        let item = SettleItem { place, requester, counter, receive_count, failure_count, action };
+        let item =
+            SettleItem { position, requester, counter, receive_count, failure_count, action };
         if votes >= MAJORITY {
             if purpose == Purpose::Deliver {
-                self.hand_out(item);
+                self.record_delivery(item);
             }
             return;
         }
-        for n in reached(None, withdrawn) {
+        for n in select_nodes(None, withdraw_mask) {
             self.settle_at(n, item);
         }
         let now_ms = self.now_ms;
-        let own = self.replicas[at].stream.own_place(place);
+        let local = self.replicas[node].stream.local_position(position);
         if purpose == Purpose::Deliver {
-            self.replicas[at].stream.unpick(Q, own, None, now_ms);
+            self.replicas[node].stream.unpick(Q, local, None, now_ms);
         } else {
-            self.replicas[at].stream.reconsider(Q, &[own], now_ms);
+            self.replicas[node].stream.reevaluate(Q, &[local], now_ms);
         }
     }
 
     /// A lease was won: checks that this one was allowed, and that its fence rises.
-    fn hand_out(&mut self, item: SettleItem) {
-        let dot = item.place.1;
-        assert!(!self.done.contains(&dot), "G4: {dot} is delivered after its end");
-        assert!(self.tried.contains(&dot), "G6: {dot} was never sent");
+    fn record_delivery(&mut self, item: SettleItem) {
+        let dot = item.position.1;
+        assert!(!self.settled.contains(&dot), "G4: {dot} is delivered after its end");
+        assert!(self.attempted.contains(&dot), "G6: {dot} was never sent");
         let now_ms = self.now_ms;
-        let holds =
-            |won: &Won| won.item.place.1 == dot && won.until_ms > now_ms && !won.is_given_back;
-        assert!(!self.won.iter().any(holds), "G3: two leases of {dot} at once");
+        let is_active = |lease: &GrantedLease| {
+            lease.item.position.1 == dot && lease.until_ms > now_ms && !lease.is_released
+        };
+        assert!(!self.leases.iter().any(is_active), "G3: two leases of {dot} at once");
         let fence = self.fences.insert(dot, item.counter);
         assert!(fence.is_none_or(|old| old < item.counter), "G5: the fence of {dot} fell");
         let until_ms = now_ms + LEASE_MS;
-        self.won.push(Won { item, until_ms, is_given_back: false });
+        self.leases.push(GrantedLease { item, until_ms, is_released: false });
     }
 
-    fn kept(&self, at: usize, place: Place) -> Option<Kept> {
-        let bench = &self.replicas[at];
-        let own = bench.stream.own_place(place);
-        bench.messages.get(&own).and_then(|row| Kept::from_bytes(row))
+    fn stored_message(&self, node: usize, position: Position) -> Option<StoredMessage> {
+        let replica = &self.replicas[node];
+        let local = replica.stream.local_position(position);
+        replica.messages.get(&local).and_then(|row| StoredMessage::from_bytes(row))
     }
 
     fn lease_at(&mut self, n: usize, op: &LeaseOp) -> LeaseVote {
@@ -248,198 +265,206 @@ impl Cluster {
         self.replicas[n].settle(item, item.action, now_ms)
     }
 
-    fn settle(&mut self, lease: usize, how: u8, reach: u8) {
-        let count = self.won.len();
+    fn settle(&mut self, index: usize, action_code: u8, mask: u8) {
+        let count = self.leases.len();
         if count == 0 {
             return;
         }
-        let lease = lease % count;
-        let item = self.won[lease].item;
-        let action = match how {
+        let index = index % count;
+        let item = self.leases[index].item;
+        let action = match action_code {
             0..=3 => SettleAction::Ack,
             4 => SettleAction::Extend { duration_ms: LEASE_MS },
             5 => FAILED,
-            _ => BACK,
+            _ => REQUEUE,
         };
-        let runs = self.won[lease].until_ms > self.now_ms && !self.won[lease].is_given_back;
-        let dot = item.place.1;
+        let is_active =
+            self.leases[index].until_ms > self.now_ms && !self.leases[index].is_released;
+        let dot = item.position.1;
         if action == SettleAction::Ack {
-            self.maybe_done.insert(dot);
+            self.maybe_settled.insert(dot);
         } else if !matches!(action, SettleAction::Extend { .. }) {
             // The holder does not count on the lease any more, whatever the replicas say.
-            self.won[lease].is_given_back = true;
+            self.leases[index].is_released = true;
         }
-        let mut counted = 0;
-        for n in reached(None, reach) {
+        let mut accepted = 0;
+        for n in select_nodes(None, mask) {
             let vote = self.settle_at(n, SettleItem { action, ..item });
-            counted += usize::from(vote == SettleVote::Counted);
+            accepted += usize::from(vote == SettleVote::Accepted);
         }
-        if counted < MAJORITY {
+        if accepted < MAJORITY {
             return;
         }
         match action {
             SettleAction::Ack => {
-                self.done.insert(dot);
-                self.won[lease].is_given_back = true;
+                self.settled.insert(dot);
+                self.leases[index].is_released = true;
             }
-            SettleAction::Extend { .. } if runs => {
-                self.won[lease].until_ms = self.now_ms + LEASE_MS;
+            SettleAction::Extend { .. } if is_active => {
+                self.leases[index].until_ms = self.now_ms + LEASE_MS;
             }
             _ => {}
         }
     }
 
-    fn repair(&mut self, at: usize, from: usize) {
-        let theirs = self.replicas[from].stream.summary(self.now_ms);
+    fn repair(&mut self, node: usize, peer: usize) {
+        let summary = self.replicas[peer].stream.summary(self.now_ms);
         let now_ms = self.now_ms;
-        let changes = self.replicas[at].stream.merge_settled(&theirs, now_ms);
-        self.replicas[at].commit(changes);
-        let mut wanted = self.replicas[at].stream.lacks(&theirs);
+        let changes = self.replicas[node].stream.merge_settled(&summary, now_ms);
+        self.replicas[node].commit(changes);
+        let mut missing = self.replicas[node].stream.missing_messages(&summary);
         for bucket in 0..=255 {
-            let facts = self.replicas[from].stream.keyed_facts(bucket, None, 100);
-            self.resolve_conflicts(at, &facts);
+            let summaries = self.replicas[peer].stream.keyed_summaries(bucket, None, 100);
+            self.resolve_conflicts(node, &summaries);
             let now_ms = self.now_ms;
-            let changes = self.replicas[at].stream.merge_keyed(theirs.set, &facts, now_ms);
-            self.replicas[at].commit(changes);
-            let ids = self.replicas[at].stream.lacks_keyed(&facts);
-            wanted.merge(&ids.into_iter().map(Dot::Keyed).collect());
+            let changes =
+                self.replicas[node].stream.merge_keyed(summary.subscriptions, &summaries, now_ms);
+            self.replicas[node].commit(changes);
+            let ids = self.replicas[node].stream.missing_keyed(&summaries);
+            missing.merge(&ids.into_iter().map(Dot::Keyed).collect());
         }
-        let rows = self.replicas[from].messages.clone();
-        for (_, row) in rows.iter().filter(|(place, _)| wanted.contains(place.1)) {
-            let kept = Kept::from_bytes(row).unwrap();
-            let open = self.replicas[from].stream.open_for_whom(kept.envelope.header.dot);
-            if open.is_empty() {
+        let rows = self.replicas[peer].messages.clone();
+        for (_, row) in rows.iter().filter(|(position, _)| missing.contains(position.1)) {
+            let stored = StoredMessage::from_bytes(row).unwrap();
+            let pending = self.replicas[peer].stream.pending_readers(stored.envelope.header.dot);
+            if pending.is_empty() {
                 continue;
             }
 
-            let repaired = Repaired { envelope: kept.envelope, open, retained_from_ms: 0 };
-            let changes = self.replicas[at].stream.merge_messages(&[repaired], now_ms);
-            self.replicas[at].commit(changes);
+            let repaired =
+                RepairMessage { envelope: stored.envelope, pending, retained_from_ms: 0 };
+            let changes = self.replicas[node].stream.merge_messages(&[repaired], now_ms);
+            self.replicas[node].commit(changes);
         }
-        for (reader, dots) in self.replicas[at].stream.lacks_fates(&theirs) {
-            let attempts = self.replicas[from].stream.attempts_at(reader, &dots, 100);
-            let changes = self.replicas[at].stream.merge_fates(reader, &attempts, now_ms);
-            self.replicas[at].commit(changes);
+        for (reader, dots) in self.replicas[node].stream.outdated_dead_letter_states(&summary) {
+            let attempts = self.replicas[peer].stream.export_attempts(reader, &dots, 100);
+            let changes =
+                self.replicas[node].stream.merge_dead_letter_states(reader, &attempts, now_ms);
+            self.replicas[node].commit(changes);
         }
-        self.sweep(at);
+        self.sweep(node);
     }
 
     /// A replica ends those of its leases that another replica has as given back.
-    fn check_leases(&mut self, at: usize, from: usize) {
-        let running = self.replicas[at].stream.long_leases(Q, self.now_ms, 100);
-        let attempts = self.replicas[from].stream.attempts_at(Q, &running, 100);
-        let changes = self.replicas[at].stream.merge_ends(Q, &attempts, self.now_ms);
-        self.replicas[at].commit(changes);
+    fn check_leases(&mut self, node: usize, peer: usize) {
+        let long_leases = self.replicas[node].stream.next_long_leases(Q, self.now_ms, 100);
+        let attempts = self.replicas[peer].stream.export_attempts(Q, &long_leases, 100);
+        let changes = self.replicas[node].stream.merge_releases(Q, &attempts, self.now_ms);
+        self.replicas[node].commit(changes);
     }
 
-    fn sweep(&mut self, at: usize) {
-        let bench = &mut self.replicas[at];
-        for id in bench.stream.unswept() {
-            let places: Vec<Place> = bench.messages.keys().copied().collect();
-            let all = bench.stream.to_sweep(id);
-            let mut changes = bench.stream.sweep(id, &places);
-            changes.extend(bench.stream.swept(id, &all));
-            bench.commit(changes);
+    fn sweep(&mut self, node: usize) {
+        let replica = &mut self.replicas[node];
+        for id in replica.stream.unswept_readers() {
+            let positions: Vec<Position> = replica.messages.keys().copied().collect();
+            let dots = replica.stream.dots_to_sweep(id);
+            let mut changes = replica.stream.sweep(id, &positions);
+            changes.extend(replica.stream.finish_sweep(id, &dots));
+            replica.commit(changes);
         }
     }
 
-    fn purge(&mut self, asked: u8, reach: u8) {
+    fn purge(&mut self, queried: u8, mask: u8) {
         let mut seen = DotSet::new();
-        let asked: Vec<usize> = reached(None, asked).collect();
-        for n in &asked {
-            seen.merge(&self.replicas[*n].stream.seen());
+        let queried: Vec<usize> = select_nodes(None, queried).collect();
+        for n in &queried {
+            seen.merge(&self.replicas[*n].stream.seen_dots());
         }
-        if asked.len() < MAJORITY {
+        if queried.len() < MAJORITY {
             return;
         }
         // A purge is not remembered for keyed messages that are not here: they are left out.
         let seen = seen.numbered();
-        let mut counted = 0;
-        for n in reached(None, reach) {
+        let mut accepted = 0;
+        for n in select_nodes(None, mask) {
             let now_ms = self.now_ms;
             if let Ok((_, changes)) = self.replicas[n].stream.purge(1, Q, &seen, now_ms) {
                 self.replicas[n].commit(changes);
                 self.sweep(n);
-                counted += 1;
+                accepted += 1;
             }
-            self.maybe_done.extend(seen.iter());
+            self.maybe_settled.extend(seen.iter());
         }
-        if counted >= MAJORITY {
-            self.done.extend(seen.iter());
+        if accepted >= MAJORITY {
+            self.settled.extend(seen.iter());
         }
     }
 
-    fn doomed(&mut self, at: usize) -> Option<Place> {
-        self.wake(at);
-        let doomed = self.replicas[at].stream.doomed(Q, 1);
-        doomed.first().map(|(place, _)| *place)
+    fn next_due(&mut self, node: usize) -> Option<Position> {
+        self.wake(node);
+        let due = self.replicas[node].stream.due_for_maintenance(Q, 1);
+        due.first().map(|(position, _)| *position)
     }
 
-    fn take(&mut self, step: Step) {
+    fn apply(&mut self, step: Step) {
         match step {
-            Step::Send { at, reach } => {
-                let dot = self.replicas[at].stream.mint(0);
-                self.store(at, dot, reach);
+            Step::Send { node, mask } => {
+                let dot = self.replicas[node].stream.next_dot(0);
+                self.store(node, dot, mask);
             }
-            Step::Keyed { at, key, reach } => {
+            Step::SendKeyed { node, key, mask } => {
                 // A key is repeated while its window runs; another test covers its use after that.
                 let mut id = [key; 16];
                 id[8..].copy_from_slice(&(self.now_ms / 300).to_be_bytes());
-                self.store(at, Dot::Keyed(KeyedId(id)), reach);
+                self.store(node, Dot::Keyed(KeyedId(id)), mask);
             }
-            Step::Lease { at, reach, withdrawn } => {
-                self.wake(at);
+            Step::Lease { node, mask, withdraw_mask } => {
+                self.wake(node);
                 let now_ms = self.now_ms;
-                if let Some((place, _)) = self.replicas[at].stream.pick(Q, 1, now_ms).pop() {
-                    self.lease(at, Purpose::Deliver, place, reach, withdrawn);
+                if let Some((position, _)) = self.replicas[node].stream.pick(Q, 1, now_ms).pop() {
+                    self.lease(node, Purpose::Deliver, position, mask, withdraw_mask);
                 }
             }
-            Step::Settle { lease, how, reach } => self.settle(lease, how, reach),
-            Step::Repair { at, from } if at != from => self.repair(at, from),
+            Step::Settle { index, action_code, mask } => self.settle(index, action_code, mask),
+            Step::Repair { node, peer } if node != peer => self.repair(node, peer),
             Step::Repair { .. } => {}
-            Step::CheckLeases { at, from } => self.check_leases(at, from),
-            Step::Bury { at, reach } => {
-                if let Some(place) = self.doomed(at) {
-                    self.lease(at, Purpose::Bury, place, reach, 7);
+            Step::CheckLeases { node, peer } => self.check_leases(node, peer),
+            Step::DeadLetter { node, mask } => {
+                if let Some(position) = self.next_due(node) {
+                    self.lease(node, Purpose::DeadLetter, position, mask, 7);
                 }
             }
-            Step::Redrive { at, reach } => {
-                if let Some(place) = self.replicas[at].stream.dead(Q, None, 1).pop() {
+            Step::Redrive { node, mask } => {
+                if let Some(position) = self.replicas[node].stream.dead_positions(Q, None, 1).pop()
+                {
                     let action = SettleAction::Redrive;
                     let item = SettleItem {
-                        place,
+                        position,
                         requester: RequesterId([0; 16]),
                         counter: 0,
                         receive_count: 0,
                         failure_count: 0,
                         action,
                     };
-                    for n in reached(Some(at), reach) {
+                    for n in select_nodes(Some(node), mask) {
                         self.settle_at(n, item);
                     }
                 }
             }
-            Step::Purge { asked, reach } => self.purge(asked, reach),
-            Step::Retire { at } => self.retire(at),
-            Step::Restart { at } => {
-                self.boots[at] += 1;
+            Step::Purge { read_mask, mask } => self.purge(read_mask, mask),
+            Step::RetireKeys { node } => self.retire_keys(node),
+            Step::Restart { node } => {
+                self.incarnations[node] += 1;
                 let now_ms = self.now_ms;
-                self.replicas[at].restart(Boot(self.boots[at]), now_ms);
+                self.replicas[node].restart(Incarnation(self.incarnations[node]), now_ms);
             }
-            Step::TellLives { at } => self.lives[at] = Some(self.replicas[at].stream.lives(None)),
-            Step::EndLives { reach } => self.end_lives(reach),
-            Step::Pass { ms } => self.now_ms += ms,
+            Step::ReportIncarnations { node } => {
+                self.incarnation_reports[node] =
+                    Some(self.replicas[node].stream.incarnation_ranges(None))
+            }
+            Step::RetireIncarnations { mask } => self.retire_incarnations(mask),
+            Step::Wait { ms } => self.now_ms += ms,
         }
     }
 }
 
 /// The same thousand cases at every run, as the simulation has the same seeds. `PROPTEST_RNG_SEED=7` draws
 /// others, and a loop over seeds looks for failures that these do not show.
-fn thousand() -> ProptestConfig {
+fn fixed_seed_config() -> ProptestConfig {
     let config = ProptestConfig::default();
     let rng_seed = match config.rng_seed {
         RngSeed::Random => RngSeed::Fixed(1),
-        given => given,
+        seed => seed,
     };
     // The fast tier runs a sample.
     let cases = if cfg!(debug_assertions) { 50 } else { 1_000 };
@@ -448,54 +473,54 @@ fn thousand() -> ProptestConfig {
 }
 
 proptest! {
-    #![proptest_config(thousand())]
+    #![proptest_config(fixed_seed_config())]
 
     #[test]
-    fn replicas_keep_what_they_promise(steps in prop::collection::vec(step(), 1..80)) {
+    fn replicas_uphold_invariants(steps in prop::collection::vec(step(), 1..80)) {
         let mut cluster = Cluster::new();
         for step in steps {
-            cluster.take(step);
+            cluster.apply(step);
         }
-        cluster.heal();
+        cluster.converge();
     }
 }
 
 /// B and C count two failures, which are too many, and A counts one. If A did not learn of theirs it would
 /// ask them for ever, and never bury the message.
 #[test]
-fn r28_a_replica_that_missed_a_failure_learns_it_and_declares_the_message_dead() {
+fn r28_replica_learns_missed_failure_and_dead_letters() {
     let mut cluster = Cluster::new();
-    let dot = cluster.replicas[0].stream.mint(0);
+    let dot = cluster.replicas[0].stream.next_dot(0);
     cluster.store(0, dot, 7);
-    let place = *cluster.replicas[0].messages.keys().next().unwrap();
-    for reach in [7, 4] {
-        cluster.lease(1, Purpose::Deliver, place, reach, 0);
+    let position = *cluster.replicas[0].messages.keys().next().unwrap();
+    for mask in [7, 4] {
+        cluster.lease(1, Purpose::Deliver, position, mask, 0);
         cluster.now_ms += 2 * LEASE_MS;
     }
-    assert_eq!(cluster.doomed(0), None);
-    cluster.lease(0, Purpose::Deliver, place, 7, 7);
-    assert_eq!(cluster.doomed(0), Some(place));
-    cluster.heal();
+    assert_eq!(cluster.next_due(0), None);
+    cluster.lease(0, Purpose::Deliver, position, 7, 7);
+    assert_eq!(cluster.next_due(0), Some(position));
+    cluster.converge();
 }
 
 /// A message failed too often. B and C bury and redrive it; A has heard of neither, and asks to bury it.
 #[test]
-fn r28_a_replica_that_missed_a_redrive_does_not_declare_the_message_dead_again() {
+fn r28_replica_that_missed_redrive_does_not_dead_letter_again() {
     let mut cluster = Cluster::new();
-    let dot = cluster.replicas[0].stream.mint(0);
+    let dot = cluster.replicas[0].stream.next_dot(0);
     cluster.store(0, dot, 7);
-    let place = *cluster.replicas[0].messages.keys().next().unwrap();
+    let position = *cluster.replicas[0].messages.keys().next().unwrap();
     for _ in 0..2 {
-        cluster.lease(1, Purpose::Deliver, place, 7, 0);
+        cluster.lease(1, Purpose::Deliver, position, 7, 0);
         cluster.now_ms += 2 * LEASE_MS;
     }
-    cluster.take(Step::Bury { at: 1, reach: 4 });
-    cluster.take(Step::Redrive { at: 1, reach: 4 });
-    assert_eq!(cluster.doomed(0), Some(place));
+    cluster.apply(Step::DeadLetter { node: 1, mask: 4 });
+    cluster.apply(Step::Redrive { node: 1, mask: 4 });
+    assert_eq!(cluster.next_due(0), Some(position));
     // A has granted other leases since: its counter is high enough.
-    cluster.replicas[0].stream.raise(Q, 9);
-    cluster.lease(0, Purpose::Bury, place, 7, 7);
-    cluster.lease(1, Purpose::Deliver, place, 4, 0);
-    assert_eq!(cluster.won.len(), 3, "nobody has received it since");
-    cluster.heal();
+    cluster.replicas[0].stream.raise_counter(Q, 9);
+    cluster.lease(0, Purpose::DeadLetter, position, 7, 7);
+    cluster.lease(1, Purpose::Deliver, position, 4, 0);
+    assert_eq!(cluster.leases.len(), 3, "nobody has received it since");
+    cluster.converge();
 }

@@ -2,32 +2,32 @@
 //! is acknowledged and the other is given back. What holds of one message holds of each in a batch.
 //! Replicas are the product's own streams.
 
-use super::grants::{Grants, Word, Yes};
-use super::streams::{EMPTY, LEASE, Replica, Streams};
-use super::{breaks, holds, is_majority};
+use super::lease_ops::{Approval, LeaseAction, Settlement};
+use super::streams::{EMPTY, LEASE_TICKS, StateId, StreamStates};
+use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
 use tertulia_base::rules::Rule;
 
 const REPLICAS: u8 = 3;
 /// How many messages each request wants; its dispatcher is the node of the same number.
-const WANTED: [usize; 2] = [2, 1];
+const BATCH_SIZES: [usize; 2] = [2, 1];
 /// What becomes of the two messages.
 const ACKED: u8 = 0b01;
-const GIVEN_BACK: u8 = 0b10;
+const RELEASED: u8 = 0b10;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Request {
     /// When its leases end [R20].
-    until: u8,
+    expires_at: u8,
     /// 0: it has not begun.
     counter: u8,
     /// The messages that its dispatcher found.
-    found: u8,
+    picked: u8,
     /// The replicas that granted each message, as far as their answers arrived.
     granted: [u8; 2],
     /// It waits for no answer any more.
-    is_over: bool,
-    has: u8,
+    is_finished: bool,
+    leased: u8,
     /// The replicas that recorded its acknowledgement.
     acked: u8,
 }
@@ -35,112 +35,120 @@ struct Request {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     now: u8,
-    replicas: [Replica; REPLICAS as usize],
-    requests: [Request; WANTED.len()],
+    replicas: [StateId; REPLICAS as usize],
+    requests: [Request; BATCH_SIZES.len()],
     is_acked: bool,
-    came_again: bool,
+    is_redelivered: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Act {
+enum Action {
     Tick,
-    Begin(u8),
+    Start(u8),
     /// A replica is asked for all messages of a request; its answer arrives or is lost.
-    Ask(u8, u8, bool),
+    RequestLease(u8, u8, bool),
     Win(u8),
     /// The messages that were not won are given up everywhere, at any time or never.
     Withdraw(u8),
     Ack(u8, u8),
-    GiveBack(u8),
+    Release(u8),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Without {
-    Nothing,
+enum Variant {
+    Correct,
     /// A request that won a part of a batch takes all of it.
-    Parts,
+    PartialAsFull,
     /// The rule; nothing is given back, as replicas object to that by themselves.
-    F4,
+    WithoutF4,
 }
 
 struct Batches {
-    without: Without,
-    streams: Streams<Grants>,
+    variant: Variant,
+    streams: StreamStates<LeaseAction>,
 }
 
 impl Batches {
-    fn new(without: Without) -> Self {
-        let rule = (without == Without::F4).then_some(Rule::SettlingNeedsTheLease);
-        Self { without, streams: Streams::new(rule) }
+    fn new(variant: Variant) -> Self {
+        let rule = (variant == Variant::WithoutF4).then_some(Rule::AckRequiresCurrentLease);
+        Self { variant, streams: StreamStates::new(rule) }
     }
 
-    fn run(&self, world: &mut World, at: u8, deed: Grants) -> Yes {
-        self.streams.run(&mut world.replicas[at as usize], world.now, deed)
+    fn run(&self, world: &mut World, node: u8, op: LeaseAction) -> Approval {
+        self.streams.run(&mut world.replicas[node as usize], world.now, op)
     }
 
-    fn won(&self, request: &Request) -> u8 {
-        let is_won = request.granted.map(|by| u8::from(is_majority(by)));
+    fn won_messages(&self, request: &Request) -> u8 {
+        let is_won = request.granted.map(|voters| u8::from(is_majority(voters)));
         match is_won[0] | is_won[1] << 1 {
             0 => 0,
-            _ if self.without == Without::Parts => request.found,
+            _ if self.variant == Variant::PartialAsFull => request.picked,
             won => won,
         }
     }
 
-    fn begin(&self, world: &mut World, n: u8) -> Option<()> {
-        let Yes { to: found, counter } = self.run(world, n, Grants::Pick(n, WANTED[n as usize]));
-        let granted = [found & 1, found >> 1].map(|own| own << n);
-        let until = world.now + LEASE;
-        world.requests[n as usize] =
-            Request { until, counter, found, granted, ..Request::default() };
-        (found != 0).then_some(())
+    fn start(&self, world: &mut World, index: u8) -> Option<()> {
+        let Approval { messages: picked, counter } =
+            self.run(world, index, LeaseAction::Pick(index, BATCH_SIZES[index as usize]));
+        let granted = [picked & 1, picked >> 1].map(|bit| bit << index);
+        let expires_at = world.now + LEASE_TICKS;
+        world.requests[index as usize] =
+            Request { expires_at, counter, picked, granted, ..Request::default() };
+        (picked != 0).then_some(())
     }
 
-    fn take(&self, world: &mut World, act: Act) -> Option<()> {
-        let (Act::Begin(n)
-        | Act::Ask(n, ..)
-        | Act::Win(n)
-        | Act::Withdraw(n)
-        | Act::Ack(n, _)
-        | Act::GiveBack(n)) = act
+    fn apply(&self, world: &mut World, action: Action) -> Option<()> {
+        let (Action::Start(index)
+        | Action::RequestLease(index, ..)
+        | Action::Win(index)
+        | Action::Withdraw(index)
+        | Action::Ack(index, _)
+        | Action::Release(index)) = action
         else {
             world.now += 1;
             return Some(());
         };
-        let Request { until, counter, found, is_over, has, acked, .. } = world.requests[n as usize];
-        let (ballot, now) = ((n, counter), world.now);
-        match act {
-            Act::Begin(_) if counter == 0 => self.begin(world, n)?,
-            Act::Ask(_, at, is_heard) if counter != 0 => {
-                let to = self.run(world, at, Grants::Lease(ballot, found)).to;
-                if is_heard && !is_over {
-                    let granted = &mut world.requests[n as usize].granted;
-                    granted[0] |= (to & 1) << at;
-                    granted[1] |= (to >> 1) << at;
+        let Request { expires_at, counter, picked, is_finished, leased, acked, .. } =
+            world.requests[index as usize];
+        let (ballot, now) = ((index, counter), world.now);
+        match action {
+            Action::Start(_) if counter == 0 => self.start(world, index)?,
+            Action::RequestLease(_, node, has_response) if counter != 0 => {
+                let accepted = self.run(world, node, LeaseAction::Lease(ballot, picked)).messages;
+                if has_response && !is_finished {
+                    let granted = &mut world.requests[index as usize].granted;
+                    granted[0] |= (accepted & 1) << node;
+                    granted[1] |= (accepted >> 1) << node;
                 }
             }
-            Act::Win(_) if counter != 0 && !is_over => {
-                let request = &mut world.requests[n as usize];
-                request.is_over = true;
-                request.has = if now < until { self.won(request) } else { 0 };
-                world.came_again |= world.is_acked && request.has & ACKED != 0;
+            Action::Win(_) if counter != 0 && !is_finished => {
+                let request = &mut world.requests[index as usize];
+                request.is_finished = true;
+                request.leased = if now < expires_at { self.won_messages(request) } else { 0 };
+                world.is_redelivered |= world.is_acked && request.leased & ACKED != 0;
             }
-            Act::Withdraw(_) if is_over => {
-                let lost = found & !self.won(&world.requests[n as usize]);
-                for at in 0..REPLICAS {
-                    self.run(world, at, Grants::Settle(ballot, lost, Word::Withdraw));
+            Action::Withdraw(_) if is_finished => {
+                let lost = picked & !self.won_messages(&world.requests[index as usize]);
+                for node in 0..REPLICAS {
+                    self.run(world, node, LeaseAction::Settle(ballot, lost, Settlement::Withdraw));
                 }
             }
             // An acknowledgement begins within its lease; its requests may arrive late.
-            Act::Ack(_, at) if has & ACKED != 0 && (now < until || acked != 0) => {
-                let to = self.run(world, at, Grants::Settle(ballot, ACKED, Word::Ack)).to;
-                world.requests[n as usize].acked |= to << at;
-                world.is_acked |= is_majority(acked | to << at);
+            Action::Ack(_, node) if leased & ACKED != 0 && (now < expires_at || acked != 0) => {
+                let accepted = self
+                    .run(world, node, LeaseAction::Settle(ballot, ACKED, Settlement::Ack))
+                    .messages;
+                world.requests[index as usize].acked |= accepted << node;
+                world.is_acked |= is_majority(acked | accepted << node);
             }
-            Act::GiveBack(_) if has & GIVEN_BACK != 0 && self.without != Without::F4 => {
-                world.requests[n as usize].has &= !GIVEN_BACK;
-                for at in 0..REPLICAS {
-                    self.run(world, at, Grants::Settle(ballot, GIVEN_BACK, Word::GiveBack));
+            Action::Release(_) if leased & RELEASED != 0 && self.variant != Variant::WithoutF4 => {
+                world.requests[index as usize].leased &= !RELEASED;
+                for node in 0..REPLICAS {
+                    self.run(
+                        world,
+                        node,
+                        LeaseAction::Settle(ballot, RELEASED, Settlement::Release),
+                    );
                 }
             }
             _ => return None,
@@ -151,77 +159,92 @@ impl Batches {
 
 impl Model for Batches {
     type State = World;
-    type Action = Act;
+    type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
         let mut replica = EMPTY;
-        self.streams.run(&mut replica, 0, Grants::Store(ACKED | GIVEN_BACK));
+        self.streams.run(&mut replica, 0, LeaseAction::Store(ACKED | RELEASED));
         vec![World {
             now: 0,
             replicas: [replica; REPLICAS as usize],
             requests: Default::default(),
             is_acked: false,
-            came_again: false,
+            is_redelivered: false,
         }]
     }
 
-    fn actions(&self, world: &World, acts: &mut Vec<Act>) {
-        if world.now < LEASE {
-            acts.push(Act::Tick);
+    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
+        if world.now < LEASE_TICKS {
+            actions.push(Action::Tick);
         }
-        for n in [0, 1] {
-            acts.extend([Act::Begin(n), Act::Win(n), Act::Withdraw(n), Act::GiveBack(n)]);
-            for at in 0..REPLICAS {
-                acts.extend([Act::Ask(n, at, true), Act::Ask(n, at, false), Act::Ack(n, at)]);
+        for index in [0, 1] {
+            actions.extend([
+                Action::Start(index),
+                Action::Win(index),
+                Action::Withdraw(index),
+                Action::Release(index),
+            ]);
+            for node in 0..REPLICAS {
+                actions.extend([
+                    Action::RequestLease(index, node, true),
+                    Action::RequestLease(index, node, false),
+                    Action::Ack(index, node),
+                ]);
             }
         }
     }
 
-    fn next_state(&self, last: &World, act: Act) -> Option<World> {
+    fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
-        self.take(&mut world, act)?;
+        self.apply(&mut world, action)?;
         (world != *last).then_some(world)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        let one = Property::always(ONE, |_, world: &World| {
-            let [x, y] = world.requests.map(|it| if world.now < it.until { it.has } else { 0 });
+        let single_holder = Property::always(SINGLE_HOLDER, |_, world: &World| {
+            let [x, y] =
+                world.requests.map(|it| if world.now < it.expires_at { it.leased } else { 0 });
             x & y == 0
         });
-        let last = Property::always(FINAL, |_, world: &World| !world.came_again);
-        match self.without {
-            Without::Parts => vec![one],
-            Without::F4 => vec![last],
-            Without::Nothing => vec![
-                one,
-                last,
+        let ack_is_final = Property::always(ACK_IS_FINAL, |_, world: &World| !world.is_redelivered);
+        match self.variant {
+            Variant::PartialAsFull => vec![single_holder],
+            Variant::WithoutF4 => vec![ack_is_final],
+            Variant::Correct => vec![
+                single_holder,
+                ack_is_final,
                 Property::sometimes("each has one of them", |_, world: &World| {
                     let [x, y] = world.requests;
-                    world.now < x.until.min(y.until) && (x.has, y.has) == (GIVEN_BACK, ACKED)
+                    world.now < x.expires_at.min(y.expires_at)
+                        && (x.leased, y.leased) == (RELEASED, ACKED)
                 }),
                 Property::sometimes("one has what the other gave back", |_, world: &World| {
                     let [x, y] = world.requests;
-                    x.is_over && x.has == ACKED && y.has == GIVEN_BACK
+                    x.is_finished && x.leased == ACKED && y.leased == RELEASED
                 }),
             ],
         }
     }
 }
 
-const ONE: &str = "one has each message at a time";
-const FINAL: &str = "what is acknowledged does not come again";
+const SINGLE_HOLDER: &str = "one has each message at a time";
+const ACK_IS_FINAL: &str = "what is acknowledged does not come again";
 
 #[test]
-fn g3_g4_of_a_batch_each_message_is_won_or_lost_by_itself() {
-    holds("two messages are leased in one request", Batches::new(Without::Nothing));
+fn g3_g4_batched_messages_are_leased_independently() {
+    assert_holds("two messages are leased in one request", Batches::new(Variant::Correct));
 }
 
 #[test]
-fn g3_taking_a_partly_granted_batch_for_whole_allows_two_holders() {
-    breaks("the same, a part taken for all", Batches::new(Without::Parts), ONE);
+fn g3_treating_partial_grant_as_full_allows_two_holders() {
+    assert_violates(
+        "the same, a part taken for all",
+        Batches::new(Variant::PartialAsFull),
+        SINGLE_HOLDER,
+    );
 }
 
 #[test]
-fn h06_without_f4_a_message_of_a_batch_comes_again() {
-    breaks("the same without F4", Batches::new(Without::F4), FINAL);
+fn h06_without_f4_acked_batch_message_is_redelivered() {
+    assert_violates("the same without F4", Batches::new(Variant::WithoutF4), ACK_IS_FINAL);
 }

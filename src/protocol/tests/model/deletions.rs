@@ -1,7 +1,7 @@
 //! A queue is deleted while a client sends [R39, F5, G12]. The node that deletes it may die at any moment;
 //! any node that finds the deletion unfinished completes it.
 
-use super::{breaks, holds, is_majority};
+use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -17,67 +17,78 @@ struct World {
     /// Replicas that take no sends any more.
     sealed: u8,
     /// A node works on the deletion.
-    is_minded: bool,
+    has_coordinator: bool,
     /// The deletion was answered.
-    is_answered: bool,
+    is_confirmed: bool,
     /// The replicas that have stored the send, and whether it began after the deletion was answered.
     stored: u8,
     is_late: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Act {
+enum Action {
     /// The record says that the queue ends.
-    Intend,
+    RecordIntent,
     Seal(u8),
     Free,
-    Die,
+    Crash,
     /// Another node takes the deletion over, as the record tells it to.
     TakeOver,
-    Answer,
+    Confirm,
     /// A send begins anew.
-    Begin,
+    StartSend,
     Store(u8),
 }
 
 struct Deletions {
     /// The record says that the queue ends before any replica is sealed.
-    tells_first: bool,
+    records_intent_first: bool,
 }
 
 impl Model for Deletions {
     type State = World;
-    type Action = Act;
+    type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let (record, is_minded) = (Record::Live, true);
-        let (sealed, stored, is_late, is_answered) = (0, 0, false, false);
-        vec![World { record, sealed, is_minded, is_answered, stored, is_late }]
+        let (record, has_coordinator) = (Record::Live, true);
+        let (sealed, stored, is_late, is_confirmed) = (0, 0, false, false);
+        vec![World { record, sealed, has_coordinator, is_confirmed, stored, is_late }]
     }
 
-    fn actions(&self, _: &World, acts: &mut Vec<Act>) {
-        acts.extend([Act::Intend, Act::Free, Act::Die, Act::TakeOver, Act::Answer, Act::Begin]);
-        acts.extend((0..3).flat_map(|at| [Act::Seal(at), Act::Store(at)]));
+    fn actions(&self, _: &World, actions: &mut Vec<Action>) {
+        actions.extend([
+            Action::RecordIntent,
+            Action::Free,
+            Action::Crash,
+            Action::TakeOver,
+            Action::Confirm,
+            Action::StartSend,
+        ]);
+        actions.extend((0..3).flat_map(|node| [Action::Seal(node), Action::Store(node)]));
     }
 
-    fn next_state(&self, last: &World, act: Act) -> Option<World> {
+    fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
-        let may_seal = world.record == Record::Sealed || !self.tells_first;
-        match act {
-            Act::Intend if world.is_minded && self.tells_first && world.record == Record::Live => {
+        let may_seal = world.record == Record::Sealed || !self.records_intent_first;
+        match action {
+            Action::RecordIntent
+                if world.has_coordinator
+                    && self.records_intent_first
+                    && world.record == Record::Live =>
+            {
                 world.record = Record::Sealed;
             }
-            Act::Seal(at) if world.is_minded && may_seal => world.sealed |= 1 << at,
-            Act::Free if world.is_minded && is_majority(world.sealed) => {
+            Action::Seal(node) if world.has_coordinator && may_seal => world.sealed |= 1 << node,
+            Action::Free if world.has_coordinator && is_majority(world.sealed) => {
                 world.record = Record::Free
             }
-            Act::Die => world.is_minded = false,
-            Act::TakeOver if world.record == Record::Sealed => world.is_minded = true,
-            Act::Answer if world.is_minded && world.record == Record::Free => {
-                world.is_answered = true;
+            Action::Crash => world.has_coordinator = false,
+            Action::TakeOver if world.record == Record::Sealed => world.has_coordinator = true,
+            Action::Confirm if world.has_coordinator && world.record == Record::Free => {
+                world.is_confirmed = true;
             }
-            Act::Begin => (world.stored, world.is_late) = (0, world.is_answered),
-            Act::Store(at) if world.sealed >> at & 1 == 0 => world.stored |= 1 << at,
+            Action::StartSend => (world.stored, world.is_late) = (0, world.is_confirmed),
+            Action::Store(node) if world.sealed >> node & 1 == 0 => world.stored |= 1 << node,
             _ => return None,
         }
         (world != *last).then_some(world)
@@ -89,99 +100,108 @@ impl Model for Deletions {
                 "no send that begins after a deletion is acknowledged",
                 |_, world: &World| !(world.is_late && is_majority(world.stored)),
             ),
-            Property::always(FINISHED, |_, world: &World| {
-                world.is_minded || world.sealed == 0 || world.record != Record::Live
+            Property::always(SEAL_IS_RECORDED, |_, world: &World| {
+                world.has_coordinator || world.sealed == 0 || world.record != Record::Live
             }),
             Property::sometimes(
                 "a send is acknowledged while it is deleted",
                 |_, world: &World| world.sealed != 0 && is_majority(world.stored),
             ),
-            Property::sometimes("a deletion is answered", |_, world: &World| world.is_answered),
+            Property::sometimes("a deletion is answered", |_, world: &World| world.is_confirmed),
         ]
     }
 }
 
-const FINISHED: &str = "what takes no sends is said to end";
+const SEAL_IS_RECORDED: &str = "what takes no sends is said to end";
 
 #[test]
-fn g12_a_deletion_meets_a_send() {
-    holds("a queue is deleted while somebody sends", Deletions { tells_first: true });
+fn g12_deletion_races_with_send() {
+    assert_holds(
+        "a queue is deleted while somebody sends",
+        Deletions { records_intent_first: true },
+    );
 }
 
 #[test]
-fn h48_a_seal_without_a_record_that_tells_of_it() {
-    breaks("the same, sealing first", Deletions { tells_first: false }, FINISHED);
+fn h48_sealing_before_recording_intent_strands_queue() {
+    assert_violates(
+        "the same, sealing first",
+        Deletions { records_intent_first: false },
+        SEAL_IS_RECORDED,
+    );
 }
 
 /// A queue is deleted only if it is empty, and two nodes carry that out at once: a message that is on its
 /// way is counted by one of them and not by the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Asked {
-    record: Ending,
+struct ConditionalState {
+    record: DeletionState,
     has_links: bool,
     /// Whether each node has found a message; `None`: it has not counted yet.
     found: [Option<bool>; 2],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Ending {
+enum DeletionState {
     Live,
     /// The queue ends if it is empty.
     IfEmpty,
     /// The queue ends in any case.
-    Doomed,
+    Committed,
     Free,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Look {
+enum Step {
     Count(usize, bool),
-    Revive(usize),
-    Doom(usize),
-    EndLinks(usize),
+    Abort(usize),
+    Commit(usize),
+    RemoveLinks(usize),
     Free,
 }
 
-struct Refusals {
+struct ConditionalDeletions {
     /// The end of the queue is decided before any of its links is ended.
-    decides_first: bool,
+    commits_first: bool,
 }
 
-impl Model for Refusals {
-    type State = Asked;
-    type Action = Look;
+impl Model for ConditionalDeletions {
+    type State = ConditionalState;
+    type Action = Step;
 
-    fn init_states(&self) -> Vec<Asked> {
-        vec![Asked { record: Ending::IfEmpty, has_links: true, found: [None; 2] }]
+    fn init_states(&self) -> Vec<ConditionalState> {
+        vec![ConditionalState { record: DeletionState::IfEmpty, has_links: true, found: [None; 2] }]
     }
 
-    fn actions(&self, _: &Asked, acts: &mut Vec<Look>) {
-        for who in 0..2 {
-            acts.extend([Look::Count(who, true), Look::Count(who, false), Look::Revive(who)]);
-            acts.extend([Look::Doom(who), Look::EndLinks(who)]);
+    fn actions(&self, _: &ConditionalState, actions: &mut Vec<Step>) {
+        for node in 0..2 {
+            actions.extend([Step::Count(node, true), Step::Count(node, false), Step::Abort(node)]);
+            actions.extend([Step::Commit(node), Step::RemoveLinks(node)]);
         }
-        acts.push(Look::Free);
+        actions.push(Step::Free);
     }
 
-    fn next_state(&self, last: &Asked, act: Look) -> Option<Asked> {
+    fn next_state(&self, last: &ConditionalState, action: Step) -> Option<ConditionalState> {
         let mut world = *last;
-        let is_open = world.record == Ending::IfEmpty;
-        match act {
-            Look::Count(who, found) if is_open => world.found[who] = Some(found),
-            Look::Revive(who) if is_open && world.found[who] == Some(true) => {
-                world.record = Ending::Live;
+        let is_undecided = world.record == DeletionState::IfEmpty;
+        match action {
+            Step::Count(node, has_messages) if is_undecided => {
+                world.found[node] = Some(has_messages)
             }
-            Look::Doom(who) if is_open && world.found[who] == Some(false) => {
-                world.record = Ending::Doomed;
+            Step::Abort(node) if is_undecided && world.found[node] == Some(true) => {
+                world.record = DeletionState::Live;
             }
-            Look::EndLinks(who) if world.found[who] == Some(false) => {
-                if self.decides_first && world.record != Ending::Doomed {
+            Step::Commit(node) if is_undecided && world.found[node] == Some(false) => {
+                world.record = DeletionState::Committed;
+            }
+            Step::RemoveLinks(node) if world.found[node] == Some(false) => {
+                if self.commits_first && world.record != DeletionState::Committed {
                     return None;
                 }
                 world.has_links = false;
             }
-            Look::Free if world.record == Ending::Doomed && !world.has_links => {
-                world.record = Ending::Free;
+            Step::Free if world.record == DeletionState::Committed && !world.has_links => {
+                world.record = DeletionState::Free;
             }
             _ => return None,
         }
@@ -190,23 +210,31 @@ impl Model for Refusals {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(WHOLE, |_, world: &Asked| {
-                world.record != Ending::Live || world.has_links
+            Property::always(LINKS_SURVIVE, |_, world: &ConditionalState| {
+                world.record != DeletionState::Live || world.has_links
             }),
-            Property::sometimes("it is refused", |_, world: &Asked| world.record == Ending::Live),
-            Property::sometimes("it ends", |_, world: &Asked| world.record == Ending::Free),
+            Property::sometimes("it is refused", |_, world: &ConditionalState| {
+                world.record == DeletionState::Live
+            }),
+            Property::sometimes("it ends", |_, world: &ConditionalState| {
+                world.record == DeletionState::Free
+            }),
         ]
     }
 }
 
-const WHOLE: &str = "what lives on has all that belongs to it";
+const LINKS_SURVIVE: &str = "what lives on has all that belongs to it";
 
 #[test]
-fn f5_a_deletion_that_is_refused_takes_nothing_along() {
-    holds("a queue is deleted if it is empty", Refusals { decides_first: true });
+fn f5_rejected_deletion_preserves_links() {
+    assert_holds("a queue is deleted if it is empty", ConditionalDeletions { commits_first: true });
 }
 
 #[test]
-fn f5_a_deletion_by_a_local_count_wrongly_removes_links() {
-    breaks("the same, by each one's own count", Refusals { decides_first: false }, WHOLE);
+fn f5_deletion_by_local_count_wrongly_removes_links() {
+    assert_violates(
+        "the same, by each one's own count",
+        ConditionalDeletions { commits_first: false },
+        LINKS_SURVIVE,
+    );
 }

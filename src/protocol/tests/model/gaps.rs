@@ -2,87 +2,99 @@
 //! [F16], while copies are on their way and replicas learn of anything late or never. A copy that came, or
 //! may still come, is lost if it is counted as seen. Replicas of both queues are the product's own streams.
 
-use super::streams::{Deed, EMPTY, Q, Replica, Streams, close, message, settle, store};
-use super::{breaks, holds, is_majority};
+use super::streams::{
+    EMPTY, Operation, READER, StateId, StreamStates, close, message, settle, store,
+};
+use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
 use std::collections::BTreeMap;
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::{Boot, LinkId, NodeId};
+use tertulia_base::ids::{Incarnation, LinkId, NodeId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, Origin};
 use tertulia_protocol::op::{SettleAction, SettleVote};
-use tertulia_protocol::stream::{Journey, LinkProgress, Place, Stream, done_below};
+use tertulia_protocol::stream::{
+    LinkProgress, Position, ReaderProgress, Stream, settled_watermarks,
+};
 
 const REPLICAS: u8 = 3;
 const MESSAGES: u8 = 2;
 /// The node and boot that number the messages: the first replica of the source.
-const MINTER: (NodeId, Boot) = (NodeId(9), Boot(1));
+const SEQUENCER: (NodeId, Incarnation) = (NodeId(9), Incarnation(1));
 const LINK: LinkId = LinkId([1; 16]);
 
 /// What a replica does with a message of that number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Copying {
+enum LinkOp {
     Store(u8),
-    Open(u8),
+    IsPending(u8),
     /// Records that the link is done with the message.
     Remove(u8),
     /// How far the link has come: the greatest number seen, and the first that is open.
     Progress,
     StoreCopy(u8),
     /// Is a copy known, and is it open?
-    Copied(u8),
+    CopyStatus(u8),
     /// The copies up to this number that were never seen, as bits.
     Gaps(u8),
     /// Counts copies as seen.
     Close(u8),
 }
 
-fn place(number: u8) -> Place {
-    let (node, boot) = MINTER;
+fn position(number: u8) -> Position {
+    let (node, incarnation) = SEQUENCER;
     let seq = number.into();
-    (Hlc { wall_ms: seq, logical: 0, node }, Dot::Minted { node, boot, seq })
+    (Hlc { wall_ms: seq, logical: 0, node }, Dot::Sequenced { node, incarnation, seq })
 }
 
-fn copy(number: u8) -> Place {
-    let (hlc, dot) = place(number);
-    (hlc, dot.copied_by(LINK, 1))
+fn copy_position(number: u8) -> Position {
+    let (hlc, dot) = position(number);
+    (hlc, dot.derive_copy(LINK, 1))
 }
 
-fn copies() -> Origin {
-    Origin { route: Some((LINK, 1)), node: MINTER.0, boot: MINTER.1 }
+fn copy_origin() -> Origin {
+    Origin { route: Some((LINK, 1)), node: SEQUENCER.0, incarnation: SEQUENCER.1 }
 }
 
-impl Deed for Copying {
-    type Answer = (u8, u8);
+impl Operation for LinkOp {
+    type Output = (u8, u8);
 
     fn run(self, stream: &mut Stream, now_ms: u64) -> (u8, u8) {
         match self {
-            Self::Store(number) => _ = store(stream, message(place(number), number), now_ms),
-            Self::StoreCopy(number) => _ = store(stream, message(copy(number), number), now_ms),
-            Self::Open(number) => return (stream.is_open(Q, place(number).1).into(), 0),
+            Self::Store(number) => _ = store(stream, message(position(number), number), now_ms),
+            Self::StoreCopy(number) => {
+                _ = store(stream, message(copy_position(number), number), now_ms)
+            }
+            Self::IsPending(number) => {
+                return (stream.is_pending(READER, position(number).1).into(), 0);
+            }
             Self::Remove(number) => {
-                let its = [place(number)].into_iter();
-                let votes = settle(stream, (0, 0), its, SettleAction::Remove, now_ms);
-                assert_eq!(votes, [SettleVote::Counted]);
+                let positions = [position(number)].into_iter();
+                let votes = settle(stream, (0, 0), positions, SettleAction::Remove, now_ms);
+                assert_eq!(votes, [SettleVote::Accepted]);
             }
             Self::Progress => {
-                let journey = stream.journey(Q).unwrap();
-                let Some(at) = journey.get(&MINTER) else { return (0, 0) };
-                let open = at.open.unwrap_or(0);
-                return (at.seen.try_into().unwrap(), open.try_into().unwrap());
+                let progress = stream.reader_progress(READER).unwrap();
+                let Some(entry) = progress.get(&SEQUENCER) else { return (0, 0) };
+                let first_pending = entry.first_pending.unwrap_or(0);
+                return (entry.max_seen.try_into().unwrap(), first_pending.try_into().unwrap());
             }
-            Self::Copied(number) => {
-                let dot = copy(number).1;
-                return (stream.is_known(dot).into(), stream.is_open(Q, dot).into());
+            Self::CopyStatus(number) => {
+                let dot = copy_position(number).1;
+                return (stream.is_known(dot).into(), stream.is_pending(READER, dot).into());
             }
-            Self::Gaps(below) => {
-                let gaps = stream.gaps(&[(copies(), below.into())], 9);
-                let is_gap = |number: &u8| gaps.contains(copy(*number).1);
+            Self::Gaps(watermark) => {
+                let gaps = stream.gaps(&[(copy_origin(), watermark.into())], 9);
+                let is_gap = |number: &u8| gaps.contains(copy_position(*number).1);
                 return ((1..=MESSAGES).filter(is_gap).map(|number| 1 << number).sum(), 0);
             }
             Self::Close(numbers) => {
                 let closed = (1..=MESSAGES).filter(|number| numbers >> number & 1 == 1);
-                close(stream, closed.map(|number| copy(number).1).collect::<DotSet>(), now_ms);
+                close(
+                    stream,
+                    closed.map(|number| copy_position(number).1).collect::<DotSet>(),
+                    now_ms,
+                );
             }
         }
         (0, 0)
@@ -91,9 +103,9 @@ impl Deed for Copying {
 
 /// What the node that closes gaps has learned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Closing {
+struct GapClosure {
     /// What each replica of the source has answered.
-    told: [Option<(u8, u8)>; REPLICAS as usize],
+    reports: [Option<(u8, u8)>; REPLICAS as usize],
     /// The next replica of the target to ask, and the copies that none of those before it has seen.
     next: u8,
     gaps: u8,
@@ -103,161 +115,176 @@ struct Closing {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     /// The message that the link takes.
-    wanted: u8,
-    minted: u8,
-    sources: [Replica; REPLICAS as usize],
-    targets: [Replica; REPLICAS as usize],
+    matching: u8,
+    sequenced: u8,
+    sources: [StateId; REPLICAS as usize],
+    targets: [StateId; REPLICAS as usize],
     /// Messages whose copy is on its way, and those that the link is done with. As bits.
     copied: u8,
-    done: u8,
-    closing: Closing,
+    settled: u8,
+    closure: GapClosure,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Act {
-    Mint,
+enum Action {
+    Sequence,
     /// A message comes to another replica of the source.
-    Spread(u8, u8),
+    Replicate(u8, u8),
     /// The link has leased a message, and copies it, or finds that it does not want it.
-    Look(u8),
+    Evaluate(u8),
     Copy(u8, u8),
     Finish(u8),
     Remove(u8, u8),
-    AskSource(u8),
-    AskTarget,
+    QuerySource(u8),
+    QueryTarget,
     Decide,
     Close(u8),
 }
 
 /// What is left out.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Without {
-    Nothing,
+enum Variant {
+    Correct,
     /// One replica of the target is asked, not all.
-    Targets,
+    OneTarget,
     /// A majority of the source's replicas is asked, not all.
-    Sources,
+    SourceMajority,
     /// The target is asked before the source has said what it is done with.
-    Order,
+    TargetFirst,
 }
 
 struct Gaps {
-    without: Without,
-    streams: Streams<Copying>,
+    variant: Variant,
+    streams: StreamStates<LinkOp>,
 }
 
 impl Gaps {
-    fn new(without: Without) -> Self {
-        Self { without, streams: Streams::new(None) }
+    fn new(variant: Variant) -> Self {
+        Self { variant, streams: StreamStates::new(None) }
     }
 
-    fn ask(&self, mut replica: Replica, question: Copying) -> (u8, u8) {
-        self.streams.run(&mut replica, 0, question)
+    fn query(&self, mut replica: StateId, op: LinkOp) -> (u8, u8) {
+        self.streams.run(&mut replica, 0, op)
     }
 
     fn is_leased(&self, world: &World, number: u8) -> bool {
-        let is_open = |at: &u8| self.ask(world.sources[*at as usize], Copying::Open(number)).0 == 1;
-        is_majority((0..REPLICAS).filter(is_open).map(|at| 1 << at).sum())
+        let is_pending =
+            |node: &u8| self.query(world.sources[*node as usize], LinkOp::IsPending(number)).0 == 1;
+        is_majority((0..REPLICAS).filter(is_pending).map(|node| 1 << node).sum())
     }
 
     fn is_copied(&self, world: &World, number: u8) -> bool {
-        let has = |at: &u8| self.ask(world.targets[*at as usize], Copying::Copied(number)).0 == 1;
-        is_majority((0..REPLICAS).filter(has).map(|at| 1 << at).sum())
+        let has_copy = |node: &u8| {
+            self.query(world.targets[*node as usize], LinkOp::CopyStatus(number)).0 == 1
+        };
+        is_majority((0..REPLICAS).filter(has_copy).map(|node| 1 << node).sum())
     }
 
     /// The number up to which the source is done with all messages; `None`: too few replicas have answered.
-    fn below(&self, closing: &Closing) -> Option<u8> {
-        let mut told = Vec::new();
-        for (at, said) in (0..).zip(closing.told) {
-            let Some((seen, open)) = said else { continue };
-            let progress =
-                LinkProgress { seen: seen.into(), open: (open > 0).then_some(u64::from(open)) };
-            let journey: Journey = BTreeMap::from([(MINTER, progress)]);
-            let journey = if seen > 0 { journey } else { Journey::new() };
-            told.push((if at == 0 { MINTER.0 } else { NodeId(at) }, journey));
+    fn watermark(&self, closure: &GapClosure) -> Option<u8> {
+        let mut reports = Vec::new();
+        for (index, report) in (0..).zip(closure.reports) {
+            let Some((seen, first_pending)) = report else { continue };
+            let progress = LinkProgress {
+                max_seen: seen.into(),
+                first_pending: (first_pending > 0).then_some(u64::from(first_pending)),
+            };
+            let by_origin: ReaderProgress = BTreeMap::from([(SEQUENCER, progress)]);
+            let by_origin = if seen > 0 { by_origin } else { ReaderProgress::new() };
+            reports.push((if index == 0 { SEQUENCER.0 } else { NodeId(index) }, by_origin));
         }
-        let enough = if self.without == Without::Sources { 2 } else { REPLICAS.into() };
-        let below = done_below(&told).get(&MINTER).copied().unwrap_or(0);
-        (told.len() >= enough).then(|| below.try_into().unwrap())
+        let required = if self.variant == Variant::SourceMajority { 2 } else { REPLICAS.into() };
+        let watermark = settled_watermarks(&reports).get(&SEQUENCER).copied().unwrap_or(0);
+        (reports.len() >= required).then(|| watermark.try_into().unwrap())
     }
 
-    fn ask_target(&self, closing: &mut Closing, targets: &[Replica]) -> Option<()> {
-        let below = match self.without {
-            Without::Order => MESSAGES,
-            _ => self.below(closing)?,
+    fn query_target(&self, closure: &mut GapClosure, targets: &[StateId]) -> Option<()> {
+        let watermark = match self.variant {
+            Variant::TargetFirst => MESSAGES,
+            _ => self.watermark(closure)?,
         };
-        let target = targets.get(closing.next as usize).filter(|_| !closing.is_decided)?;
-        closing.gaps &= self.ask(*target, Copying::Gaps(below)).0;
-        closing.next += 1;
+        let target = targets.get(closure.next as usize).filter(|_| !closure.is_decided)?;
+        closure.gaps &= self.query(*target, LinkOp::Gaps(watermark)).0;
+        closure.next += 1;
         Some(())
     }
 
-    fn decide(&self, closing: &mut Closing) -> Option<()> {
-        let below = self.below(closing)?;
-        let enough = if self.without == Without::Targets { 1 } else { REPLICAS };
-        closing.gaps &= (1 << (below + 1)) - 1;
-        closing.is_decided = closing.next >= enough;
-        closing.is_decided.then_some(())
+    fn decide(&self, closure: &mut GapClosure) -> Option<()> {
+        let watermark = self.watermark(closure)?;
+        let required = if self.variant == Variant::OneTarget { 1 } else { REPLICAS };
+        closure.gaps &= (1 << (watermark + 1)) - 1;
+        closure.is_decided = closure.next >= required;
+        closure.is_decided.then_some(())
     }
 }
 
 impl Model for Gaps {
     type State = World;
-    type Action = Act;
+    type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
         let (sources, targets) = ([EMPTY; REPLICAS as usize], [EMPTY; REPLICAS as usize]);
-        let told = [None; REPLICAS as usize];
-        let closing = Closing { told, next: 0, gaps: u8::MAX, is_decided: false };
-        let world =
-            |wanted| World { wanted, minted: 0, sources, targets, copied: 0, done: 0, closing };
+        let reports = [None; REPLICAS as usize];
+        let closure = GapClosure { reports, next: 0, gaps: u8::MAX, is_decided: false };
+        let world = |matching| World {
+            matching,
+            sequenced: 0,
+            sources,
+            targets,
+            copied: 0,
+            settled: 0,
+            closure,
+        };
         (1..=MESSAGES).map(world).collect()
     }
 
-    fn actions(&self, world: &World, acts: &mut Vec<Act>) {
-        acts.extend([Act::Mint, Act::AskTarget, Act::Decide]);
-        for at in 0..REPLICAS {
-            acts.extend([Act::AskSource(at), Act::Close(at)]);
-            for number in 1..=world.minted {
-                acts.extend([Act::Spread(number, at), Act::Remove(number, at)]);
-                acts.push(Act::Copy(number, at));
+    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
+        actions.extend([Action::Sequence, Action::QueryTarget, Action::Decide]);
+        for node in 0..REPLICAS {
+            actions.extend([Action::QuerySource(node), Action::Close(node)]);
+            for number in 1..=world.sequenced {
+                actions.extend([Action::Replicate(number, node), Action::Remove(number, node)]);
+                actions.push(Action::Copy(number, node));
             }
         }
-        acts.extend((1..=world.minted).flat_map(|it| [Act::Look(it), Act::Finish(it)]));
+        actions.extend(
+            (1..=world.sequenced).flat_map(|it| [Action::Evaluate(it), Action::Finish(it)]),
+        );
     }
 
-    fn next_state(&self, last: &World, act: Act) -> Option<World> {
+    fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
-        let run = |replica: &mut Replica, deed| _ = self.streams.run(replica, 0, deed);
-        match act {
-            Act::Mint if world.minted < MESSAGES => {
-                world.minted += 1;
-                run(&mut world.sources[0], Copying::Store(world.minted));
+        let run = |replica: &mut StateId, op| _ = self.streams.run(replica, 0, op);
+        match action {
+            Action::Sequence if world.sequenced < MESSAGES => {
+                world.sequenced += 1;
+                run(&mut world.sources[0], LinkOp::Store(world.sequenced));
             }
-            Act::Spread(number, at) => {
-                run(&mut world.sources[at as usize], Copying::Store(number));
+            Action::Replicate(number, node) => {
+                run(&mut world.sources[node as usize], LinkOp::Store(number));
             }
-            Act::Look(number) if self.is_leased(last, number) => {
-                let seen = if number == world.wanted { &mut world.copied } else { &mut world.done };
-                *seen |= 1 << number;
+            Action::Evaluate(number) if self.is_leased(last, number) => {
+                let mask =
+                    if number == world.matching { &mut world.copied } else { &mut world.settled };
+                *mask |= 1 << number;
             }
-            Act::Copy(number, at) if world.copied >> number & 1 == 1 => {
-                run(&mut world.targets[at as usize], Copying::StoreCopy(number));
+            Action::Copy(number, node) if world.copied >> number & 1 == 1 => {
+                run(&mut world.targets[node as usize], LinkOp::StoreCopy(number));
             }
-            Act::Finish(number) if self.is_copied(last, number) && number == world.wanted => {
-                world.done |= 1 << number;
+            Action::Finish(number) if self.is_copied(last, number) && number == world.matching => {
+                world.settled |= 1 << number;
             }
-            Act::Remove(number, at) if world.done >> number & 1 == 1 => {
-                run(&mut world.sources[at as usize], Copying::Remove(number));
+            Action::Remove(number, node) if world.settled >> number & 1 == 1 => {
+                run(&mut world.sources[node as usize], LinkOp::Remove(number));
             }
-            Act::AskSource(at) if world.closing.told[at as usize].is_none() => {
-                let said = self.ask(world.sources[at as usize], Copying::Progress);
-                world.closing.told[at as usize] = Some(said);
+            Action::QuerySource(node) if world.closure.reports[node as usize].is_none() => {
+                let report = self.query(world.sources[node as usize], LinkOp::Progress);
+                world.closure.reports[node as usize] = Some(report);
             }
-            Act::AskTarget => self.ask_target(&mut world.closing, &last.targets)?,
-            Act::Decide => self.decide(&mut world.closing)?,
-            Act::Close(at) if world.closing.is_decided => {
-                run(&mut world.targets[at as usize], Copying::Close(world.closing.gaps));
+            Action::QueryTarget => self.query_target(&mut world.closure, &last.targets)?,
+            Action::Decide => self.decide(&mut world.closure)?,
+            Action::Close(node) if world.closure.is_decided => {
+                run(&mut world.targets[node as usize], LinkOp::Close(world.closure.gaps));
             }
             _ => return None,
         }
@@ -266,37 +293,51 @@ impl Model for Gaps {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(KEPT, |model: &Self, world: &World| {
-                let copies = world.targets.iter();
+            Property::always(NO_COPY_LOST, |model: &Self, world: &World| {
+                let targets = world.targets.iter();
                 // No consumer receives copies here: each that is known has to be open.
-                copies.map(|at| model.ask(*at, Copying::Copied(world.wanted))).all(|(a, b)| a == b)
+                targets
+                    .map(|target| model.query(*target, LinkOp::CopyStatus(world.matching)))
+                    .all(|(a, b)| a == b)
             }),
             Property::sometimes("a gap is closed everywhere", |model: &Self, world: &World| {
-                let other = MESSAGES + 1 - world.wanted;
-                model.is_copied(world, other) && model.is_copied(world, world.wanted)
+                let other = MESSAGES + 1 - world.matching;
+                model.is_copied(world, other) && model.is_copied(world, world.matching)
             }),
         ]
     }
 }
 
-const KEPT: &str = "a copy that came, or may come, is not counted as gone";
+const NO_COPY_LOST: &str = "a copy that came, or may come, is not counted as gone";
 
 #[test]
-fn f16_a_gap_is_closed_and_no_copy_is_lost() {
-    holds("a link leaves a gap, which is closed", Gaps::new(Without::Nothing));
+fn f16_closing_gap_loses_no_copy() {
+    assert_holds("a link leaves a gap, which is closed", Gaps::new(Variant::Correct));
 }
 
 #[test]
-fn f16_of_one_replica_of_the_target_what_it_missed_is_a_gap() {
-    breaks("the same, asking one replica of the target", Gaps::new(Without::Targets), KEPT);
+fn f16_querying_one_target_replica_loses_copy() {
+    assert_violates(
+        "the same, asking one replica of the target",
+        Gaps::new(Variant::OneTarget),
+        NO_COPY_LOST,
+    );
 }
 
 #[test]
-fn f16_a_majority_of_the_source_may_not_know_what_is_still_to_come() {
-    breaks("the same, asking a majority of the source", Gaps::new(Without::Sources), KEPT);
+fn f16_querying_only_source_majority_loses_copy() {
+    assert_violates(
+        "the same, asking a majority of the source",
+        Gaps::new(Variant::SourceMajority),
+        NO_COPY_LOST,
+    );
 }
 
 #[test]
-fn f16_what_came_while_the_source_was_asked_is_no_gap() {
-    breaks("the same, asking the target first", Gaps::new(Without::Order), KEPT);
+fn f16_querying_target_before_source_loses_copy() {
+    assert_violates(
+        "the same, asking the target first",
+        Gaps::new(Variant::TargetFirst),
+        NO_COPY_LOST,
+    );
 }

@@ -1,101 +1,101 @@
 //! One message, three replicas, and two clients that want it [G3, G4, G5, G7]. A replica grants and settles
 //! by the product's own rules; its answers arrive in time, late or never.
 
-use super::{breaks, holds, is_majority, nodes, three};
+use super::{assert_holds, assert_violates, is_majority, nodes, three_node_view};
 use stateright::{Model, Property};
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::{Boot, NodeId, RequesterId};
+use tertulia_base::ids::{Incarnation, NodeId, RequesterId};
 use tertulia_base::rules::{Rule, without};
 use tertulia_protocol::crdt::dot::Dot;
-use tertulia_protocol::lease::{Attempt, Hold, judge_lease, judge_settle};
+use tertulia_protocol::lease::{Attempt, LeaseState, decide_lease, decide_settle};
 use tertulia_protocol::op::{
     LeaseVote, QuorumOutcome, ReleaseOutcome, SettleAction, SettleItem, SettleVote,
 };
 use tertulia_protocol::quorum::Tally;
-use tertulia_protocol::stream::Place;
+use tertulia_protocol::stream::Position;
 
 const REPLICAS: u8 = 3;
 const CLIENTS: u8 = 2;
 /// How long a lease is, in ticks.
-const LEASE: u8 = 2;
+const LEASE_TICKS: u8 = 2;
 const ACK: SettleAction = SettleAction::Ack;
-const GIVE_BACK: SettleAction =
-    SettleAction::Release { outcome: ReleaseOutcome::HandedBack, delay_ms: None };
+const RELEASE: SettleAction =
+    SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
 
 /// What a replica remembers of the last lease: the client, the counter, and until when it runs; `None`: it
 /// was given back.
-type Last = (u8, u8, Option<u8>);
+type LastLease = (u8, u8, Option<u8>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Client {
     Idle,
     /// Has asked for the message since then; these replicas granted it. `is_late`: it began to ask after an
     /// acknowledgement was answered.
-    Asking {
-        since: u8,
+    Requesting {
+        started_at: u8,
         counter: u8,
         granted: u8,
         is_late: bool,
     },
     /// Has the message until then, by its own count.
     Holding {
-        until: u8,
+        expires_at: u8,
         counter: u8,
     },
-    /// Acknowledges the message: replicas that said yes, that said no, and that are given up. `in_time`:
+    /// Acknowledges the message: replicas that said yes, that said no, and that are given up. `is_in_time`:
     /// its lease still ran when it began.
     Acking {
         counter: u8,
-        in_time: bool,
+        is_in_time: bool,
         yes: u8,
         no: u8,
         lost: u8,
     },
-    Told(Verdict),
-    GaveBack {
+    Finished(AckOutcome),
+    Released {
         counter: u8,
     },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Verdict {
-    Done,
-    Lost,
+enum AckOutcome {
+    Acked,
+    LeaseLost,
     Unknown,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     now: u8,
-    replicas: [(Option<Last>, bool); REPLICAS as usize],
+    replicas: [(Option<LastLease>, bool); REPLICAS as usize],
     clients: [Client; CLIENTS as usize],
-    drawn: u8,
+    last_counter: u8,
     /// An acknowledgement was answered 204; whether it had begun in time.
     acked: Option<bool>,
-    came_again: bool,
+    is_redelivered: bool,
     fence: u8,
-    fence_fell: bool,
+    has_fence_regressed: bool,
 }
 
 /// What happens to the request of an acknowledgement at one replica.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Way {
-    Heard,
+enum Delivery {
+    Delivered,
     /// The replica has decided, and its answer is lost.
-    Unheard,
+    ResponseLost,
     /// The request is lost.
-    Unasked,
+    RequestLost,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Act {
+enum Action {
     Tick,
-    Begin(u8),
-    Ask(u8, u8),
+    Start(u8),
+    RequestLease(u8, u8),
     Win(u8),
-    Ack(u8, u8, Way),
-    GiveBack(u8),
-    HearBack(u8, u8),
+    Ack(u8, u8, Delivery),
+    Release(u8),
+    DeliverRelease(u8, u8),
     /// One replica learns from another that the message is settled.
     Repair(u8, u8),
 }
@@ -103,34 +103,37 @@ enum Act {
 struct Leases {
     ticks: u8,
     /// The client that has the message gives it back instead of acknowledging it.
-    gives_back: bool,
-    without: Option<Rule>,
+    releases: bool,
+    disabled_rule: Option<Rule>,
 }
 
-fn place() -> Place {
+fn position() -> Position {
     let node = NodeId(0);
-    (Hlc { wall_ms: 1, logical: 0, node }, Dot::Minted { node, boot: Boot(1), seq: 1 })
+    (
+        Hlc { wall_ms: 1, logical: 0, node },
+        Dot::Sequenced { node, incarnation: Incarnation(1), seq: 1 },
+    )
 }
 
 fn requester(client: u8) -> RequesterId {
     RequesterId([client + 1; 16])
 }
 
-fn attempt((client, counter, until): Last) -> Attempt {
-    let hold = match until {
-        Some(until) => Hold::Leased { until_ms: until.into() },
-        None => Hold::Released { ready_ms: 0 },
+fn attempt((client, counter, expires_at): LastLease) -> Attempt {
+    let state = match expires_at {
+        Some(expires_at) => LeaseState::Leased { until_ms: expires_at.into() },
+        None => LeaseState::Released { ready_ms: 0 },
     };
-    let (place, counter, requester) = (place(), counter.into(), requester(client));
+    let (position, counter, requester) = (position(), counter.into(), requester(client));
     let (receive_count, failure_count, redrives) = (1, 0, 0);
     Attempt {
-        place,
+        position,
         counter,
         requester,
         receive_count,
         failure_count,
-        hold,
-        death: None,
+        state,
+        dead_letter: None,
         redrives,
         redriven_ms: 0,
         schedule: None,
@@ -140,10 +143,10 @@ fn attempt((client, counter, until): Last) -> Attempt {
 }
 
 impl Leases {
-    fn judged<T>(&self, judge: impl FnOnce() -> T) -> T {
-        match self.without {
-            Some(rule) => without(rule, judge),
-            None => judge(),
+    fn with_rules<T>(&self, decide: impl FnOnce() -> T) -> T {
+        match self.disabled_rule {
+            Some(rule) => without(rule, decide),
+            None => decide(),
         }
     }
 
@@ -151,161 +154,176 @@ impl Leases {
     fn vote(
         &self,
         world: &World,
-        at: u8,
+        node: u8,
         (client, counter): (u8, u8),
         action: SettleAction,
     ) -> SettleVote {
-        let (last, is_settled) = world.replicas[at as usize];
+        let (last_lease, is_settled) = world.replicas[node as usize];
         let (requester, counter) = (requester(client), counter.into());
         let (receive_count, failure_count) = (1, 0);
-        let place = place();
-        let item = SettleItem { place, requester, counter, receive_count, failure_count, action };
-        let last = last.map(attempt);
+        let position = position();
+        let item =
+            SettleItem { position, requester, counter, receive_count, failure_count, action };
+        let last_lease = last_lease.map(attempt);
         let now = world.now.into();
-        self.judged(|| judge_settle(last.as_ref(), !is_settled, is_settled, &item, now))
+        self.with_rules(|| decide_settle(last_lease.as_ref(), !is_settled, is_settled, &item, now))
     }
 
-    fn grant(&self, world: &mut World, client: u8, at: u8) -> Option<()> {
-        let Client::Asking { counter, granted, .. } = &mut world.clients[client as usize] else {
+    fn grant(&self, world: &mut World, client: u8, node: u8) -> Option<()> {
+        let Client::Requesting { counter, granted, .. } = &mut world.clients[client as usize]
+        else {
             return None;
         };
-        let (last, is_settled) = &mut world.replicas[at as usize];
-        if *is_settled || *granted >> at & 1 == 1 {
+        let (last_lease, is_settled) = &mut world.replicas[node as usize];
+        if *is_settled || *granted >> node & 1 == 1 {
             return None;
         }
-        let held = last.map(attempt);
-        let (asked, now) = (u64::from(*counter), world.now.into());
-        let vote = self.judged(|| judge_lease(held.as_ref(), 0, requester(client), asked, now));
+        let previous = last_lease.map(attempt);
+        let (requested, now) = (u64::from(*counter), world.now.into());
+        let vote = self
+            .with_rules(|| decide_lease(previous.as_ref(), 0, requester(client), requested, now));
         if !matches!(vote, LeaseVote::Granted { .. }) {
             return None;
         }
-        *last = Some((client, *counter, Some(world.now + LEASE)));
-        *granted |= 1 << at;
+        *last_lease = Some((client, *counter, Some(world.now + LEASE_TICKS)));
+        *granted |= 1 << node;
         Some(())
     }
 
-    fn ack(&self, world: &mut World, client: u8, at: u8, way: Way) -> Option<()> {
-        let (counter, in_time, mut yes, mut no, mut lost) = match world.clients[client as usize] {
-            Client::Holding { until, counter } if !self.gives_back => {
-                (counter, world.now < until, 0, 0, 0)
+    fn ack(&self, world: &mut World, client: u8, node: u8, delivery: Delivery) -> Option<()> {
+        let (counter, is_in_time, mut yes, mut no, mut lost) = match world.clients[client as usize]
+        {
+            Client::Holding { expires_at, counter } if !self.releases => {
+                (counter, world.now < expires_at, 0, 0, 0)
             }
-            Client::Acking { counter, in_time, yes, no, lost } => (counter, in_time, yes, no, lost),
+            Client::Acking { counter, is_in_time, yes, no, lost } => {
+                (counter, is_in_time, yes, no, lost)
+            }
             _ => return None,
         };
-        if (yes | no | lost) >> at & 1 == 1 {
+        if (yes | no | lost) >> node & 1 == 1 {
             return None;
         }
-        let vote = match way {
-            Way::Unasked => SettleVote::Lacking,
-            Way::Heard | Way::Unheard => self.vote(world, at, (client, counter), ACK),
-        };
-        world.replicas[at as usize].1 |= vote == SettleVote::Counted;
-        match vote {
-            SettleVote::Counted if way == Way::Heard => yes |= 1 << at,
-            SettleVote::Lost if way == Way::Heard => no |= 1 << at,
-            _ => lost |= 1 << at,
-        }
-        let mut tally = Tally::new(three());
-        nodes(yes).for_each(|node| tally.yes(node));
-        nodes(no).for_each(|node| tally.no(node));
-        nodes(lost).for_each(|node| tally.lost(node));
-        world.clients[client as usize] = match tally.outcome() {
-            None => Client::Acking { counter, in_time, yes, no, lost },
-            Some(QuorumOutcome::Done) => {
-                world.acked = Some(in_time || world.acked == Some(true));
-                Client::Told(Verdict::Done)
+        let vote = match delivery {
+            Delivery::RequestLost => SettleVote::Abstained,
+            Delivery::Delivered | Delivery::ResponseLost => {
+                self.vote(world, node, (client, counter), ACK)
             }
-            Some(QuorumOutcome::NotStored) => Client::Told(Verdict::Lost),
-            Some(QuorumOutcome::Unknown) => Client::Told(Verdict::Unknown),
+        };
+        world.replicas[node as usize].1 |= vote == SettleVote::Accepted;
+        match vote {
+            SettleVote::Accepted if delivery == Delivery::Delivered => yes |= 1 << node,
+            SettleVote::LeaseLost if delivery == Delivery::Delivered => no |= 1 << node,
+            _ => lost |= 1 << node,
+        }
+        let mut tally = Tally::new(three_node_view());
+        nodes(yes).for_each(|node| tally.record_yes(node));
+        nodes(no).for_each(|node| tally.record_no(node));
+        nodes(lost).for_each(|node| tally.record_lost(node));
+        world.clients[client as usize] = match tally.outcome() {
+            None => Client::Acking { counter, is_in_time, yes, no, lost },
+            Some(QuorumOutcome::Done) => {
+                world.acked = Some(is_in_time || world.acked == Some(true));
+                Client::Finished(AckOutcome::Acked)
+            }
+            Some(QuorumOutcome::NotStored) => Client::Finished(AckOutcome::LeaseLost),
+            Some(QuorumOutcome::Unknown) => Client::Finished(AckOutcome::Unknown),
         };
         Some(())
     }
 }
 
 fn win(world: &mut World, client: u8) -> Option<()> {
-    let Client::Asking { since, counter, granted, is_late } = world.clients[client as usize] else {
+    let Client::Requesting { started_at, counter, granted, is_late } =
+        world.clients[client as usize]
+    else {
         return None;
     };
     // A lease counts from before its first request [R20].
-    let until = since + LEASE;
-    if !is_majority(granted) || world.now >= until {
+    let expires_at = started_at + LEASE_TICKS;
+    if !is_majority(granted) || world.now >= expires_at {
         return None;
     }
     // Allowed: a receive that was under way wins the message after an acknowledgement that came too late.
-    world.came_again |= is_late || world.acked == Some(true);
-    world.fence_fell |= counter <= world.fence;
+    world.is_redelivered |= is_late || world.acked == Some(true);
+    world.has_fence_regressed |= counter <= world.fence;
     world.fence = counter.max(world.fence);
-    world.clients[client as usize] = Client::Holding { until, counter };
+    world.clients[client as usize] = Client::Holding { expires_at, counter };
     Some(())
 }
 
 impl Model for Leases {
     type State = World;
-    type Action = Act;
+    type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
         vec![World {
             now: 0,
             replicas: Default::default(),
             clients: [Client::Idle; CLIENTS as usize],
-            drawn: 0,
+            last_counter: 0,
             acked: None,
-            came_again: false,
+            is_redelivered: false,
             fence: 0,
-            fence_fell: false,
+            has_fence_regressed: false,
         }]
     }
 
-    fn actions(&self, world: &World, acts: &mut Vec<Act>) {
+    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
         if world.now < self.ticks {
-            acts.push(Act::Tick);
+            actions.push(Action::Tick);
         }
         for client in 0..CLIENTS {
-            acts.extend([Act::Begin(client), Act::Win(client), Act::GiveBack(client)]);
-            for at in 0..REPLICAS {
-                acts.extend([Act::Ask(client, at), Act::HearBack(client, at)]);
-                let ways = [Way::Heard, Way::Unheard, Way::Unasked];
-                acts.extend(ways.map(|way| Act::Ack(client, at, way)));
+            actions.extend([Action::Start(client), Action::Win(client), Action::Release(client)]);
+            for node in 0..REPLICAS {
+                actions.extend([
+                    Action::RequestLease(client, node),
+                    Action::DeliverRelease(client, node),
+                ]);
+                let deliveries =
+                    [Delivery::Delivered, Delivery::ResponseLost, Delivery::RequestLost];
+                actions.extend(deliveries.map(|delivery| Action::Ack(client, node, delivery)));
             }
         }
-        for at in 0..REPLICAS {
-            acts.extend((0..REPLICAS).map(|from| Act::Repair(at, from)));
+        for node in 0..REPLICAS {
+            actions.extend((0..REPLICAS).map(|from| Action::Repair(node, from)));
         }
     }
 
-    fn next_state(&self, last: &World, act: Act) -> Option<World> {
+    fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
-        match act {
-            Act::Tick => world.now += 1,
-            Act::Begin(client) => {
+        match action {
+            Action::Tick => world.now += 1,
+            Action::Start(client) => {
                 if world.clients[client as usize] != Client::Idle {
                     return None;
                 }
-                world.drawn += 1;
-                let (since, counter, is_late) = (world.now, world.drawn, world.acked.is_some());
+                world.last_counter += 1;
+                let (started_at, counter, is_late) =
+                    (world.now, world.last_counter, world.acked.is_some());
                 world.clients[client as usize] =
-                    Client::Asking { since, counter, granted: 0, is_late };
+                    Client::Requesting { started_at, counter, granted: 0, is_late };
             }
-            Act::Ask(client, at) => self.grant(&mut world, client, at)?,
-            Act::Win(client) => win(&mut world, client)?,
-            Act::Ack(client, at, way) => self.ack(&mut world, client, at, way)?,
-            Act::GiveBack(client) => match world.clients[client as usize] {
-                Client::Holding { counter, .. } if self.gives_back => {
-                    world.clients[client as usize] = Client::GaveBack { counter };
+            Action::RequestLease(client, node) => self.grant(&mut world, client, node)?,
+            Action::Win(client) => win(&mut world, client)?,
+            Action::Ack(client, node, delivery) => self.ack(&mut world, client, node, delivery)?,
+            Action::Release(client) => match world.clients[client as usize] {
+                Client::Holding { counter, .. } if self.releases => {
+                    world.clients[client as usize] = Client::Released { counter };
                 }
                 _ => return None,
             },
-            Act::HearBack(client, at) => {
-                let Client::GaveBack { counter } = world.clients[client as usize] else {
+            Action::DeliverRelease(client, node) => {
+                let Client::Released { counter } = world.clients[client as usize] else {
                     return None;
                 };
-                if self.vote(&world, at, (client, counter), GIVE_BACK) != SettleVote::Counted {
+                if self.vote(&world, node, (client, counter), RELEASE) != SettleVote::Accepted {
                     return None;
                 }
-                world.replicas[at as usize].0 = Some((client, counter, None));
+                world.replicas[node as usize].0 = Some((client, counter, None));
             }
-            Act::Repair(at, from) => {
-                world.replicas[at as usize].1 |= world.replicas[from as usize].1;
+            Action::Repair(node, from) => {
+                world.replicas[node as usize].1 |= world.replicas[from as usize].1;
             }
         }
         (world != *last).then_some(world)
@@ -314,62 +332,65 @@ impl Model for Leases {
     fn properties(&self) -> Vec<Property<Self>> {
         let mut properties = vec![
             Property::always("one has the message at a time", |_, world: &World| {
-                let holds = |client: &&Client| matches!(client, Client::Holding { until, .. } if world.now < *until);
-                world.clients.iter().filter(holds).count() <= 1
+                let is_holder = |client: &&Client| matches!(client, Client::Holding { expires_at, .. } if world.now < *expires_at);
+                world.clients.iter().filter(is_holder).count() <= 1
             }),
-            Property::always(FINAL, |_, world: &World| !world.came_again),
-            Property::always(FENCE, |_, world: &World| !world.fence_fell),
-            Property::always(NOWHERE, |_, world: &World| {
-                let says_no_more = |client: &Client| {
+            Property::always(ACK_IS_FINAL, |_, world: &World| !world.is_redelivered),
+            Property::always(FENCE_INCREASES, |_, world: &World| !world.has_fence_regressed),
+            Property::always(REJECTED_ACK_NOT_STORED, |_, world: &World| {
+                let has_no_live_ack = |client: &Client| {
                     !matches!(
                         client,
-                        Client::Acking { .. } | Client::Told(Verdict::Done | Verdict::Unknown)
+                        Client::Acking { .. }
+                            | Client::Finished(AckOutcome::Acked | AckOutcome::Unknown)
                     )
                 };
-                !world.clients.iter().all(says_no_more) || world.replicas.iter().all(|it| !it.1)
+                !world.clients.iter().all(has_no_live_ack) || world.replicas.iter().all(|it| !it.1)
             }),
         ];
-        if self.gives_back {
+        if self.releases {
             properties.push(Property::sometimes("both have it in turn", |_, world: &World| {
                 world.fence == 2
-                    && world.clients.iter().any(|it| matches!(it, Client::GaveBack { .. }))
+                    && world.clients.iter().any(|it| matches!(it, Client::Released { .. }))
             }));
         } else {
             properties.push(Property::sometimes("an ack comes too late", |_, world: &World| {
-                world.clients.contains(&Client::Told(Verdict::Lost))
+                world.clients.contains(&Client::Finished(AckOutcome::LeaseLost))
             }));
             properties.push(Property::sometimes("an ack is final", |_, world: &World| {
-                world.clients.contains(&Client::Told(Verdict::Done))
+                world.clients.contains(&Client::Finished(AckOutcome::Acked))
             }));
         }
         properties
     }
 }
 
-const FINAL: &str = "what is acknowledged does not come again";
-const FENCE: &str = "the fence rises";
-const NOWHERE: &str = "an ack that is told to be lost is recorded nowhere";
+const ACK_IS_FINAL: &str = "what is acknowledged does not come again";
+const FENCE_INCREASES: &str = "the fence rises";
+const REJECTED_ACK_NOT_STORED: &str = "an ack that is told to be lost is recorded nowhere";
 
 #[test]
-fn g3_g4_g7_two_want_one_message() {
-    let model = Leases { ticks: 3, gives_back: false, without: None };
-    holds("two lease and acknowledge a message", model);
+fn g3_g4_g7_two_clients_compete_for_one_message() {
+    let model = Leases { ticks: 3, releases: false, disabled_rule: None };
+    assert_holds("two lease and acknowledge a message", model);
 }
 
 #[test]
-fn g5_two_have_it_in_turn() {
-    let model = Leases { ticks: 3, gives_back: true, without: None };
-    holds("two lease a message and give it back", model);
+fn g5_released_message_is_leased_again() {
+    let model = Leases { ticks: 3, releases: true, disabled_rule: None };
+    assert_holds("two lease a message and give it back", model);
 }
 
 #[test]
-fn h06_without_f4_it_comes_again() {
-    let model = Leases { ticks: 3, gives_back: false, without: Some(Rule::SettlingNeedsTheLease) };
-    breaks("the same without F4", model, FINAL);
+fn h06_without_f4_acked_message_is_redelivered() {
+    let model =
+        Leases { ticks: 3, releases: false, disabled_rule: Some(Rule::AckRequiresCurrentLease) };
+    assert_violates("the same without F4", model, ACK_IS_FINAL);
 }
 
 #[test]
-fn h26_without_r24_the_fence_falls() {
-    let model = Leases { ticks: 3, gives_back: true, without: Some(Rule::FencesRise) };
-    breaks("the same without R24", model, FENCE);
+fn h26_without_r24_fencing_token_regresses() {
+    let model =
+        Leases { ticks: 3, releases: true, disabled_rule: Some(Rule::FencingTokensIncrease) };
+    assert_violates("the same without R24", model, FENCE_INCREASES);
 }

@@ -6,24 +6,24 @@
 //! must then find the failure that the rule prevents: else the search proves nothing about the rule.
 #![allow(clippy::unwrap_used)]
 
+mod acceptor_changes;
 mod batches;
-mod births;
+mod bootstrap;
 mod deletions;
-mod forgotten;
-mod forgotten_promises;
 mod gaps;
-mod grants;
-mod homes;
-mod keyed;
-mod keys;
+mod key_ops;
+mod keyed_sends;
+mod lease_ops;
 mod leases;
-mod moved_rights;
+mod lost_promises;
+mod moved_permissions;
 mod names;
 mod orphans;
 mod payloads;
+mod tombstone_gc;
 
+mod layout_changes;
 mod revocations;
-mod seats;
 mod streams;
 
 use stateright::{Checker as _, HasDiscoveries, Model};
@@ -36,44 +36,44 @@ use tertulia_protocol::layout::view::{View, ViewId};
 const STATES_MAX: usize = 2_000_000;
 
 /// Searches a whole model: its invariants hold, and what should be possible happens.
-fn holds<M>(name: &str, model: M)
+fn assert_holds<M>(name: &str, model: M)
 where
     M: Model + Send + Sync + 'static,
     M::State: Clone + Debug + Hash + PartialEq + Send + Sync,
     M::Action: Clone + Debug + PartialEq,
 {
-    let found = model.checker().spawn_bfs().join();
-    let states = found.unique_state_count();
+    let checker = model.checker().spawn_bfs().join();
+    let states = checker.unique_state_count();
     println!("model: {name}: {states} states, nothing is broken");
     assert!(states < STATES_MAX, "{states} states");
-    found.assert_properties();
+    checker.assert_properties();
 }
 
 /// Searches a model without one of its rules: the property that the rule protects is broken.
-fn breaks<M>(name: &str, model: M, property: &'static str)
+fn assert_violates<M>(name: &str, model: M, property: &'static str)
 where
     M: Model + Send + Sync + 'static,
     M::State: Clone + Debug + Hash + PartialEq + Send + Sync,
     M::Action: Clone + Debug + PartialEq,
 {
-    let is_broken = HasDiscoveries::AnyOf([property].into());
-    let found = model.checker().finish_when(is_broken).spawn_bfs().join();
-    let path = found.discovery(property);
+    let stop_condition = HasDiscoveries::AnyOf([property].into());
+    let checker = model.checker().finish_when(stop_condition).spawn_bfs().join();
+    let path = checker.discovery(property);
     let steps: Vec<M::Action> = path.expect("it breaks without the rule").into_actions();
     println!("model: {name}: \"{property}\" is broken in {} steps", steps.len());
 }
 
 /// The nodes whose bits are set.
-fn nodes(bits: u8) -> impl Iterator<Item = NodeId> {
-    (0..8).filter(move |at| bits >> at & 1 == 1).map(NodeId)
+fn nodes(mask: u8) -> impl Iterator<Item = NodeId> {
+    (0..8).filter(move |index| mask >> index & 1 == 1).map(NodeId)
 }
 
 /// Three replicas under one layout.
-fn three() -> View {
+fn three_node_view() -> View {
     View::new(ViewId::NONE, vec![nodes(0b111).collect()])
 }
 
 /// Whether these are a majority of three.
-fn is_majority(bits: u8) -> bool {
-    tertulia_protocol::quorum::reached(&three(), &nodes(bits).collect())
+fn is_majority(mask: u8) -> bool {
+    tertulia_protocol::quorum::is_quorum(&three_node_view(), &nodes(mask).collect())
 }

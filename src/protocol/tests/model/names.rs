@@ -1,203 +1,214 @@
 //! One name, changed by two nodes at once [G9, F8, R37]. Messages stay on the network: they arrive late,
 //! twice, or never.
 
-use super::{breaks, holds, is_majority};
+use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, without};
 use tertulia_protocol::record::{Record, RecordState, Value};
-use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Move, latest, next_move};
+use tertulia_protocol::register::{
+    Accepted, Acceptor, Ballot, ProposerAction, latest, plan_update,
+};
 
-const HOMES: u8 = 3;
+const ACCEPTORS: u8 = 3;
 
 /// A ballot: its counter and its proposer.
-type Vote = (u8, u8);
+type RawBallot = (u8, u8);
 /// A record: its version and the node that made it.
-type Made = (u8, u8);
+type RawRecord = (u8, u8);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Said {
-    Prepare(Vote),
-    Promised(Vote, u8, Option<(Vote, Made)>),
-    Accept(Vote, Made),
-    Accepted(Vote, u8),
+enum Message {
+    Prepare(RawBallot),
+    Promised(RawBallot, u8, Option<(RawBallot, RawRecord)>),
+    Accept(RawBallot, RawRecord),
+    Accepted(RawBallot, u8),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     /// What each home has promised and accepted.
-    homes: [(Vote, Option<(Vote, Made)>); HOMES as usize],
-    said: BTreeSet<Said>,
+    acceptors: [(RawBallot, Option<(RawBallot, RawRecord)>); ACCEPTORS as usize],
+    network: BTreeSet<Message>,
     /// Ballots that each node has drawn.
-    drawn: [u8; 2],
+    ballots_used: [u8; 2],
     /// The version that each node takes for decided.
-    known: [u8; 2],
+    known_versions: [u8; 2],
     /// The version that each node wants to make: fixed before it draws a ballot for it.
-    wanted: [u8; 2],
-    is_forgotten: bool,
+    target_versions: [u8; 2],
+    is_record_lost: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Act {
-    Draw(u8),
-    Hear(u8, Said),
+enum Action {
+    Prepare(u8),
+    Deliver(u8, Message),
     /// Builds on what all homes but one have promised.
-    Build(u8, u8),
+    Propose(u8, u8),
     Learn(u8),
 }
 
 struct Names {
     /// Ballots that each node may draw.
-    draws: [u8; 2],
-    without: Option<Rule>,
+    ballots_max: [u8; 2],
+    disabled_rule: Option<Rule>,
 }
 
-fn ballot((counter, proposer): Vote) -> Ballot {
+fn ballot((counter, proposer): RawBallot) -> Ballot {
     Ballot { counter: counter.into(), proposer: proposer.into() }
 }
 
-fn vote(ballot: Ballot) -> Vote {
+fn raw_ballot(ballot: Ballot) -> RawBallot {
     (ballot.counter.try_into().unwrap(), ballot.proposer.try_into().unwrap())
 }
 
-fn record((version, by): Made) -> Arc<Record> {
-    let (generation, version) = (Generation([by; 16]), version.into());
-    Arc::new(Record { generation, version, state: RecordState::Live, value: Value::Nothing })
+fn record((version, author): RawRecord) -> Arc<Record> {
+    let (generation, version) = (Generation([author; 16]), version.into());
+    Arc::new(Record { generation, version, state: RecordState::Live, value: Value::Empty })
 }
 
-fn made(record: &Record) -> Made {
+fn raw_record(record: &Record) -> RawRecord {
     (record.version.try_into().unwrap(), record.generation.0[0])
 }
 
-fn accepted((ballot_of, made): (Vote, Made)) -> Accepted {
-    Accepted { ballot: ballot(ballot_of), record: record(made) }
+fn accepted((raw, value): (RawBallot, RawRecord)) -> Accepted {
+    Accepted { ballot: ballot(raw), record: record(value) }
 }
 
 impl World {
     /// The record that a majority has accepted in this ballot.
-    fn decided_in(&self, ballot: Vote) -> Option<Made> {
-        let voted = |home: &u8| self.said.contains(&Said::Accepted(ballot, *home));
-        let voters = (0..HOMES).filter(voted).fold(0, |bits, home| bits | 1 << home);
-        is_majority(voters).then(|| self.offered(ballot)).flatten()
+    fn decided_in(&self, ballot: RawBallot) -> Option<RawRecord> {
+        let voted = |acceptor: &u8| self.network.contains(&Message::Accepted(ballot, *acceptor));
+        let voters = (0..ACCEPTORS).filter(voted).fold(0, |mask, acceptor| mask | 1 << acceptor);
+        is_majority(voters).then(|| self.proposal_in(ballot)).flatten()
     }
 
-    fn offered(&self, ballot: Vote) -> Option<Made> {
-        self.said.iter().find_map(|said| match said {
-            Said::Accept(of, made) if *of == ballot => Some(*made),
+    fn proposal_in(&self, ballot: RawBallot) -> Option<RawRecord> {
+        self.network.iter().find_map(|message| match message {
+            Message::Accept(id, value) if *id == ballot => Some(*value),
             _ => None,
         })
     }
 
-    fn decided(&self) -> BTreeSet<Made> {
-        let ballots =
-            (0..2).flat_map(|node| (1..=self.drawn[node as usize]).map(move |n| (n, node)));
+    fn decided(&self) -> BTreeSet<RawRecord> {
+        let ballots = (0..2).flat_map(|proposer| {
+            (1..=self.ballots_used[proposer as usize]).map(move |n| (n, proposer))
+        });
         ballots.filter_map(|ballot| self.decided_in(ballot)).collect()
     }
 
-    fn hear(&mut self, home: u8, said: Said, without_rule: Option<Rule>) -> Option<()> {
-        let (promised, held) = self.homes[home as usize];
-        let mut acceptor = Acceptor { promised: ballot(promised), accepted: held.map(accepted) };
-        let answer = match said {
-            Said::Prepare(asked) => {
-                let told = acceptor.prepare(ballot(asked)).ok()?;
-                let told = told.map(|told| (vote(told.ballot), made(&told.record)));
-                Said::Promised(asked, home, told)
+    fn deliver(&mut self, index: u8, message: Message, disabled_rule: Option<Rule>) -> Option<()> {
+        let (promised, current) = self.acceptors[index as usize];
+        let mut acceptor = Acceptor { promised: ballot(promised), accepted: current.map(accepted) };
+        let response = match message {
+            Message::Prepare(requested) => {
+                let previous = acceptor.prepare(ballot(requested)).ok()?;
+                let previous = previous
+                    .map(|previous| (raw_ballot(previous.ballot), raw_record(&previous.record)));
+                Message::Promised(requested, index, previous)
             }
-            Said::Accept(asked, offered) => {
-                let mut accept = || acceptor.accept(ballot(asked), record(offered));
-                let done = match without_rule {
+            Message::Accept(requested, proposed) => {
+                let mut accept = || acceptor.accept(ballot(requested), record(proposed));
+                let result = match disabled_rule {
                     Some(rule) => without(rule, accept),
                     None => accept(),
                 };
-                done.ok()?;
-                Said::Accepted(asked, home)
+                result.ok()?;
+                Message::Accepted(requested, index)
             }
-            Said::Promised(..) | Said::Accepted(..) => return None,
+            Message::Promised(..) | Message::Accepted(..) => return None,
         };
-        let held = acceptor.accepted.map(|held| (vote(held.ballot), made(&held.record)));
-        self.homes[home as usize] = (vote(acceptor.promised), held);
-        self.said.insert(answer);
+        let current = acceptor
+            .accepted
+            .map(|current| (raw_ballot(current.ballot), raw_record(&current.record)));
+        self.acceptors[index as usize] = (raw_ballot(acceptor.promised), current);
+        self.network.insert(response);
         Some(())
     }
 
     /// A node has the promises of all homes but one, and offers the record that they allow.
-    fn build(&mut self, node: u8, left_out: u8) -> Option<()> {
-        let ballot = (self.drawn[node as usize], node);
-        if self.offered(ballot).is_some() {
+    fn propose(&mut self, proposer: u8, left_out: u8) -> Option<()> {
+        let ballot = (self.ballots_used[proposer as usize], proposer);
+        if self.proposal_in(ballot).is_some() {
             return None;
         }
-        let promise_of = |home: u8| {
-            self.said.iter().find_map(|said| match said {
-                Said::Promised(of, by, told) if (*of, *by) == (ballot, home) => Some(*told),
+        let find_promise = |acceptor: u8| {
+            self.network.iter().find_map(|message| match message {
+                Message::Promised(id, sender, prior) if (*id, *sender) == (ballot, acceptor) => {
+                    Some(*prior)
+                }
                 _ => None,
             })
         };
-        let others = (0..HOMES).filter(|home| *home != left_out);
-        let told: Vec<_> = others.map(promise_of).collect::<Option<_>>()?;
-        let found = latest(told.into_iter().flatten().map(accepted));
-        let own = (self.wanted[node as usize], node);
-        let next = match next_move(found.as_ref(), &record(own)) {
-            Move::Own => own,
-            Move::Theirs(theirs) => made(&theirs),
-            Move::Forgotten | Move::Above(_) => {
-                self.is_forgotten = true;
+        let quorum = (0..ACCEPTORS).filter(|acceptor| *acceptor != left_out);
+        let prior: Vec<_> = quorum.map(find_promise).collect::<Option<_>>()?;
+        let found = latest(prior.into_iter().flatten().map(accepted));
+        let own = (self.target_versions[proposer as usize], proposer);
+        let next = match plan_update(found.as_ref(), &record(own)) {
+            ProposerAction::ProposeOwn => own,
+            ProposerAction::ProposeExisting(existing) => raw_record(&existing),
+            ProposerAction::RecordMissing | ProposerAction::VersionTooLow(_) => {
+                self.is_record_lost = true;
                 return Some(());
             }
         };
-        self.said.insert(Said::Accept(ballot, next));
+        self.network.insert(Message::Accept(ballot, next));
         Some(())
     }
 }
 
 impl Model for Names {
     type State = World;
-    type Action = Act;
+    type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let (homes, said) = (Default::default(), BTreeSet::new());
+        let (acceptors, network) = (Default::default(), BTreeSet::new());
         vec![World {
-            homes,
-            said,
-            drawn: [0; 2],
-            known: [0; 2],
-            wanted: [0; 2],
-            is_forgotten: false,
+            acceptors,
+            network,
+            ballots_used: [0; 2],
+            known_versions: [0; 2],
+            target_versions: [0; 2],
+            is_record_lost: false,
         }]
     }
 
-    fn actions(&self, world: &World, acts: &mut Vec<Act>) {
-        for node in 0..2 {
-            acts.extend([Act::Draw(node), Act::Learn(node)]);
-            acts.extend((0..HOMES).map(|home| Act::Build(node, home)));
+    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
+        for proposer in 0..2 {
+            actions.extend([Action::Prepare(proposer), Action::Learn(proposer)]);
+            actions.extend((0..ACCEPTORS).map(|acceptor| Action::Propose(proposer, acceptor)));
         }
-        for said in &world.said {
-            if matches!(said, Said::Prepare(_) | Said::Accept(..)) {
-                acts.extend((0..HOMES).map(|home| Act::Hear(home, *said)));
+        for message in &world.network {
+            if matches!(message, Message::Prepare(_) | Message::Accept(..)) {
+                actions.extend((0..ACCEPTORS).map(|acceptor| Action::Deliver(acceptor, *message)));
             }
         }
     }
 
-    fn next_state(&self, last: &World, act: Act) -> Option<World> {
+    fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
-        match act {
-            Act::Draw(node) => {
-                let drawn = &mut world.drawn[node as usize];
-                if *drawn == self.draws[node as usize] {
+        match action {
+            Action::Prepare(proposer) => {
+                let ballots_used = &mut world.ballots_used[proposer as usize];
+                if *ballots_used == self.ballots_max[proposer as usize] {
                     return None;
                 }
-                *drawn += 1;
-                world.wanted[node as usize] = world.known[node as usize] + 1;
-                let ballot = (*drawn, node);
-                world.said.insert(Said::Prepare(ballot));
+                *ballots_used += 1;
+                world.target_versions[proposer as usize] =
+                    world.known_versions[proposer as usize] + 1;
+                let ballot = (*ballots_used, proposer);
+                world.network.insert(Message::Prepare(ballot));
             }
-            Act::Hear(home, said) => world.hear(home, said, self.without)?,
-            Act::Build(node, left_out) => world.build(node, left_out)?,
+            Action::Deliver(acceptor, message) => {
+                world.deliver(acceptor, message, self.disabled_rule)?
+            }
+            Action::Propose(proposer, left_out) => world.propose(proposer, left_out)?,
             // Every node learns what is decided.
-            Act::Learn(node) => {
+            Action::Learn(proposer) => {
                 let decided = world.decided().into_iter().map(|(version, _)| version);
-                world.known[node as usize] = decided.max()?;
+                world.known_versions[proposer as usize] = decided.max()?;
             }
         }
         (world != *last).then_some(world)
@@ -205,13 +216,13 @@ impl Model for Names {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(ONE, |_, world: &World| {
+            Property::always(SINGLE_DECISION, |_, world: &World| {
                 let decided = world.decided();
                 let versions: BTreeSet<u8> = decided.iter().map(|(version, _)| *version).collect();
                 versions.len() == decided.len()
             }),
             Property::always("what is decided is not forgotten", |_, world: &World| {
-                !world.is_forgotten
+                !world.is_record_lost
             }),
             Property::sometimes("a node builds on what the other made", |_, world: &World| {
                 let decided = world.decided();
@@ -221,15 +232,15 @@ impl Model for Names {
     }
 }
 
-const ONE: &str = "one record is decided per version";
+const SINGLE_DECISION: &str = "one record is decided per version";
 
 #[test]
-fn g9_one_of_two_proposers_creates_a_name() {
-    holds("two nodes change a name", Names { draws: [2, 1], without: None });
+fn g9_only_one_proposer_creates_name() {
+    assert_holds("two nodes change a name", Names { ballots_max: [2, 1], disabled_rule: None });
 }
 
 #[test]
-fn h43_without_promises_two_make_it() {
-    let model = Names { draws: [1, 1], without: Some(Rule::PromisesBind) };
-    breaks("the same without R37", model, ONE);
+fn h43_without_promises_both_proposers_create_name() {
+    let model = Names { ballots_max: [1, 1], disabled_rule: Some(Rule::AcceptorsHonorPromises) };
+    assert_violates("the same without R37", model, SINGLE_DECISION);
 }

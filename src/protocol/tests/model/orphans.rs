@@ -2,27 +2,27 @@
 //! replica that granted it asks the others whether they know of that request, and hands the message out
 //! again when no client can hold it, but never while one does. Replicas are the product's own streams.
 
-use super::grants::{Grants, Word, Yes};
-use super::streams::{AGAIN, Ballot, EMPTY, LEASE, Replica, Streams};
-use super::{breaks, holds, is_majority, nodes, three};
+use super::lease_ops::{Approval, LeaseAction, Settlement};
+use super::streams::{Ballot, EMPTY, LEASE_TICKS, RETRY_OFFSET, StateId, StreamStates};
+use super::{assert_holds, assert_violates, is_majority, nodes, three_node_view};
 use stateright::{Model, Property};
 use tertulia_base::rules::Rule;
-use tertulia_protocol::quorum::covers;
+use tertulia_protocol::quorum::is_read_quorum;
 
 const REPLICAS: u8 = 3;
 const REQUESTS: u8 = 2;
-const IT: u8 = 1;
+const MESSAGE: u8 = 1;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum Phase {
     #[default]
     Idle,
-    Asking,
+    Requesting,
     /// The client has the message, or had it, and wants it for longer.
     Extending,
     Holding,
     /// No client waits for an answer any more; requests may still be on their way.
-    Gone,
+    Abandoned,
 }
 
 /// A request; its dispatcher is the node of the same number.
@@ -30,34 +30,34 @@ enum Phase {
 struct Request {
     phase: Phase,
     /// Its lease counts from here [R20].
-    since: u8,
+    started_at: u8,
     counter: u8,
-    yes: u8,
+    granted: u8,
     /// It has the message until then.
-    until: u8,
+    expires_at: u8,
     /// It was repeated under its name, through another node [F26].
-    is_repeat: bool,
+    is_retry: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     now: u8,
-    replicas: [Replica; REPLICAS as usize],
+    replicas: [StateId; REPLICAS as usize],
     requests: [Request; REQUESTS as usize],
     /// The grant that each replica checks, and the replicas that have disowned it.
     checks: [Option<(Ballot, u8)>; REPLICAS as usize],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Act {
+enum Action {
     Tick,
-    Begin(u8),
-    Ask(u8, u8),
+    Start(u8),
+    Send(u8, u8),
     Win(u8),
-    Leave(u8),
+    Abandon(u8),
     Withdraw(u8, u8),
     Extend(u8),
-    Repeat(u8, u8),
+    Retry(u8, u8),
     /// A replica asks another one about a request.
     Check(u8, u8, u8),
     Drop(u8),
@@ -65,204 +65,223 @@ enum Act {
 
 /// What becomes of the first request.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Fate {
-    Usual,
+enum Scenario {
+    Basic,
     Extended,
-    Repeated,
+    Retried,
 }
 
 struct Orphans {
     ticks: u8,
-    fate: Fate,
+    scenario: Scenario,
     /// Old grants are checked [F10].
-    checks: bool,
-    streams: Streams<Grants>,
+    checks_grants: bool,
+    streams: StreamStates<LeaseAction>,
 }
 
 impl Orphans {
-    fn new(ticks: u8, fate: Fate, rule: Option<Rule>) -> Self {
-        Self { ticks, fate, checks: true, streams: Streams::new(rule) }
+    fn new(ticks: u8, scenario: Scenario, rule: Option<Rule>) -> Self {
+        Self { ticks, scenario, checks_grants: true, streams: StreamStates::new(rule) }
     }
 
-    fn run(&self, world: &mut World, at: u8, deed: Grants) -> Yes {
-        self.streams.run(&mut world.replicas[at as usize], world.now, deed)
+    fn run(&self, world: &mut World, node: u8, op: LeaseAction) -> Approval {
+        self.streams.run(&mut world.replicas[node as usize], world.now, op)
     }
 
-    fn has(&self, world: &World, at: u8, request: u8) -> bool {
-        self.run(&mut world.clone(), at, Grants::Held(request)).to != 0
+    fn has_lease(&self, world: &World, node: u8, request: u8) -> bool {
+        self.run(&mut world.clone(), node, LeaseAction::Leased(request)).messages != 0
     }
 
-    fn begin(&self, world: &mut World, request: u8, at: u8) -> Option<()> {
-        let is_repeat = at != request;
-        let name = if is_repeat { request + AGAIN } else { request };
-        let Yes { to, counter } = self.run(world, at, Grants::Pick(name, 1));
-        let (phase, since, yes, until) = (Phase::Asking, world.now, 1 << at, 0);
-        world.requests[request as usize] = Request { phase, since, counter, yes, until, is_repeat };
-        (to != 0).then_some(())
+    fn start(&self, world: &mut World, request: u8, node: u8) -> Option<()> {
+        let is_retry = node != request;
+        let request_id = if is_retry { request + RETRY_OFFSET } else { request };
+        let Approval { messages, counter } =
+            self.run(world, node, LeaseAction::Pick(request_id, 1));
+        let (phase, started_at, granted, expires_at) = (Phase::Requesting, world.now, 1 << node, 0);
+        world.requests[request as usize] =
+            Request { phase, started_at, counter, granted, expires_at, is_retry };
+        (messages != 0).then_some(())
     }
 
-    fn ask(&self, world: &mut World, request: u8, at: u8) -> Option<()> {
-        let Request { phase, counter, is_repeat, .. } = world.requests[request as usize];
+    fn send(&self, world: &mut World, request: u8, node: u8) -> Option<()> {
+        let Request { phase, counter, is_retry, .. } = world.requests[request as usize];
         // A repeat extends a lease under the name of the first try.
-        let is_again = is_repeat && phase != Phase::Extending;
-        let ballot = (if is_again { request + AGAIN } else { request }, counter);
-        let said = match phase {
-            Phase::Asking | Phase::Gone => self.run(world, at, Grants::Lease(ballot, IT)),
-            Phase::Extending => self.run(world, at, Grants::Settle(ballot, IT, Word::Extend)),
+        let uses_retry_id = is_retry && phase != Phase::Extending;
+        let ballot = (if uses_retry_id { request + RETRY_OFFSET } else { request }, counter);
+        let approval = match phase {
+            Phase::Requesting | Phase::Abandoned => {
+                self.run(world, node, LeaseAction::Lease(ballot, MESSAGE))
+            }
+            Phase::Extending => {
+                self.run(world, node, LeaseAction::Settle(ballot, MESSAGE, Settlement::Extend))
+            }
             Phase::Idle | Phase::Holding => return None,
         };
-        if phase != Phase::Gone {
-            world.requests[request as usize].yes |= said.to << at;
+        if phase != Phase::Abandoned {
+            world.requests[request as usize].granted |= approval.messages << node;
         }
         Some(())
     }
 
     /// Two replicas tell their leases for the request. If there is none to extend, it begins anew.
-    fn repeat(&self, world: &mut World, request: u8, at: u8) -> Option<()> {
-        let Request { phase: Phase::Asking, is_repeat: false, .. } =
+    fn retry(&self, world: &mut World, request: u8, node: u8) -> Option<()> {
+        let Request { phase: Phase::Requesting, is_retry: false, .. } =
             world.requests[request as usize]
         else {
             return None;
         };
-        let asked = [at, (at + 1) % REPLICAS];
-        let held = asked.map(|it| self.run(world, it, Grants::Held(request)).counter);
-        let (counter, since) = (held[0].max(held[1]), world.now);
+        let queried = [node, (node + 1) % REPLICAS];
+        let counters = queried.map(|it| self.run(world, it, LeaseAction::Leased(request)).counter);
+        let (counter, started_at) = (counters[0].max(counters[1]), world.now);
         if counter == 0 {
-            return self.begin(world, request, at);
+            return self.start(world, request, node);
         }
-        let (phase, yes, until, is_repeat) = (Phase::Extending, 0, 0, true);
-        world.requests[request as usize] = Request { phase, since, counter, yes, until, is_repeat };
+        let (phase, granted, expires_at, is_retry) = (Phase::Extending, 0, 0, true);
+        world.requests[request as usize] =
+            Request { phase, started_at, counter, granted, expires_at, is_retry };
         Some(())
     }
 
-    fn check(&self, world: &mut World, at: u8, request: u8, other: u8) -> Option<()> {
-        let Yes { to, counter } = self.run(world, at, Grants::Unchecked(request));
-        if to == 0 || at == other || !self.checks {
+    fn check(&self, world: &mut World, node: u8, request: u8, other: u8) -> Option<()> {
+        let Approval { messages, counter } = self.run(world, node, LeaseAction::Unchecked(request));
+        if messages == 0 || node == other || !self.checks_grants {
             return None;
         }
         let ballot = (request, counter);
-        let last = world.checks[at as usize].filter(|(of, _)| *of == ballot);
-        let is_disowned = self.run(world, other, Grants::Disown(ballot)).to != 0;
-        let by = last.map_or(0, |(_, by)| by) | 1 << other;
-        world.checks[at as usize] = is_disowned.then_some((ballot, by));
+        let previous = world.checks[node as usize].filter(|(checked, _)| *checked == ballot);
+        let is_rejected = self.run(world, other, LeaseAction::Reject(ballot)).messages != 0;
+        let rejected_by = previous.map_or(0, |(_, rejected_by)| rejected_by) | 1 << other;
+        world.checks[node as usize] = is_rejected.then_some((ballot, rejected_by));
         Some(())
     }
 
-    fn drop(&self, world: &mut World, at: u8) -> Option<()> {
-        let (ballot, by) = world.checks[at as usize].take()?;
-        let is_nobodys = covers(&three(), &nodes(by).collect());
-        is_nobodys.then(|| _ = self.run(world, at, Grants::Drop(ballot)))
+    fn drop_grant(&self, world: &mut World, node: u8) -> Option<()> {
+        let (ballot, rejected_by) = world.checks[node as usize].take()?;
+        let is_orphan = is_read_quorum(&three_node_view(), &nodes(rejected_by).collect());
+        is_orphan.then(|| _ = self.run(world, node, LeaseAction::Drop(ballot)))
     }
 
     /// Whether a replica that alone granted a request finds out by itself that no client has the message.
-    fn finds_out(&self, world: &World, request: u8) -> bool {
-        let has: Vec<u8> = (0..REPLICAS).filter(|at| self.has(world, *at, request)).collect();
-        let (Phase::Gone, [at]) = (world.requests[request as usize].phase, &has[..]) else {
+    fn detects_orphan(&self, world: &World, request: u8) -> bool {
+        let granters: Vec<u8> =
+            (0..REPLICAS).filter(|node| self.has_lease(world, *node, request)).collect();
+        let (Phase::Abandoned, [node]) = (world.requests[request as usize].phase, &granters[..])
+        else {
             return true;
         };
         let mut world = world.clone();
         for other in 0..REPLICAS {
-            self.check(&mut world, *at, request, other);
+            self.check(&mut world, *node, request, other);
         }
-        self.drop(&mut world, *at);
-        !self.has(&world, *at, request)
+        self.drop_grant(&mut world, *node);
+        !self.has_lease(&world, *node, request)
     }
 
-    fn are_kept(&self, world: &World) -> bool {
-        let runs = |it: &u8| world.now < world.requests[*it as usize].until;
-        let has = |it| (0..REPLICAS).filter(move |at| self.has(world, *at, it));
-        (0..REQUESTS).filter(runs).all(|it| is_majority(has(it).map(|at| 1 << at).sum()))
+    fn leases_survive(&self, world: &World) -> bool {
+        let is_active = |request: &u8| world.now < world.requests[*request as usize].expires_at;
+        let granters =
+            |request| (0..REPLICAS).filter(move |node| self.has_lease(world, *node, request));
+        (0..REQUESTS)
+            .filter(is_active)
+            .all(|request| is_majority(granters(request).map(|node| 1 << node).sum()))
     }
 }
 
 fn win(world: &mut World, request: u8) -> Option<()> {
-    let it = &mut world.requests[request as usize];
-    let is_asking = matches!(it.phase, Phase::Asking | Phase::Extending);
-    if !is_asking || !is_majority(it.yes) || world.now >= it.since + LEASE {
+    let state = &mut world.requests[request as usize];
+    let is_waiting = matches!(state.phase, Phase::Requesting | Phase::Extending);
+    if !is_waiting || !is_majority(state.granted) || world.now >= state.started_at + LEASE_TICKS {
         return None;
     }
-    (it.phase, it.until, it.yes) = (Phase::Holding, it.since + LEASE, 0);
+    (state.phase, state.expires_at, state.granted) =
+        (Phase::Holding, state.started_at + LEASE_TICKS, 0);
     Some(())
 }
 
 impl Model for Orphans {
     type State = World;
-    type Action = Act;
+    type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
         let mut replica = EMPTY;
-        self.streams.run(&mut replica, 0, Grants::Store(IT));
+        self.streams.run(&mut replica, 0, LeaseAction::Store(MESSAGE));
         let replicas = [replica; REPLICAS as usize];
         vec![World { now: 0, replicas, requests: Default::default(), checks: Default::default() }]
     }
 
-    fn actions(&self, world: &World, acts: &mut Vec<Act>) {
+    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
         if world.now < self.ticks {
-            acts.push(Act::Tick);
+            actions.push(Action::Tick);
         }
         for request in 0..REQUESTS {
-            acts.extend([Act::Begin(request), Act::Win(request)]);
-            acts.extend((0..REPLICAS).map(|at| Act::Ask(request, at)));
-            if request == 0 || self.fate == Fate::Usual {
-                let check = |at| (0..REPLICAS).map(move |other| Act::Check(at, request, other));
-                acts.extend((0..REPLICAS).flat_map(check));
+            actions.extend([Action::Start(request), Action::Win(request)]);
+            actions.extend((0..REPLICAS).map(|node| Action::Send(request, node)));
+            if request == 0 || self.scenario == Scenario::Basic {
+                let check =
+                    |node| (0..REPLICAS).map(move |other| Action::Check(node, request, other));
+                actions.extend((0..REPLICAS).flat_map(check));
             }
-            if self.fate == Fate::Usual {
-                acts.push(Act::Leave(request));
-                acts.extend((0..REPLICAS).map(|at| Act::Withdraw(request, at)));
+            if self.scenario == Scenario::Basic {
+                actions.push(Action::Abandon(request));
+                actions.extend((0..REPLICAS).map(|node| Action::Withdraw(request, node)));
             }
         }
-        acts.extend((0..REPLICAS).map(Act::Drop));
-        match self.fate {
-            Fate::Usual => {}
-            Fate::Extended => acts.push(Act::Extend(0)),
-            Fate::Repeated => {
-                acts.extend([Act::Repeat(0, 1), Act::Repeat(0, 2)]);
-                let check = |at| (0..REPLICAS).map(move |other| Act::Check(at, AGAIN, other));
-                acts.extend((0..REPLICAS).flat_map(check));
+        actions.extend((0..REPLICAS).map(Action::Drop));
+        match self.scenario {
+            Scenario::Basic => {}
+            Scenario::Extended => actions.push(Action::Extend(0)),
+            Scenario::Retried => {
+                actions.extend([Action::Retry(0, 1), Action::Retry(0, 2)]);
+                let check =
+                    |node| (0..REPLICAS).map(move |other| Action::Check(node, RETRY_OFFSET, other));
+                actions.extend((0..REPLICAS).flat_map(check));
             }
         }
     }
 
-    fn next_state(&self, last: &World, act: Act) -> Option<World> {
+    fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
         let phase = |request: u8| last.requests[request as usize].phase;
-        match act {
-            Act::Tick => world.now += 1,
-            Act::Begin(request) if phase(request) == Phase::Idle => {
-                self.begin(&mut world, request, request)?;
+        match action {
+            Action::Tick => world.now += 1,
+            Action::Start(request) if phase(request) == Phase::Idle => {
+                self.start(&mut world, request, request)?;
             }
-            Act::Ask(request, at) => self.ask(&mut world, request, at)?,
-            Act::Win(request) => win(&mut world, request)?,
-            Act::Leave(request) if phase(request) == Phase::Asking => {
-                let it = &mut world.requests[request as usize];
-                (it.phase, it.since, it.yes) = (Phase::Gone, 0, 0);
+            Action::Send(request, node) => self.send(&mut world, request, node)?,
+            Action::Win(request) => win(&mut world, request)?,
+            Action::Abandon(request) if phase(request) == Phase::Requesting => {
+                let state = &mut world.requests[request as usize];
+                (state.phase, state.started_at, state.granted) = (Phase::Abandoned, 0, 0);
             }
-            Act::Withdraw(request, at) if phase(request) == Phase::Gone => {
+            Action::Withdraw(request, node) if phase(request) == Phase::Abandoned => {
                 let ballot = (request, last.requests[request as usize].counter);
-                self.run(&mut world, at, Grants::Settle(ballot, IT, Word::Withdraw));
+                self.run(
+                    &mut world,
+                    node,
+                    LeaseAction::Settle(ballot, MESSAGE, Settlement::Withdraw),
+                );
             }
-            Act::Extend(request) if phase(request) == Phase::Holding => {
-                let it = &mut world.requests[request as usize];
-                (it.phase, it.since) = (Phase::Extending, last.now);
+            Action::Extend(request) if phase(request) == Phase::Holding => {
+                let state = &mut world.requests[request as usize];
+                (state.phase, state.started_at) = (Phase::Extending, last.now);
             }
-            Act::Repeat(request, at) => self.repeat(&mut world, request, at)?,
-            Act::Check(at, request, other) => self.check(&mut world, at, request, other)?,
-            Act::Drop(at) => self.drop(&mut world, at)?,
+            Action::Retry(request, node) => self.retry(&mut world, request, node)?,
+            Action::Check(node, request, other) => self.check(&mut world, node, request, other)?,
+            Action::Drop(node) => self.drop_grant(&mut world, node)?,
             _ => return None,
         }
         (world != *last).then_some(world)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        let mut properties = vec![Property::always(ONE, |_, world: &World| {
-            world.requests.iter().filter(|it| world.now < it.until).count() <= 1
+        let mut properties = vec![Property::always(SINGLE_HOLDER, |_, world: &World| {
+            world.requests.iter().filter(|it| world.now < it.expires_at).count() <= 1
         })];
-        if self.fate == Fate::Usual {
+        if self.scenario == Scenario::Basic {
             properties.extend([
-                Property::always(KEPT, Self::are_kept),
-                Property::always(FREE, |model: &Self, world: &World| {
-                    (0..REQUESTS).all(|it| model.finds_out(world, it))
+                Property::always(LEASE_SURVIVES, Self::leases_survive),
+                Property::always(ORPHAN_IS_DROPPED, |model: &Self, world: &World| {
+                    (0..REQUESTS).all(|it| model.detects_orphan(world, it))
                 }),
             ]);
         }
@@ -270,37 +289,37 @@ impl Model for Orphans {
     }
 }
 
-const ONE: &str = "one has the message at a time";
-const KEPT: &str = "a lease that was won stays to its end";
-const FREE: &str = "what nobody can have is found to be free";
+const SINGLE_HOLDER: &str = "one has the message at a time";
+const LEASE_SURVIVES: &str = "a lease that was won stays to its end";
+const ORPHAN_IS_DROPPED: &str = "what nobody can have is found to be free";
 
 #[test]
-fn f10_a_grant_that_nobody_holds_is_dropped_and_no_other() {
-    holds("a few grant what nobody waits for", Orphans::new(2, Fate::Usual, None));
+fn f10_only_orphaned_grants_are_dropped() {
+    assert_holds("a few grant what nobody waits for", Orphans::new(2, Scenario::Basic, None));
 }
 
 #[test]
-fn h27_without_f10_a_disowned_grant_is_completed() {
-    let model = || Orphans::new(0, Fate::Usual, Some(Rule::DisownedBallotsAreRefused));
-    breaks("the same without F10", model(), KEPT);
-    breaks("the same without F10", model(), ONE);
+fn h27_without_f10_rejected_grant_is_completed() {
+    let model = || Orphans::new(0, Scenario::Basic, Some(Rule::RejectAbandonedBallots));
+    assert_violates("the same without F10", model(), LEASE_SURVIVES);
+    assert_violates("the same without F10", model(), SINGLE_HOLDER);
 }
 
 #[test]
-fn f10_unchecked_a_grant_hides_its_message() {
-    let model = Orphans { checks: false, ..Orphans::new(0, Fate::Usual, None) };
-    breaks("the same, nothing checked", model, FREE);
+fn f10_unchecked_grant_hides_message() {
+    let model = Orphans { checks_grants: false, ..Orphans::new(0, Scenario::Basic, None) };
+    assert_violates("the same, nothing checked", model, ORPHAN_IS_DROPPED);
 }
 
 /// A replica that disowned a grant still counts its extension; the one that checked it then keeps it.
 #[test]
-fn f10_a_lease_that_is_extended_is_not_dropped() {
-    holds("a lease is extended", Orphans::new(2, Fate::Extended, None));
+fn f10_extended_lease_is_not_dropped() {
+    assert_holds("a lease is extended", Orphans::new(2, Scenario::Extended, None));
 }
 
 /// Two dispatchers of one request may draw one counter: a replica must not take the second ballot for the
 /// first, whose lease is over.
 #[test]
-fn f26_a_repeated_request_has_a_ballot_of_its_own() {
-    holds("a request is repeated", Orphans::new(2, Fate::Repeated, None));
+fn f26_retried_request_uses_distinct_ballot() {
+    assert_holds("a request is repeated", Orphans::new(2, Scenario::Retried, None));
 }

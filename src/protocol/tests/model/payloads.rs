@@ -1,13 +1,13 @@
 //! A client subscribes while another publishes, and each replica drops a payload as soon as all readers of
 //! its own set are done with it [R36, F23]. That is enough, though the sets of three replicas differ.
 
-use super::{breaks, holds, is_majority};
+use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
 
 const REPLICAS: u8 = 3;
 /// Sets of readers: the first has one reader, the second has the new one, too.
-const FIRST: u8 = 1;
-const SECOND: u8 = 2;
+const OLD_SET: u8 = 1;
+const NEW_SET: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
@@ -16,19 +16,19 @@ struct World {
     /// The new reader was told that it has subscribed.
     is_subscribed: bool,
     /// The set that the message was evaluated on; 0: there is none yet.
-    evaluated: u8,
+    evaluated_set: u8,
     /// The message was published after the subscription was answered.
     is_late: bool,
     /// The replicas that voted for the message, that know it, and where it is open for each reader.
     votes: u8,
     known: u8,
-    open: [u8; 2],
+    pending: [u8; 2],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Act {
+enum Action {
     /// The second set comes to a replica.
-    Put(u8),
+    UpdateSet(u8),
     /// The subscription is answered if a majority has the second set.
     Subscribe,
     /// A replica evaluates a message on its set, and stores it.
@@ -41,53 +41,53 @@ enum Act {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Without {
-    Nothing,
+enum Variant {
+    Correct,
     /// A message may be stored that was evaluated on an older set than the replica's.
-    Stale,
+    AcceptOlderSet,
     /// A message may be stored that was evaluated on a newer set than the replica's.
-    Behind,
+    AcceptNewerSet,
 }
 
-struct Payloads(Without);
+struct Payloads(Variant);
 
 impl Payloads {
-    fn store(&self, world: &mut World, at: u8) -> Option<()> {
-        let (own, bit) = (world.sets[at as usize], 1 << at);
-        let is_refused = (own > world.evaluated && self.0 != Without::Stale)
-            || (own < world.evaluated && self.0 != Without::Behind);
-        if world.evaluated == 0 || is_refused {
+    fn store(&self, world: &mut World, node: u8) -> Option<()> {
+        let (local_set, bit) = (world.sets[node as usize], 1 << node);
+        let is_rejected = (local_set > world.evaluated_set && self.0 != Variant::AcceptOlderSet)
+            || (local_set < world.evaluated_set && self.0 != Variant::AcceptNewerSet);
+        if world.evaluated_set == 0 || is_rejected {
             return None;
         }
         world.votes |= bit;
         if world.known & bit == 0 {
             world.known |= bit;
-            world.open[0] |= bit;
+            world.pending[0] |= bit;
             // It is kept for readers that it matches and that are in the replica's own set.
-            if world.evaluated.min(own) == SECOND {
-                world.open[1] |= bit;
+            if world.evaluated_set.min(local_set) == NEW_SET {
+                world.pending[1] |= bit;
             }
         }
         Some(())
     }
 
     fn repair(&self, world: &mut World, from: u8, to: u8) -> Option<()> {
-        let (there, here) = (1 << from, 1 << to);
+        let (from_bit, to_bit) = (1 << from, 1 << to);
         // Replicas with different sets of readers tell each other nothing.
-        if world.sets[from as usize] != world.sets[to as usize] || world.known & there == 0 {
+        if world.sets[from as usize] != world.sets[to as usize] || world.known & from_bit == 0 {
             return None;
         }
-        if world.known & here == 0 {
+        if world.known & to_bit == 0 {
             // It comes with its payload, for the readers that are not done with it; or as settled.
-            world.known |= here;
-            for open in &mut world.open {
-                *open |= if *open & there != 0 { here } else { 0 };
+            world.known |= to_bit;
+            for pending in &mut world.pending {
+                *pending |= if *pending & from_bit != 0 { to_bit } else { 0 };
             }
             return Some(());
         }
-        for open in &mut world.open {
-            if *open & there == 0 {
-                *open &= !here;
+        for pending in &mut world.pending {
+            if *pending & from_bit == 0 {
+                *pending &= !to_bit;
             }
         }
         Some(())
@@ -96,75 +96,92 @@ impl Payloads {
 
 impl Model for Payloads {
     type State = World;
-    type Action = Act;
+    type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
         vec![World {
-            sets: [FIRST; REPLICAS as usize],
+            sets: [OLD_SET; REPLICAS as usize],
             is_subscribed: false,
-            evaluated: 0,
+            evaluated_set: 0,
             is_late: false,
             votes: 0,
             known: 0,
-            open: [0; 2],
+            pending: [0; 2],
         }]
     }
 
-    fn actions(&self, _: &World, acts: &mut Vec<Act>) {
-        acts.push(Act::Subscribe);
-        for at in 0..REPLICAS {
-            acts.extend([Act::Put(at), Act::Publish(at), Act::Store(at), Act::Ack(at)]);
-            acts.extend((0..REPLICAS).filter(|to| *to != at).map(|to| Act::Repair(at, to)));
+    fn actions(&self, _: &World, actions: &mut Vec<Action>) {
+        actions.push(Action::Subscribe);
+        for node in 0..REPLICAS {
+            actions.extend([
+                Action::UpdateSet(node),
+                Action::Publish(node),
+                Action::Store(node),
+                Action::Ack(node),
+            ]);
+            actions
+                .extend((0..REPLICAS).filter(|to| *to != node).map(|to| Action::Repair(node, to)));
         }
     }
 
-    fn next_state(&self, last: &World, act: Act) -> Option<World> {
+    fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
-        match act {
-            Act::Put(at) => world.sets[at as usize] = SECOND,
-            Act::Subscribe => {
-                let has = (0..REPLICAS).filter(|at| world.sets[*at as usize] == SECOND);
-                world.is_subscribed |= is_majority(has.map(|at| 1 << at).sum());
+        match action {
+            Action::UpdateSet(node) => world.sets[node as usize] = NEW_SET,
+            Action::Subscribe => {
+                let updated = (0..REPLICAS).filter(|node| world.sets[*node as usize] == NEW_SET);
+                world.is_subscribed |= is_majority(updated.map(|node| 1 << node).sum());
             }
-            Act::Publish(at) if world.evaluated == 0 => {
-                (world.evaluated, world.is_late) = (world.sets[at as usize], world.is_subscribed);
-                self.store(&mut world, at)?;
+            Action::Publish(node) if world.evaluated_set == 0 => {
+                (world.evaluated_set, world.is_late) =
+                    (world.sets[node as usize], world.is_subscribed);
+                self.store(&mut world, node)?;
             }
-            Act::Store(at) => self.store(&mut world, at)?,
-            Act::Ack(at) => world.open[0] &= !(1 << at),
-            Act::Repair(from, to) => self.repair(&mut world, from, to)?,
-            Act::Publish(_) => return None,
+            Action::Store(node) => self.store(&mut world, node)?,
+            Action::Ack(node) => world.pending[0] &= !(1 << node),
+            Action::Repair(from, to) => self.repair(&mut world, from, to)?,
+            Action::Publish(_) => return None,
         }
         (world != *last).then_some(world)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        let mut properties = vec![Property::always(KEPT, |_, world: &World| {
-            !(world.is_late && is_majority(world.votes)) || is_majority(world.open[1])
+        let mut properties = vec![Property::always(NO_PUBLISH_LOST, |_, world: &World| {
+            !(world.is_late && is_majority(world.votes)) || is_majority(world.pending[1])
         })];
-        if self.0 == Without::Nothing {
+        if self.0 == Variant::Correct {
             properties.push(Property::sometimes(
                 "the first reader is done with it everywhere, and the new one is not",
-                |_, world: &World| world.is_late && is_majority(world.votes) && world.open[0] == 0,
+                |_, world: &World| {
+                    world.is_late && is_majority(world.votes) && world.pending[0] == 0
+                },
             ));
         }
         properties
     }
 }
 
-const KEPT: &str = "what is published after a subscription is kept for it";
+const NO_PUBLISH_LOST: &str = "what is published after a subscription is kept for it";
 
 #[test]
-fn g2_r36_a_payload_is_dropped_by_each_replicas_own_set() {
-    holds("a subscription meets a publish", Payloads(Without::Nothing));
+fn g2_r36_dropping_payloads_by_local_set_is_safe() {
+    assert_holds("a subscription meets a publish", Payloads(Variant::Correct));
 }
 
 #[test]
-fn h42_evaluated_on_an_older_set_the_new_reader_loses_it() {
-    breaks("the same, older sets taken", Payloads(Without::Stale), KEPT);
+fn h42_accepting_older_set_loses_message() {
+    assert_violates(
+        "the same, older sets taken",
+        Payloads(Variant::AcceptOlderSet),
+        NO_PUBLISH_LOST,
+    );
 }
 
 #[test]
-fn f23_kept_by_an_older_set_the_new_reader_loses_it() {
-    breaks("the same, newer sets taken", Payloads(Without::Behind), KEPT);
+fn f23_accepting_newer_set_loses_message() {
+    assert_violates(
+        "the same, newer sets taken",
+        Payloads(Variant::AcceptNewerSet),
+        NO_PUBLISH_LOST,
+    );
 }

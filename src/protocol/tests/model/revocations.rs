@@ -1,49 +1,49 @@
 //! A right is revoked at one node while another node uses it [R42, F3, G11]. Both are homes of the record.
 //! The product's own functions say what a majority is, and how many homes a node has to hear from.
 
-use super::{breaks, holds, is_majority, nodes, three};
+use super::{assert_holds, assert_violates, is_majority, nodes, three_node_view};
 use stateright::{Model, Property};
-use tertulia_protocol::quorum::covers;
+use tertulia_protocol::quorum::is_read_quorum;
 
 /// How long a node believes its copy after it has asked, in ticks, and how long a revocation waits for
 /// members that do not answer.
-const FRESH: u8 = 2;
+const TRUST_TICKS: u8 = 2;
 /// The node that goes on using the right. It asks the other two.
-const USER: u8 = 2;
+const USER_NODE: u8 = 2;
 
 /// A question of the user's node to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Question {
+struct Query {
     /// When it was asked.
-    asked: u8,
+    sent_at: u8,
     /// The answer on its way: whether the right is revoked.
-    answer: Option<bool>,
-    is_open: bool,
+    response: Option<bool>,
+    is_in_flight: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     now: u8,
     /// The nodes that know of the revocation.
-    knowing: u8,
+    informed: u8,
     /// Since when a majority knows of it.
-    since: Option<u8>,
-    is_answered: bool,
-    questions: [Question; 2],
+    decided_at: Option<u8>,
+    is_confirmed: bool,
+    queries: [Query; 2],
     /// For each other node: when the last question was asked that it has answered.
-    heard: [Option<u8>; 2],
+    last_contact: [Option<u8>; 2],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Act {
+enum Action {
     Tick,
     /// The revocation reaches a node.
-    Tell(u8),
+    Revoke(u8),
     /// The revocation is answered.
-    Answer,
-    Ask(u8),
-    Reply(u8),
-    Hear(u8),
+    Confirm,
+    Query(u8),
+    Respond(u8),
+    Receive(u8),
 }
 
 struct Revocations {
@@ -53,105 +53,116 @@ struct Revocations {
 }
 
 impl World {
-    fn is_believed(&self) -> bool {
-        let recent = |at: &u8| {
-            self.heard[*at as usize].is_some_and(|asked| self.now.saturating_sub(asked) < FRESH)
+    fn trusts_permission(&self) -> bool {
+        let is_recent = |node: &u8| {
+            self.last_contact[*node as usize]
+                .is_some_and(|sent_at| self.now.saturating_sub(sent_at) < TRUST_TICKS)
         };
-        let heard = (0..USER).filter(recent).fold(1 << USER, |bits, at| bits | 1 << at);
-        self.knowing >> USER & 1 == 0 && covers(&three(), &nodes(heard).collect())
+        let responders =
+            (0..USER_NODE).filter(is_recent).fold(1 << USER_NODE, |mask, node| mask | 1 << node);
+        self.informed >> USER_NODE & 1 == 0
+            && is_read_quorum(&three_node_view(), &nodes(responders).collect())
     }
 }
 
 impl Model for Revocations {
     type State = World;
-    type Action = Act;
+    type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
         vec![World {
-            now: FRESH,
-            knowing: 0,
-            since: None,
-            is_answered: false,
-            questions: Default::default(),
-            heard: [Some(FRESH); 2],
+            now: TRUST_TICKS,
+            informed: 0,
+            decided_at: None,
+            is_confirmed: false,
+            queries: Default::default(),
+            last_contact: [Some(TRUST_TICKS); 2],
         }]
     }
 
-    fn actions(&self, world: &World, acts: &mut Vec<Act>) {
+    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
         if world.now < self.ticks {
-            acts.push(Act::Tick);
+            actions.push(Action::Tick);
         }
-        acts.push(Act::Answer);
-        acts.extend((0..=USER).map(Act::Tell));
-        acts.extend((0..USER).flat_map(|at| [Act::Ask(at), Act::Reply(at), Act::Hear(at)]));
+        actions.push(Action::Confirm);
+        actions.extend((0..=USER_NODE).map(Action::Revoke));
+        actions.extend(
+            (0..USER_NODE).flat_map(|node| {
+                [Action::Query(node), Action::Respond(node), Action::Receive(node)]
+            }),
+        );
     }
 
-    fn next_state(&self, last: &World, act: Act) -> Option<World> {
+    fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
-        match act {
-            Act::Tick => world.now += 1,
+        match action {
+            Action::Tick => world.now += 1,
             // The revocation begins at the first node.
-            Act::Tell(at) if at == 0 || world.knowing & 1 == 1 => world.knowing |= 1 << at,
-            Act::Tell(_) => return None,
-            Act::Answer => {
-                let since = world.since?;
+            Action::Revoke(node) if node == 0 || world.informed & 1 == 1 => {
+                world.informed |= 1 << node
+            }
+            Action::Revoke(_) => return None,
+            Action::Confirm => {
+                let decided_at = world.decided_at?;
                 // The user's node is thought dead.
                 let needed = if self.waits_for_all { 0b111 } else { 0b011 };
-                let all_know = world.knowing & needed == needed;
-                if !all_know && world.now < since + FRESH {
+                let all_informed = world.informed & needed == needed;
+                if !all_informed && world.now < decided_at + TRUST_TICKS {
                     return None;
                 }
-                world.is_answered = true;
+                world.is_confirmed = true;
             }
-            Act::Ask(at) => {
-                world.questions[at as usize] =
-                    Question { asked: world.now, answer: None, is_open: true };
+            Action::Query(node) => {
+                world.queries[node as usize] =
+                    Query { sent_at: world.now, response: None, is_in_flight: true };
             }
-            Act::Reply(at) => {
-                let question = &mut world.questions[at as usize];
-                if !question.is_open || question.answer.is_some() {
+            Action::Respond(node) => {
+                let query = &mut world.queries[node as usize];
+                if !query.is_in_flight || query.response.is_some() {
                     return None;
                 }
-                question.answer = Some(world.knowing >> at & 1 == 1);
+                query.response = Some(world.informed >> node & 1 == 1);
             }
-            Act::Hear(at) => {
-                let Question { asked, answer, .. } =
-                    std::mem::take(&mut world.questions[at as usize]);
-                world.knowing |= u8::from(answer?) << USER;
-                world.heard[at as usize] = Some(asked);
+            Action::Receive(node) => {
+                let Query { sent_at, response, .. } =
+                    std::mem::take(&mut world.queries[node as usize]);
+                world.informed |= u8::from(response?) << USER_NODE;
+                world.last_contact[node as usize] = Some(sent_at);
             }
         }
-        if world.since.is_none() && is_majority(world.knowing) {
-            world.since = Some(world.now);
+        if world.decided_at.is_none() && is_majority(world.informed) {
+            world.decided_at = Some(world.now);
         }
         (world != *last).then_some(world)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(GONE, |_, world: &World| !(world.is_answered && world.is_believed())),
+            Property::always(REVOCATION_HOLDS, |_, world: &World| {
+                !(world.is_confirmed && world.trusts_permission())
+            }),
             Property::sometimes("it is answered while a node does not know", |_, world: &World| {
-                world.is_answered && world.knowing != 0b111
+                world.is_confirmed && world.informed != 0b111
             }),
             Property::sometimes("the right is used after it was taken", |_, world: &World| {
-                world.knowing != 0 && world.is_believed()
+                world.informed != 0 && world.trusts_permission()
             }),
         ]
     }
 }
 
-const GONE: &str = "nobody uses a right whose end was answered";
+const REVOCATION_HOLDS: &str = "nobody uses a right whose end was answered";
 
 #[test]
-fn g11_a_right_is_gone_when_its_end_is_answered() {
-    holds("a right is taken away", Revocations { ticks: 6, waits_for_all: true });
+fn g11_permission_is_unusable_after_confirmed_revocation() {
+    assert_holds("a right is taken away", Revocations { ticks: 6, waits_for_all: true });
 }
 
 #[test]
-fn h51_a_node_that_is_thought_dead_goes_on() {
-    breaks(
+fn h51_node_presumed_down_keeps_using_permission() {
+    assert_violates(
         "the same, waiting for the living",
         Revocations { ticks: 6, waits_for_all: false },
-        GONE,
+        REVOCATION_HOLDS,
     );
 }

@@ -1,6 +1,6 @@
 //! Reads that deliver nothing report damage too [G18].
 
-use super::{LEASE_MS, Three, id_of};
+use super::{LEASE_MS, ReplicaCluster, id_of};
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{LeaseDot, LeaseOp, Purpose, Request, StoreOp};
@@ -19,17 +19,17 @@ enum Read {
 
 /// Has the dispatcher read its only message after `fault`. Returns whether its copy of the queue is marked as
 /// damaged then, and its number of holes.
-async fn read_after(fault: impl AsyncFn(&Three, usize), read: Read) -> (bool, usize) {
-    let three = Three::start().await;
-    let node = three.sides().0[0];
-    let (replica, maintenance, stream) = three.parts(node);
-    let MessageId::At(place) = id_of(&three.send("one", true).await) else { panic!("no key") };
-    let kept = scan::message(replica.store(), stream.generation, place).unwrap().unwrap();
+async fn read_after(fault: impl AsyncFn(&ReplicaCluster, usize), read: Read) -> (bool, usize) {
+    let cluster = ReplicaCluster::start().await;
+    let node = cluster.replicas_and_others().0[0];
+    let (replica, maintenance, stream) = cluster.components(node);
+    let MessageId::At(position) = id_of(&cluster.send("one", true).await) else { panic!("no key") };
+    let message = scan::message(replica.store(), stream.generation, position).unwrap().unwrap();
     let (header, cell) = (stream.header(), replica.cell(stream.generation).await.unwrap());
-    fault(&three, node).await;
+    fault(&cluster, node).await;
     match read {
         Read::RepeatedStore => {
-            let op = StoreOp { header, envelopes: vec![kept.envelope], closed: DotSet::new() };
+            let op = StoreOp { header, envelopes: vec![message.envelope], closed: DotSet::new() };
             replica.handle(&Request::Store(op)).await.unwrap();
         }
         Read::ExpiryVote => {
@@ -41,56 +41,57 @@ async fn read_after(fault: impl AsyncFn(&Three, usize), read: Read) -> (bool, us
                 purpose: Purpose::Expire,
                 counter: 1,
                 duration_ms: LEASE_MS,
-                dots: vec![LeaseDot::bare(place)],
+                dots: vec![LeaseDot::without_payload(position)],
                 failures: Vec::new(),
             };
             replica.handle(&Request::Lease(op)).await.unwrap();
         }
-        Read::HeadCheck => _ = maintenance.head_is_over(&stream, QUEUE, 60_000).await,
+        Read::HeadCheck => _ = maintenance.is_head_expired(&stream, QUEUE, 60_000).await,
         Read::ExpirySweep => _ = maintenance.expire_head(&stream, QUEUE, 60_000).await,
     }
-    (!replica.damaged().is_empty(), cell.decide(|state| state.count_holes()))
+    (!replica.corruption().is_empty(), cell.decide(|state| state.corrupt_count()))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_a_failed_read_marks_the_copy_as_damaged() {
+async fn g18_failed_read_marks_replica_corrupt() {
     let mut unreported = Vec::new();
     for read in [Read::RepeatedStore, Read::ExpiryVote, Read::HeadCheck, Read::ExpirySweep] {
-        let (is_damaged, _) =
-            read_after(async |three, node| three.fail_reads(node, true), read).await;
-        unreported.extend((!is_damaged).then_some(read));
+        let (is_corrupt, _) =
+            read_after(async |cluster, node| cluster.fail_reads(node, true), read).await;
+        unreported.extend((!is_corrupt).then_some(read));
     }
     assert!(unreported.is_empty(), "{unreported:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_a_damaged_message_becomes_a_hole() {
+async fn g18_unreadable_message_is_marked_corrupt() {
     let mut unreported = Vec::new();
     for read in [Read::ExpiryVote, Read::HeadCheck, Read::ExpirySweep] {
-        let found = read_after(async |three, node| three.damage(node).await, read).await;
-        unreported.extend((found != (false, 1)).then_some(read));
+        let result =
+            read_after(async |cluster, node| cluster.corrupt_messages(node).await, read).await;
+        unreported.extend((result != (false, 1)).then_some(read));
     }
     assert!(unreported.is_empty(), "{unreported:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f23_a_repeated_store_replaces_a_damaged_message() {
-    let three = Three::start().await;
-    let (replica, _, stream) = three.parts(0);
-    let MessageId::At(place) = id_of(&three.send("one", true).await) else { panic!("no key") };
-    let stored = || scan::message(replica.store(), stream.generation, place).unwrap();
+async fn f23_repeated_store_replaces_corrupt_message() {
+    let cluster = ReplicaCluster::start().await;
+    let (replica, _, stream) = cluster.components(0);
+    let MessageId::At(position) = id_of(&cluster.send("one", true).await) else { panic!("no key") };
+    let stored = || scan::message(replica.store(), stream.generation, position).unwrap();
     let envelopes = vec![stored().unwrap().envelope];
-    three.damage(0).await;
+    cluster.corrupt_messages(0).await;
     let op = StoreOp { header: stream.header(), envelopes, closed: DotSet::new() };
     replica.handle(&Request::Store(op)).await.unwrap();
     assert!(stored().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g22_a_listing_whose_first_read_fails_is_not_empty() {
-    let three = Three::start().await;
-    let node = three.sides().0[0];
-    three.send("one", true).await;
-    three.fail_reads(node, true);
-    assert_ne!(three.browse_at(node).await, Ok(0));
+async fn g22_browse_is_not_empty_when_first_read_fails() {
+    let cluster = ReplicaCluster::start().await;
+    let node = cluster.replicas_and_others().0[0];
+    cluster.send("one", true).await;
+    cluster.fail_reads(node, true);
+    assert_ne!(cluster.browse_at(node).await, Ok(0));
 }

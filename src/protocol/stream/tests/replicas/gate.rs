@@ -1,14 +1,14 @@
 //! The mutation gate: each rule has a schedule that breaks a law when the rule is taken out.
-use super::contents::h39_a_key_is_used_again_while_a_replica_is_away;
-use super::moves::h56_an_expired_lease_is_acknowledged_after_a_move;
-use super::redrives::h28_repair_copies_a_running_lease;
+use super::key_conflicts::h39_key_reused_while_replica_offline;
+use super::moves::h56_expired_lease_acked_after_move;
+use super::redrives::h28_repair_copies_active_lease;
 use super::*;
-use crate::layout::birth::{Birth, BirthReport, BirthState, BirthStep};
+use crate::layout::bootstrap::{Bootstrap, BootstrapReport, BootstrapState, BootstrapStep};
 use crate::layout::view::{View, ViewId};
 use crate::message::envelope::GroupHash;
-use crate::op::{Closes, QuorumOutcome, ReleaseOutcome, Seal};
+use crate::op::{QuorumOutcome, ReleaseOutcome, Seal, SealScope};
 use crate::quorum::Tally;
-use crate::register::tests::h43_an_acceptance_is_late;
+use crate::register::tests::h43_late_accept;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tertulia_base::rules::{Rule, without};
 
@@ -24,457 +24,464 @@ macro_rules! schedules {
 }
 
 const SCHEDULES: [Schedule; 29] = schedules! {
-    FencesAreDrawnOnce: h25_a_withdrawal_is_late,
-    ContextNeedsPayload: h13_a_context_comes_without_its_payload,
-    DamagedGivesNoEvidence: h14_a_damaged_replica_gives_evidence,
-    ReplicasCountLeasesLonger: h22_the_clocks_of_replicas_run_fast,
-    FencesRise: h26_a_slow_request_has_a_low_counter,
-    RefusedMeansNotWritten: h35_one_replica_has_it_and_two_refuse,
-    PurgeCoversTheUnseen: h38_a_purge_meets_what_is_not_here,
-    PromisesBind: h43_an_acceptance_is_late,
-    KeysWaitForAllReplicas: h16_a_key_is_forgotten_too_early,
-    KeysBindContent: h40_two_contents_have_one_key,
-    SettlingNeedsTheLease: h06_an_ack_meets_a_lease_in_flight,
-    SealedTakesNoSends: h48_a_send_meets_a_seal,
-    DisownedBallotsAreRefused: h27_a_disowned_grant_is_completed,
-    LapsesCountAsFailures: h31_its_consumers_die_of_it,
-    DotsNameTheBoot: h12_a_number_is_drawn_twice,
-    VotesNameTheContent: h40_a_vote_is_about_another_content,
-    EarlierBootsAreRefused: h12_a_store_of_an_earlier_life_is_late,
-    GrantsNeedPayload: h30_only_one_replica_has_what_is_received,
-    OnlyWonLeasesCount: h31_nobody_ever_received_it,
-    NoGrantOverOwnLease: h26_a_request_is_made_twice,
-    MajorityOfClocksDecides: h32_one_clock_is_fast,
-    BrokerLeasesToo: h33_one_drops_what_another_holds,
-    OldestOfGroupFirst: h29_the_dispatcher_lacks_the_oldest,
-    OnlyHoldersEndLeases: h28_repair_copies_a_running_lease,
-    NamesIdentifyOneSend: h39_a_key_is_used_again_while_a_replica_is_away,
-    MovesEndEarlierLeases: h56_an_expired_lease_is_acknowledged_after_a_move,
-    RenewalsNeverShorten: h23_a_renewal_follows_a_long_extension,
-    DeathEndsTheTimeToLive: h34_a_dead_letter_outlives_its_time_to_live,
-    ReplacementsDoNotBootstrap: h57_the_stores_of_all_members_are_damaged,
+    FencingTokensAreUnique: h25_late_withdrawal,
+    ContextRequiresPayload: h13_context_without_payload,
+    CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
+    ReplicasAddLeaseMargin: h22_fast_replica_clocks,
+    FencingTokensIncrease: h26_slow_request_with_low_counter,
+    RejectedMeansNotStored: h35_one_replica_stores_two_reject,
+    PurgeCoversMissingMessages: h38_purge_of_missing_message,
+    AcceptorsHonorPromises: h43_late_accept,
+    KeyGcRequiresAllReplicas: h16_key_forgotten_too_early,
+    RejectKeyConflicts: h40_same_key_different_content,
+    AckRequiresCurrentLease: h06_ack_races_with_lease,
+    SealedQueuesRejectSends: h48_send_races_with_seal,
+    RejectAbandonedBallots: h27_abandoned_grant_completes,
+    ExpiredLeasesCountAsFailures: h31_message_crashes_consumers,
+    DotsIncludeIncarnation: h12_sequence_number_reused,
+    VotesCoverContent: h40_vote_for_different_content,
+    RejectOldIncarnations: h12_late_store_from_old_incarnation,
+    GrantsRequirePayload: h30_delivery_from_single_replica,
+    OnlyQuorumLeasesCount: h31_minority_grants_only,
+    NoDuplicateGrants: h26_duplicate_request,
+    DeadlinesRequireMajority: h32_one_fast_clock,
+    MaintenanceRequiresLease: h33_expiry_of_leased_message,
+    OldestInGroupFirst: h29_dispatcher_lacks_oldest_message,
+    OnlyHoldersRelease: h28_repair_copies_active_lease,
+    KeyedIdsAreUniquePerSend: h39_key_reused_while_replica_offline,
+    MovesInvalidateOldLeases: h56_expired_lease_acked_after_move,
+    RenewalsNeverShorten: h23_renewal_after_long_extension,
+    DeadLetteringClearsTtl: h34_dead_letter_outlives_ttl,
+    ReplacementsDoNotBootstrap: h57_all_stores_corrupt,
 };
 
 /// A receive request that reaches replicas one at a time.
 #[derive(Clone, Copy)]
-struct Slow {
+struct LeaseRequest {
     item: SettleItem,
     votes: usize,
 }
 
 impl Cluster {
     /// A message that some replicas have; it was sent through the first of them.
-    fn sent(&mut self, at: usize, reach: u8) -> Place {
-        let dot = self.replicas[at].stream.mint(0);
-        self.store(at, dot, reach);
-        self.place(at)
+    fn send(&mut self, node: usize, mask: u8) -> Position {
+        let dot = self.replicas[node].stream.next_dot(0);
+        self.store(node, dot, mask);
+        self.first_position(node)
     }
 
-    fn open_at(&self, dot: Dot) -> usize {
-        self.replicas.iter().filter(|bench| bench.stream.is_open(Q, dot)).count()
+    fn pending_count(&self, dot: Dot) -> usize {
+        self.replicas.iter().filter(|replica| replica.stream.is_pending(Q, dot)).count()
     }
 
-    fn place(&self, at: usize) -> Place {
-        *self.replicas[at].messages.keys().next().unwrap()
+    fn first_position(&self, node: usize) -> Position {
+        *self.replicas[node].messages.keys().next().unwrap()
     }
 
-    fn begin(&mut self, place: Place, counter: u64) -> Slow {
-        self.requests += 1;
-        let requester = RequesterId((u128::from(self.requests)).to_be_bytes());
+    fn new_request(&mut self, position: Position, counter: u64) -> LeaseRequest {
+        self.request_count += 1;
+        let requester = RequesterId((u128::from(self.request_count)).to_be_bytes());
         let (receive_count, failure_count, action) = (1, 0, SettleAction::Ack);
-        let item = SettleItem { place, requester, counter, receive_count, failure_count, action };
-        Slow { item, votes: 0 }
+        let item =
+            SettleItem { position, requester, counter, receive_count, failure_count, action };
+        LeaseRequest { item, votes: 0 }
     }
 
-    fn ask(&mut self, slow: &mut Slow, n: usize) {
+    fn send_request(&mut self, request: &mut LeaseRequest, n: usize) {
         self.wake(n);
-        let SettleItem { place, requester, counter, .. } = slow.item;
+        let SettleItem { position, requester, counter, .. } = request.item;
         let op = LeaseOp {
-            header: header(1),
+            header: op_header(1),
             reader: Q,
             requester,
             holder: "bob".into(),
             purpose: Purpose::Deliver,
             counter,
             duration_ms: LEASE_MS,
-            dots: vec![LeaseDot::bare(place)],
+            dots: vec![LeaseDot::without_payload(position)],
             failures: vec![(0, 0)],
         };
         let vote = self.lease_at(n, &op);
-        slow.votes += usize::from(matches!(vote, LeaseVote::Granted { .. }));
-        if slow.votes == MAJORITY {
-            self.hand_out(slow.item);
+        request.votes += usize::from(matches!(vote, LeaseVote::Granted { .. }));
+        if request.votes == MAJORITY {
+            self.record_delivery(request.item);
         }
     }
 }
 
-fn h13_a_context_comes_without_its_payload() {
+fn h13_context_without_payload() {
     let mut cluster = Cluster::new();
-    let (_, dot) = cluster.sent(0, A | B);
+    let (_, dot) = cluster.send(0, A | B);
     let now_ms = cluster.now_ms;
     // C merges what A knows, and crashes before it has the payloads.
-    let theirs = cluster.replicas[0].stream.summary(now_ms);
-    let changes = cluster.replicas[2].stream.merge_settled(&theirs, now_ms);
+    let summary = cluster.replicas[0].stream.summary(now_ms);
+    let changes = cluster.replicas[2].stream.merge_settled(&summary, now_ms);
     cluster.replicas[2].commit(changes);
     cluster.repair(0, 2);
     cluster.repair(1, 2);
-    assert!(cluster.replicas[0].stream.is_open(Q, dot), "G1: {dot} is lost");
-    cluster.heal();
+    assert!(cluster.replicas[0].stream.is_pending(Q, dot), "G1: {dot} is lost");
+    cluster.converge();
 }
 
-fn h14_a_damaged_replica_gives_evidence() {
+fn h14_repair_from_corrupt_replica() {
     let mut cluster = Cluster::new();
-    let (_, dot) = cluster.sent(0, A | B | C);
+    let (_, dot) = cluster.send(0, A | B | C);
     // C's disk loses the row, with the name of the message.
     cluster.replicas[2].messages.clear();
-    cluster.replicas[2].meta = cluster.replicas[2].meta.clone().after_damage(&DotSet::new());
-    cluster.take(Step::Restart { at: 2 });
+    cluster.replicas[2].meta = cluster.replicas[2].meta.clone().after_corruption(&DotSet::new());
+    cluster.apply(Step::Restart { node: 2 });
     cluster.repair(0, 2);
     cluster.repair(1, 2);
-    let is_there = |n: usize| cluster.replicas[n].stream.is_open(Q, dot);
-    assert!(is_there(0) && is_there(1), "G1: {dot} is lost");
+    let is_pending = |n: usize| cluster.replicas[n].stream.is_pending(Q, dot);
+    assert!(is_pending(0) && is_pending(1), "G1: {dot} is lost");
 }
 
-fn h26_a_slow_request_has_a_low_counter() {
+fn h26_slow_request_with_low_counter() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
-    let mut slow = cluster.begin(place, 1);
-    let mut quick = cluster.begin(place, 5);
-    cluster.ask(&mut quick, 0);
-    cluster.ask(&mut quick, 1);
+    let position = cluster.send(0, A | B | C);
+    let mut slow = cluster.new_request(position, 1);
+    let mut fast = cluster.new_request(position, 5);
+    cluster.send_request(&mut fast, 0);
+    cluster.send_request(&mut fast, 1);
     cluster.now_ms += 2 * LEASE_MS;
-    cluster.ask(&mut slow, 0);
-    cluster.ask(&mut slow, 1);
+    cluster.send_request(&mut slow, 0);
+    cluster.send_request(&mut slow, 1);
 }
 
-fn h35_one_replica_has_it_and_two_refuse() {
+fn h35_one_replica_stores_two_reject() {
     let nodes = vec![(1..=3).map(NodeId).collect()];
     let mut tally = Tally::new(View::new(ViewId { version: 1, hash: 0 }, nodes));
-    tally.yes(NodeId(1));
-    tally.no(NodeId(2));
-    tally.no(NodeId(3));
+    tally.record_yes(NodeId(1));
+    tally.record_no(NodeId(2));
+    tally.record_no(NodeId(3));
     assert!(
         tally.outcome() != Some(QuorumOutcome::NotStored),
         "G7: refused for certain, and stored"
     );
 }
 
-fn h38_a_purge_meets_what_is_not_here() {
+fn h38_purge_of_missing_message() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B);
+    let position = cluster.send(0, A | B);
     cluster.purge(A | B, B | C);
-    cluster.lease(0, Purpose::Deliver, place, A | C, 0);
-    cluster.heal();
+    cluster.lease(0, Purpose::Deliver, position, A | C, 0);
+    cluster.converge();
 }
 
-fn h16_a_key_is_forgotten_too_early() {
+fn h16_key_forgotten_too_early() {
     let mut cluster = Cluster::new();
-    cluster.take(Step::Keyed { at: 0, key: 1, reach: A | B | C });
-    let place = cluster.place(0);
-    cluster.lease(0, Purpose::Deliver, place, A | B, 0);
+    cluster.apply(Step::SendKeyed { node: 0, key: 1, mask: A | B | C });
+    let position = cluster.first_position(0);
+    cluster.lease(0, Purpose::Deliver, position, A | B, 0);
     cluster.settle(0, 0, A | B);
-    cluster.now_ms += 5 * BOUNDS.dedup_ms;
-    cluster.retire(0);
-    cluster.retire(1);
+    cluster.now_ms += 5 * LIMITS.dedup_ms;
+    cluster.retire_keys(0);
+    cluster.retire_keys(1);
     cluster.now_ms += 30 * LEASE_MS;
     cluster.repair(0, 2);
-    cluster.lease(2, Purpose::Deliver, place, A | C, 0);
-    cluster.heal();
+    cluster.lease(2, Purpose::Deliver, position, A | C, 0);
+    cluster.converge();
 }
 
-fn h40_two_contents_have_one_key() {
+fn h40_same_key_different_content() {
     let mut cluster = Cluster::new();
-    assert!(cluster.offer(&keyed(7, 1, 10), A | B));
+    assert!(cluster.try_store(&keyed_envelope(7, 1, 10), A | B));
     assert!(
-        !cluster.offer(&keyed(7, 2, 10), B | C),
+        !cluster.try_store(&keyed_envelope(7, 2, 10), B | C),
         "G8: two contents of one key are acknowledged"
     );
 }
 
-fn h06_an_ack_meets_a_lease_in_flight() {
+fn h06_ack_races_with_lease() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
-    let (mut x, mut y) = (cluster.begin(place, 1), cluster.begin(place, 2));
-    cluster.ask(&mut x, 0);
-    cluster.ask(&mut x, 2);
+    let position = cluster.send(0, A | B | C);
+    let (mut x, mut y) = (cluster.new_request(position, 1), cluster.new_request(position, 2));
+    cluster.send_request(&mut x, 0);
+    cluster.send_request(&mut x, 2);
     cluster.now_ms += LEASE_MS - 10;
-    cluster.ask(&mut y, 1);
+    cluster.send_request(&mut y, 1);
     // The ack comes within its lease.
     cluster.settle(0, 0, B | C);
     cluster.now_ms += LEASE_MS / 2;
-    cluster.ask(&mut y, 0);
+    cluster.send_request(&mut y, 0);
 }
 
-fn h48_a_send_meets_a_seal() {
+fn h48_send_races_with_seal() {
     let mut cluster = Cluster::new();
     for n in [0, 1] {
-        let seal = Seal { record_version: 1, closes: Closes::Sends, name: "q".into() };
+        let seal = Seal { record_version: 1, scope: SealScope::Sends, name: "q".into() };
         let changes = cluster.replicas[n].stream.close(seal);
         cluster.replicas[n].commit(changes);
     }
-    let dot = cluster.replicas[2].stream.mint(0);
+    let dot = cluster.replicas[2].stream.next_dot(0);
     cluster.store(2, dot, B | C);
-    assert!(!cluster.sent.contains(&dot), "G12: {dot} is acknowledged after the deletion");
+    assert!(!cluster.stored.contains(&dot), "G12: {dot} is acknowledged after the deletion");
 }
 
-fn h27_a_disowned_grant_is_completed() {
+fn h27_abandoned_grant_completes() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
-    let (mut x, mut y) = (cluster.begin(place, 1), cluster.begin(place, 2));
-    cluster.ask(&mut x, 0);
+    let position = cluster.send(0, A | B | C);
+    let (mut x, mut y) = (cluster.new_request(position, 1), cluster.new_request(position, 2));
+    cluster.send_request(&mut x, 0);
     let now_ms = cluster.now_ms;
     for n in [1, 2] {
         let ballot = (x.item.requester, x.item.counter);
-        let (_, changes) = cluster.replicas[n].stream.disown(Q, ballot, now_ms);
+        let (_, changes) = cluster.replicas[n].stream.reject_ballot(Q, ballot, now_ms);
         cluster.replicas[n].commit(changes);
     }
     let changes =
         cluster.replicas[0].stream.drop_grant(Q, (x.item.requester, x.item.counter), now_ms);
     cluster.replicas[0].commit(changes);
-    cluster.ask(&mut y, 0);
-    cluster.ask(&mut y, 2);
+    cluster.send_request(&mut y, 0);
+    cluster.send_request(&mut y, 2);
     // The request of X was on its way to B all the time.
-    cluster.ask(&mut x, 1);
+    cluster.send_request(&mut x, 1);
 }
 
-fn h31_its_consumers_die_of_it() {
+fn h31_message_crashes_consumers() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
+    let position = cluster.send(0, A | B | C);
     for _ in 0..3 {
-        cluster.lease(0, Purpose::Deliver, place, A | B | C, 0);
+        cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
         cluster.now_ms += 2 * LEASE_MS;
     }
-    let leases = cluster.won.len();
+    let leases = cluster.leases.len();
     assert!(leases == 2, "G14: handed out {leases} times, and may fail twice");
 }
 
-fn h12_a_number_is_drawn_twice() {
+fn h12_sequence_number_reused() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
-    cluster.lease(1, Purpose::Deliver, place, B | C, 0);
+    let position = cluster.send(0, A | B | C);
+    cluster.lease(1, Purpose::Deliver, position, B | C, 0);
     cluster.settle(0, 0, B | C);
     // A loses its power before anything of this is on its disk.
     cluster.replicas[0].messages.clear();
     cluster.replicas[0].meta = StreamMeta::default();
-    cluster.take(Step::Restart { at: 0 });
-    cluster.sent.clear();
-    let dot = cluster.replicas[0].stream.mint(0);
+    cluster.apply(Step::Restart { node: 0 });
+    cluster.stored.clear();
+    let dot = cluster.replicas[0].stream.next_dot(0);
     cluster.store(0, dot, A | B | C);
-    assert!(cluster.sent.contains(&dot), "a send is refused");
+    assert!(cluster.stored.contains(&dot), "a send is refused");
     cluster.repair(0, 1);
-    assert!(cluster.open_at(dot) > 0, "G1: {dot} is lost");
+    assert!(cluster.pending_count(dot) > 0, "G1: {dot} is lost");
 }
 
-fn h12_a_store_of_an_earlier_life_is_late() {
+fn h12_late_store_from_old_incarnation() {
     let mut cluster = Cluster::new();
-    let (earlier, dot) = (1, cluster.replicas[0].stream.mint(0));
-    let late = envelope(dot, earlier);
+    let (wall_ms, dot) = (1, cluster.replicas[0].stream.next_dot(0));
+    let late = envelope(dot, wall_ms);
     // A comes back without the message, and closes the numbers of its earlier boot.
-    cluster.take(Step::Restart { at: 0 });
-    let news = cluster.replicas[0].stream.mint(0);
-    let mut op = store_op(vec![envelope(news, 20)]);
+    cluster.apply(Step::Restart { node: 0 });
+    let new_dot = cluster.replicas[0].stream.next_dot(0);
+    let mut op = store_op(vec![envelope(new_dot, 20)]);
     for n in [1, 2] {
         // Only B hears that they are closed.
         op.closed = if n == 1 { DotSet::from_iter([dot]) } else { DotSet::new() };
-        let (_, changes) = cluster.replicas[n].stream.store(&op, BOUNDS, 10, true).unwrap();
+        let (_, changes) = cluster.replicas[n].stream.store(&op, LIMITS, 10, true).unwrap();
         cluster.replicas[n].commit(changes);
     }
     let mut votes = 0;
     for n in [1, 2] {
         let op = store_op(vec![late.clone()]);
-        if let Ok((_, changes)) = cluster.replicas[n].stream.store(&op, BOUNDS, 10, true) {
+        if let Ok((_, changes)) = cluster.replicas[n].stream.store(&op, LIMITS, 10, true) {
             cluster.replicas[n].commit(changes);
             votes += 1;
         }
     }
     cluster.repair(2, 1);
-    assert!(votes < MAJORITY || cluster.open_at(dot) > 0, "G1: {dot} is lost");
+    assert!(votes < MAJORITY || cluster.pending_count(dot) > 0, "G1: {dot} is lost");
 }
 
-fn h40_a_vote_is_about_another_content() {
+fn h40_vote_for_different_content() {
     let mut cluster = Cluster::new();
-    cluster.offer(&keyed(7, 1, 10), A);
-    assert!(cluster.offer(&keyed(7, 2, 10), B | C));
+    cluster.try_store(&keyed_envelope(7, 1, 10), A);
+    assert!(cluster.try_store(&keyed_envelope(7, 2, 10), B | C));
     // A client receives the content that only A has.
-    let place = cluster.place(0);
-    cluster.lease(0, Purpose::Deliver, place, A | B | C, A | B | C);
-    assert!(cluster.won.is_empty(), "G1: another content is delivered for the acknowledged one");
+    let position = cluster.first_position(0);
+    cluster.lease(0, Purpose::Deliver, position, A | B | C, A | B | C);
+    assert!(cluster.leases.is_empty(), "G1: another content is delivered for the acknowledged one");
 }
 
-fn h30_only_one_replica_has_what_is_received() {
+fn h30_delivery_from_single_replica() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A);
-    cluster.lease(0, Purpose::Deliver, place, A | B, 0);
-    assert!(cluster.won.len() == 1, "nothing is received");
+    let position = cluster.send(0, A);
+    cluster.lease(0, Purpose::Deliver, position, A | B, 0);
+    assert!(cluster.leases.len() == 1, "nothing is received");
     // A never comes back.
-    let is_there = |n: usize| cluster.replicas[n].stream.is_open(Q, place.1);
-    assert!(is_there(1) || is_there(2), "G1: {} was handed out and is lost", place.1);
+    let is_pending = |n: usize| cluster.replicas[n].stream.is_pending(Q, position.1);
+    assert!(is_pending(1) || is_pending(2), "G1: {} was handed out and is lost", position.1);
 }
 
-fn h31_nobody_ever_received_it() {
+fn h31_minority_grants_only() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
-    for (at, alone) in [(0, A), (0, A), (1, B), (1, B)] {
-        cluster.lease(at, Purpose::Deliver, place, alone, A | B | C);
+    let position = cluster.send(0, A | B | C);
+    for (node, mask) in [(0, A), (0, A), (1, B), (1, B)] {
+        cluster.lease(node, Purpose::Deliver, position, mask, A | B | C);
     }
-    cluster.lease(0, Purpose::Deliver, place, A | B | C, 0);
-    assert!(cluster.won.len() == 1, "G14: {} died without having been received", place.1);
+    cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
+    assert!(cluster.leases.len() == 1, "G14: {} died without having been received", position.1);
 }
 
-fn h25_a_withdrawal_is_late() {
+fn h25_late_withdrawal() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
+    let position = cluster.send(0, A | B | C);
     // A dispatches, and only B grants the first ballot.
-    let counter = cluster.replicas[0].stream.draw_counter(Q, 0);
-    let mut first = cluster.begin(place, counter);
-    cluster.ask(&mut first, 1);
+    let counter = cluster.replicas[0].stream.allocate_counter(Q, 0);
+    let mut first = cluster.new_request(position, counter);
+    cluster.send_request(&mut first, 1);
     // The request tries again, and wins before the first ballot is withdrawn.
-    let counter = cluster.replicas[0].stream.draw_counter(Q, 0);
-    let mut second = Slow { item: SettleItem { counter, ..first.item }, votes: 0 };
-    cluster.ask(&mut second, 0);
-    cluster.ask(&mut second, 2);
-    assert!(cluster.won.len() == 1, "nothing is received");
+    let counter = cluster.replicas[0].stream.allocate_counter(Q, 0);
+    let mut second = LeaseRequest { item: SettleItem { counter, ..first.item }, votes: 0 };
+    cluster.send_request(&mut second, 0);
+    cluster.send_request(&mut second, 2);
+    assert!(cluster.leases.len() == 1, "nothing is received");
     for n in 0..3 {
         cluster.settle_at(n, SettleItem { action: SettleAction::Withdraw, ..first.item });
     }
-    cluster.lease(0, Purpose::Deliver, place, A | B | C, 0);
+    cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
 }
 
-fn h26_a_request_is_made_twice() {
+fn h26_duplicate_request() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
-    let mut first = cluster.begin(place, 1);
-    cluster.ask(&mut first, 0);
-    cluster.ask(&mut first, 1);
+    let position = cluster.send(0, A | B | C);
+    let mut first = cluster.new_request(position, 1);
+    cluster.send_request(&mut first, 0);
+    cluster.send_request(&mut first, 1);
     // Its dispatcher has crashed, and another one runs the same request anew.
-    let mut again = Slow { votes: 0, ..first };
-    again.item.counter = 2;
-    cluster.ask(&mut again, 0);
-    cluster.ask(&mut again, 1);
+    let mut retry = LeaseRequest { votes: 0, ..first };
+    retry.item.counter = 2;
+    cluster.send_request(&mut retry, 0);
+    cluster.send_request(&mut retry, 1);
 }
 
-fn h22_the_clocks_of_replicas_run_fast() {
+fn h22_fast_replica_clocks() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
-    let (mut first, mut second) = (cluster.begin(place, 1), cluster.begin(place, 5));
-    cluster.ask(&mut first, 0);
-    cluster.ask(&mut first, 1);
+    let position = cluster.send(0, A | B | C);
+    let (mut first, mut second) =
+        (cluster.new_request(position, 1), cluster.new_request(position, 5));
+    cluster.send_request(&mut first, 0);
+    cluster.send_request(&mut first, 1);
     // They are 1 % fast: to the replicas the lease is over, and its holder's clock has some of it left.
     cluster.now_ms += LEASE_MS + LEASE_MS / 100;
-    cluster.won[0].until_ms = cluster.now_ms + LEASE_MS / 100;
-    cluster.ask(&mut second, 0);
-    cluster.ask(&mut second, 1);
+    cluster.leases[0].until_ms = cluster.now_ms + LEASE_MS / 100;
+    cluster.send_request(&mut second, 0);
+    cluster.send_request(&mut second, 1);
 }
 
-fn h32_one_clock_is_fast() {
+fn h32_one_fast_clock() {
     let mut cluster = Cluster::new();
-    let dot = cluster.replicas[0].stream.mint(0);
-    let mut header = head(dot, 10);
+    let dot = cluster.replicas[0].stream.next_dot(0);
+    let mut header = message_header(dot, 10);
     header.delay_ms = 5 * LEASE_MS;
-    let op = store_op(vec![sealed(header)]);
+    let op = store_op(vec![envelope_with(header)]);
     for n in 0..3 {
-        let (_, changes) = cluster.replicas[n].stream.store(&op, BOUNDS, 10, true).unwrap();
+        let (_, changes) = cluster.replicas[n].stream.store(&op, LIMITS, 10, true).unwrap();
         cluster.replicas[n].commit(changes);
     }
-    cluster.tried.insert(dot);
-    let place = cluster.place(0);
-    let mut slow = cluster.begin(place, 1);
+    cluster.attempted.insert(dot);
+    let position = cluster.first_position(0);
+    let mut request = cluster.new_request(position, 1);
     let now_ms = cluster.now_ms;
     cluster.now_ms += 6 * LEASE_MS;
-    cluster.ask(&mut slow, 0);
+    cluster.send_request(&mut request, 0);
     cluster.now_ms = now_ms;
-    cluster.ask(&mut slow, 1);
-    assert!(cluster.won.is_empty(), "G2: {dot} is handed out before it is due");
+    cluster.send_request(&mut request, 1);
+    assert!(cluster.leases.is_empty(), "G2: {dot} is handed out before it is due");
 }
 
-fn h23_a_renewal_follows_a_long_extension() {
+fn h23_renewal_after_long_extension() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
-    cluster.lease(0, Purpose::Deliver, place, A | B | C, 0);
-    let item = cluster.won[0].item;
-    let long = SettleAction::Extend { duration_ms: 10 * LEASE_MS };
-    for action in [long, SettleAction::Renew { duration_ms: LEASE_MS }] {
+    let position = cluster.send(0, A | B | C);
+    cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
+    let item = cluster.leases[0].item;
+    let long_extension = SettleAction::Extend { duration_ms: 10 * LEASE_MS };
+    for action in [long_extension, SettleAction::Renew { duration_ms: LEASE_MS }] {
         for n in 0..3 {
-            assert_eq!(cluster.settle_at(n, SettleItem { action, ..item }), SettleVote::Counted);
+            assert_eq!(cluster.settle_at(n, SettleItem { action, ..item }), SettleVote::Accepted);
         }
     }
-    let standing = cluster.replicas[0].stream.standing(Q, place, cluster.now_ms + 9 * LEASE_MS);
-    assert!(standing == Standing::Leased, "G3: {} is free while its lease runs", place.1);
+    let state =
+        cluster.replicas[0].stream.message_state(Q, position, cluster.now_ms + 9 * LEASE_MS);
+    assert!(state == MessageState::Leased, "G3: {} is free while its lease runs", position.1);
 }
 
-fn h34_a_dead_letter_outlives_its_time_to_live() {
+fn h34_dead_letter_outlives_ttl() {
     let mut cluster = Cluster::new();
-    let mut header = head(cluster.replicas[0].stream.mint(0), 10);
+    let mut header = message_header(cluster.replicas[0].stream.next_dot(0), 10);
     header.ttl_ms = 5 * LEASE_MS;
-    cluster.tried.insert(header.dot);
-    let op = store_op(vec![sealed(header)]);
-    for bench in &mut cluster.replicas {
-        let (_, changes) = bench.stream.store(&op, BOUNDS, 10, true).unwrap();
-        bench.commit(changes);
+    cluster.attempted.insert(header.dot);
+    let op = store_op(vec![envelope_with(header)]);
+    for replica in &mut cluster.replicas {
+        let (_, changes) = replica.stream.store(&op, LIMITS, 10, true).unwrap();
+        replica.commit(changes);
     }
-    let place = cluster.place(0);
-    cluster.lease(0, Purpose::Deliver, place, A | B | C, 0);
-    let item = cluster.won[0].item;
+    let position = cluster.first_position(0);
+    cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
+    let item = cluster.leases[0].item;
     let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
-    for (action, wanted) in [(poison, Standing::Dead), (SettleAction::Redrive, Standing::Ready)] {
+    for (action, expected) in
+        [(poison, MessageState::Dead), (SettleAction::Redrive, MessageState::Ready)]
+    {
         cluster.settle_at(0, SettleItem { action, ..item });
         cluster.now_ms += 10 * LEASE_MS;
-        let standing = cluster.replicas[0].stream.standing(Q, place, cluster.now_ms);
-        assert!(standing == wanted, "G14: {} is {standing:?} after {action:?}", place.1);
+        let state = cluster.replicas[0].stream.message_state(Q, position, cluster.now_ms);
+        assert!(state == expected, "G14: {} is {state:?} after {action:?}", position.1);
     }
 }
 
-fn h33_one_drops_what_another_holds() {
+fn h33_expiry_of_leased_message() {
     let mut cluster = Cluster::new();
-    let place = cluster.sent(0, A | B | C);
-    cluster.lease(0, Purpose::Deliver, place, A | B | C, 0);
-    cluster.lease(1, Purpose::Expire, place, A | B | C, A | B | C);
-    let item = cluster.won[0].item;
+    let position = cluster.send(0, A | B | C);
+    cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
+    cluster.lease(1, Purpose::Expire, position, A | B | C, A | B | C);
+    let item = cluster.leases[0].item;
     let action = SettleAction::Extend { duration_ms: LEASE_MS };
-    let held = |n: usize| cluster.settle_at(n, SettleItem { action, ..item });
-    let held = (0..3).map(held).filter(|vote| *vote == SettleVote::Counted).count();
-    assert!(held >= MAJORITY, "G3: {} is dropped while bob holds it", place.1);
+    let extend_on = |n: usize| cluster.settle_at(n, SettleItem { action, ..item });
+    let extend_on = (0..3).map(extend_on).filter(|vote| *vote == SettleVote::Accepted).count();
+    assert!(extend_on >= MAJORITY, "G3: {} is dropped while bob holds it", position.1);
 }
 
-fn h29_the_dispatcher_lacks_the_oldest() {
+fn h29_dispatcher_lacks_oldest_message() {
     let mut cluster = Cluster::new();
-    for bench in &mut cluster.replicas {
-        let rules = Rules { is_grouped: true, ..bench.rules };
-        *bench = Bench::at(bench.me, StreamKind::Queue, rules);
+    for replica in &mut cluster.replicas {
+        let rules = Rules { is_grouped: true, ..replica.rules };
+        *replica = TestReplica::on_node(replica.node, StreamKind::Queue, rules);
     }
-    for (seq, reach) in [(0, A | C), (1, A | B | C)] {
-        let dot = cluster.replicas[0].stream.mint(0);
-        cluster.tried.insert(dot);
-        let mut header = head(dot, 10 + seq);
+    for (seq, mask) in [(0, A | C), (1, A | B | C)] {
+        let dot = cluster.replicas[0].stream.next_dot(0);
+        cluster.attempted.insert(dot);
+        let mut header = message_header(dot, 10 + seq);
         header.group = Some(GroupHash([1; 16]));
-        let op = store_op(vec![sealed(header)]);
-        for n in reached(None, reach) {
-            let (_, changes) = cluster.replicas[n].stream.store(&op, BOUNDS, 10, true).unwrap();
+        let op = store_op(vec![envelope_with(header)]);
+        for n in select_nodes(None, mask) {
+            let (_, changes) = cluster.replicas[n].stream.store(&op, LIMITS, 10, true).unwrap();
             cluster.replicas[n].commit(changes);
         }
     }
     // B lacks the first of the group, and begins with the second.
-    let second = cluster.place(1);
+    let second = cluster.first_position(1);
     cluster.lease(1, Purpose::Deliver, second, B | C, B | C);
-    assert!(cluster.won.is_empty(), "G2: {} overtakes the first of its group", second.1);
+    assert!(cluster.leases.is_empty(), "G2: {} overtakes the first of its group", second.1);
 }
 
-fn h57_the_stores_of_all_members_are_damaged() {
+fn h57_all_stores_corrupt() {
     let seeds = ["a:1", "b:1", "c:1"].map(str::to_owned);
-    let empty = |node| BirthReport {
+    let empty = |node| BootstrapReport {
         node: NodeId(node),
         seeds: seeds.clone().into(),
-        standing: BirthState::Waiting,
+        state: BootstrapState::Waiting,
         version: 0,
-        is_used: false,
+        has_data: false,
     };
     let others = [(seeds[1].clone(), Ok(empty(12))), (seeds[2].clone(), Ok(empty(13)))];
-    let step = Birth::new(empty(11)).replacing(Some(NodeId(1))).hear(&others.into());
-    assert!(matches!(step, BirthStep::Wait(_)), "G17: the cluster starts over empty: {step:?}");
+    let step = Bootstrap::new(empty(11))
+        .with_replaced_member(Some(NodeId(1)))
+        .process_round(&others.into());
+    assert!(matches!(step, BootstrapStep::Wait(_)), "G17: the cluster starts over empty: {step:?}");
 }
 
 /// The text with which a schedule panics, if it does.
-fn objection(run: impl FnOnce()) -> Option<String> {
+fn panic_message(run: impl FnOnce()) -> Option<String> {
     let panic = catch_unwind(AssertUnwindSafe(run)).err()?;
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
@@ -484,33 +491,37 @@ fn objection(run: impl FnOnce()) -> Option<String> {
 #[test]
 fn mutants() {
     let mut caught = 0;
-    for rule in Rule::ALL {
-        for (_, name, run) in SCHEDULES.iter().filter(|(of, ..)| *of == rule) {
-            assert_eq!(objection(run), None, "{name} objects to the rules as they are");
-            let law = without(rule, || objection(run)).unwrap_or_default();
+    for rule in Rule::REPLICA {
+        for (_, name, run) in
+            SCHEDULES.iter().filter(|(scheduled_rule, ..)| *scheduled_rule == rule)
+        {
+            assert_eq!(panic_message(run), None, "{name} objects to the rules as they are");
+            let violation = without(rule, || panic_message(run)).unwrap_or_default();
             // It has to be a law of the history, not another assertion or an accident.
-            let is_law = law.starts_with('G') && law.contains(": ");
-            assert!(is_law, "{name} does not see that {rule:?} is gone: {law:?}");
-            println!("{rule:?}: {name}: {law}");
+            let is_violation = violation.starts_with('G') && violation.contains(": ");
+            assert!(is_violation, "{name} does not see that {rule:?} is gone: {violation:?}");
+            println!("{rule:?}: {name}: {violation}");
             caught += 1;
         }
     }
-    println!("mutants {}, caught {caught}", Rule::ALL.len());
-    assert_eq!(caught, Rule::ALL.len());
+    println!("mutants {}, caught {caught}", Rule::REPLICA.len());
+    assert_eq!(caught, Rule::REPLICA.len());
 }
 
 #[test]
-fn the_table_names_every_rule_and_its_schedule() {
+fn docs_list_every_rule_and_schedule() {
     let table = include_str!("../../../../../docs/testing.md");
     let rows: Vec<&str> = table.lines().filter(|line| line.contains("| H")).collect();
-    assert_eq!((rows.len(), SCHEDULES.len()), (Rule::ALL.len(), Rule::ALL.len()));
+    assert_eq!((rows.len(), SCHEDULES.len()), (Rule::REPLICA.len(), Rule::REPLICA.len()));
     for (rule, name, _) in SCHEDULES {
-        let mark = format!("| {} |", rule.mark());
-        let h = format!("| H{} |", name[1..3].parse::<u8>().unwrap());
+        let rule_cell = format!("| {} |", rule.id());
+        let failure_cell = format!("| H{} |", name[1..3].parse::<u8>().unwrap());
         let is_row = |row: &&&str| {
-            row.starts_with(&mark) && row.contains(&format!("`{name}`")) && row.ends_with(&h)
+            row.starts_with(&rule_cell)
+                && row.contains(&format!("`{name}`"))
+                && row.ends_with(&failure_cell)
         };
         assert!(rows.iter().any(|row| is_row(&row)), "no row for {rule:?}, {name}");
-        assert!(Rule::ALL.contains(&rule));
+        assert!(Rule::REPLICA.contains(&rule));
     }
 }

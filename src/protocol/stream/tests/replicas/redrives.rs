@@ -2,57 +2,60 @@
 use super::*;
 
 /// A message that is dead at all replicas.
-fn dead_letter() -> (Cluster, Place) {
+fn with_dead_letter() -> (Cluster, Position) {
     let mut cluster = Cluster::new();
-    cluster.take(Step::Send { at: 0, reach: 7 });
-    let place = *cluster.replicas[0].messages.keys().next().unwrap();
+    cluster.apply(Step::Send { node: 0, mask: 7 });
+    let position = *cluster.replicas[0].messages.keys().next().unwrap();
     for _ in 0..2 {
-        cluster.lease(0, Purpose::Deliver, place, 7, 0);
+        cluster.lease(0, Purpose::Deliver, position, 7, 0);
         cluster.now_ms += 2 * LEASE_MS;
     }
-    cluster.take(Step::Bury { at: 0, reach: 7 });
-    (cluster, place)
+    cluster.apply(Step::DeadLetter { node: 0, mask: 7 });
+    (cluster, position)
 }
 
 /// A and B redrive a message and lease it. C misses both, and learns of the redrive by repair.
-fn leased_after_a_missed_redrive() -> (Cluster, SettleItem) {
-    let (mut cluster, place) = dead_letter();
-    cluster.take(Step::Redrive { at: 0, reach: 3 });
-    cluster.lease(0, Purpose::Deliver, place, 3, 0);
+fn with_missed_redrive() -> (Cluster, SettleItem) {
+    let (mut cluster, position) = with_dead_letter();
+    cluster.apply(Step::Redrive { node: 0, mask: 3 });
+    cluster.lease(0, Purpose::Deliver, position, 3, 0);
     cluster.repair(2, 0);
-    let lease = cluster.won[2].item;
+    let lease = cluster.leases[2].item;
     (cluster, lease)
 }
 
-pub(super) fn h28_repair_copies_a_running_lease() {
-    let (mut cluster, lease) = leased_after_a_missed_redrive();
+pub(super) fn h28_repair_copies_active_lease() {
+    let (mut cluster, lease) = with_missed_redrive();
     cluster.check_leases(0, 2);
-    cluster.lease(0, Purpose::Deliver, lease.place, 7, 7);
-    cluster.heal();
+    cluster.lease(0, Purpose::Deliver, lease.position, 7, 7);
+    cluster.converge();
 }
 
 #[test]
-fn r29_a_replica_that_copied_a_redrive_counts_the_ack_of_the_running_lease() {
-    let (mut cluster, lease) = leased_after_a_missed_redrive();
+fn r29_replica_that_copied_redrive_accepts_ack_of_active_lease() {
+    let (mut cluster, lease) = with_missed_redrive();
     let ack = SettleItem { action: SettleAction::Ack, ..lease };
-    assert_eq!(cluster.settle_at(2, ack), SettleVote::Counted);
+    assert_eq!(cluster.settle_at(2, ack), SettleVote::Accepted);
 }
 
 /// A consumer holds a dead letter. C misses the extension of the lease, and so counts a redrive.
 #[test]
-fn r29_a_redrive_at_a_replica_that_missed_an_extension_does_not_end_the_lease() {
-    let (mut cluster, place) = dead_letter();
-    cluster.lease(0, Purpose::DeliverDead, place, 7, 0);
+fn r29_redrive_after_missed_extension_keeps_lease() {
+    let (mut cluster, position) = with_dead_letter();
+    cluster.lease(0, Purpose::DeliverDead, position, 7, 0);
     let Attempt { requester, counter, .. } =
-        *cluster.replicas[0].stream.attempt(Q, place.1).unwrap();
+        *cluster.replicas[0].stream.attempt(Q, position.1).unwrap();
     let action = SettleAction::Extend { duration_ms: 10 * LEASE_MS };
-    let extension = SettleItem { requester, counter, action, ..cluster.won[0].item };
+    let extension = SettleItem { requester, counter, action, ..cluster.leases[0].item };
     for n in [0, 1] {
-        assert_eq!(cluster.settle_at(n, extension), SettleVote::Counted);
+        assert_eq!(cluster.settle_at(n, extension), SettleVote::Accepted);
     }
     cluster.now_ms += 2 * LEASE_MS;
     cluster.wake(2);
-    cluster.take(Step::Redrive { at: 2, reach: 7 });
+    cluster.apply(Step::Redrive { node: 2, mask: 7 });
     cluster.check_leases(0, 2);
-    assert_eq!(cluster.replicas[0].stream.standing(Q, place, cluster.now_ms), Standing::Leased);
+    assert_eq!(
+        cluster.replicas[0].stream.message_state(Q, position, cluster.now_ms),
+        MessageState::Leased
+    );
 }

@@ -1,0 +1,236 @@
+//! Heads that are refused before a request is made of them. hyper answers what it cannot parse, or
+//! what does not fit its buffer, by itself and without a body. Its answer is taken out of what it
+//! writes, the endpoint is asked in its place, and what the client still sends is read and thrown
+//! away for a while, because a socket closed over unread bytes takes the answer with it.
+
+use super::App;
+use bytes::{Buf as _, Bytes};
+use futures_util::future::BoxFuture;
+use http_body_util::BodyExt as _;
+use http_body_util::combinators::BoxBody;
+use poem::http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
+use poem::http::{Method, StatusCode, Version};
+use poem::{Endpoint as _, Request};
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use tertulia_base::limits;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
+
+/// Why a head is refused. A request that carries one is to be answered and not to be worked on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeadError {
+    /// It has too many bytes or fields.
+    TooLarge,
+    /// It is no HTTP, or does not name exactly one host.
+    Malformed,
+}
+
+impl HeadError {
+    fn record_metric(self) -> Self {
+        let reason = match self {
+            Self::TooLarge => "head_too_large",
+            Self::Malformed => "head_malformed",
+        };
+        metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
+        self
+    }
+}
+
+/// Judges the head of a request that was parsed. HTTP/1.1 heads are bounded while they are read;
+/// for HTTP/2 hyper's bound is twice as far, so that there is an answer with a body to be given.
+pub(super) fn validate(request: &Request, bytes_max: usize) -> Option<HeadError> {
+    // A proxy and this node must not take a request for two hosts (RFC 9112, section 3.2).
+    let hosts = request.headers().get_all(HOST).iter().count();
+    if hosts > 1 || (hosts == 0 && request.version() == Version::HTTP_11) {
+        return Some(HeadError::Malformed.record_metric());
+    }
+    if request.version() != Version::HTTP_2 {
+        return None;
+    }
+    let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+    let fields = request.headers();
+    // As many as HTTP/1.1 would take: a separator and an end for each field.
+    let bytes = fields.iter().map(|(name, value)| name.as_str().len() + value.len() + 4);
+    let is_too_large = target + bytes.sum::<usize>() > bytes_max;
+    (is_too_large || fields.len() > limits::HEADER_FIELDS_MAX)
+        .then(|| HeadError::TooLarge.record_metric())
+}
+
+/// hyper's own answer to a head that it refuses.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct BuiltinResponse {
+    /// Where in the bytes it begins.
+    pub(super) start: usize,
+    error: HeadError,
+    date: String,
+}
+
+/// Bytes of hyper's own answer, at most.
+const BUILTIN_BYTES_MAX: usize = 256;
+
+/// hyper's own answer if the bytes end with one. It has three header fields, and never the request
+/// id that every answer of the endpoint has.
+pub(super) fn find_builtin_response(bytes: &[u8]) -> Option<BuiltinResponse> {
+    if !bytes.ends_with(b"\r\n\r\n") {
+        return None;
+    }
+    let search_start = bytes.len().saturating_sub(BUILTIN_BYTES_MAX);
+    let is_status_line = |offset: &usize| bytes[*offset..].starts_with(b"HTTP/1.");
+    let start = (search_start..bytes.len()).rev().find(is_status_line)?;
+    let head = std::str::from_utf8(&bytes[start..bytes.len() - 4]).ok()?;
+    let mut lines = head.split("\r\n");
+    let error = match lines.next()?.split(' ').nth(1)? {
+        "400" => HeadError::Malformed,
+        "414" | "431" => HeadError::TooLarge,
+        _ => return None,
+    };
+    let (mut has_close, mut is_empty, mut date) = (false, false, None);
+    for line in lines {
+        match line.split_once(": ")? {
+            ("connection", "close") => has_close = true,
+            ("content-length", "0") => is_empty = true,
+            ("date", value) => date = Some(value.to_owned()),
+            _ => return None,
+        }
+    }
+    let date = date.filter(|_| has_close && is_empty)?;
+    Some(BuiltinResponse { start, error, date })
+}
+
+/// The endpoint's answer in place of a bare one, as it goes over the wire.
+pub(super) async fn render_response(app: App, builtin: BuiltinResponse) -> Bytes {
+    // Nothing of what the client sent is to be believed: no method, no target.
+    let method = Method::from_bytes(b"UNKNOWN").unwrap_or_default();
+    let error = builtin.error.record_metric();
+    let request = Request::builder().method(method).extension(error).finish();
+    let response: hyper::Response<BoxBody<Bytes, io::Error>> =
+        app.get_response(request).await.into();
+    let (parts, body) = response.into_parts();
+    // If the body breaks off, the status alone is sent.
+    let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+    encode(parts.status, &parts.headers, &builtin.date, &body)
+}
+
+fn encode(status: StatusCode, headers: &poem::http::HeaderMap, date: &str, body: &[u8]) -> Bytes {
+    let mut out = format!("HTTP/1.1 {} ", status.as_str()).into_bytes();
+    out.extend_from_slice(status.canonical_reason().unwrap_or_default().as_bytes());
+    out.extend_from_slice(b"\r\n");
+    let framing = [CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING];
+    for (name, value) in headers.iter().filter(|(name, _)| !framing.contains(name)) {
+        out.extend_from_slice(name.as_str().as_bytes());
+        out.extend_from_slice(b": ");
+        out.extend_from_slice(value.as_bytes());
+        out.extend_from_slice(b"\r\n");
+    }
+    let length = body.len();
+    let framing_headers =
+        format!("connection: close\r\ncontent-length: {length}\r\ndate: {date}\r\n\r\n");
+    out.extend_from_slice(framing_headers.as_bytes());
+    out.extend_from_slice(body);
+    Bytes::from(out)
+}
+
+/// A refusal on its way: bytes of answers before it, the endpoint's answer, what is thrown away.
+pub(super) struct HeadRejection {
+    out: Bytes,
+    response: Option<BoxFuture<'static, Bytes>>,
+    /// Runs once the answer is out.
+    discard_timer: Option<Pin<Box<Sleep>>>,
+    discard_bytes_left: usize,
+}
+
+impl HeadRejection {
+    /// `before` is what hyper wrote in front of its bare answer.
+    pub(super) fn new(before: Bytes, response: BoxFuture<'static, Bytes>) -> Self {
+        let discard_bytes_left = limits::BODY_DISCARD_BYTES_MAX;
+        Self { out: before, response: Some(response), discard_timer: None, discard_bytes_left }
+    }
+
+    /// Writes all of it.
+    pub(super) fn poll_write<S: AsyncWrite + Unpin>(
+        &mut self,
+        cx: &mut Context<'_>,
+        inner: &mut S,
+    ) -> Poll<io::Result<()>> {
+        loop {
+            while !self.out.is_empty() {
+                let n = ready!(Pin::new(&mut *inner).poll_write(cx, &self.out))?;
+                if n == 0 {
+                    return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+                }
+                self.out.advance(n);
+            }
+            let Some(response) = &mut self.response else { return Poll::Ready(Ok(())) };
+            self.out = ready!(response.as_mut().poll(cx));
+            self.response = None;
+        }
+    }
+
+    /// Reads and throws away until the far end closes, or enough was read, or for long enough.
+    pub(super) fn poll_discard<S: AsyncRead + Unpin>(
+        &mut self,
+        cx: &mut Context<'_>,
+        inner: &mut S,
+    ) -> Poll<()> {
+        let sleep = || Box::pin(tokio::time::sleep(limits::BODY_DISCARD_TIMEOUT));
+        let discard_timer = self.discard_timer.get_or_insert_with(sleep);
+        if discard_timer.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(());
+        }
+        let mut scratch = [0; 8 << 10];
+        loop {
+            let mut read = ReadBuf::new(&mut scratch);
+            let result = ready!(Pin::new(&mut *inner).poll_read(cx, &mut read));
+            let n = read.filled().len();
+            match self.discard_bytes_left.checked_sub(n) {
+                Some(remaining) if result.is_ok() && n > 0 => self.discard_bytes_left = remaining,
+                _ => return Poll::Ready(()),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const DATE: &str = "Tue, 24 Nov 2026 15:00:00 GMT";
+
+    fn head(status: &str, extra_headers: &str) -> String {
+        format!(
+            "HTTP/1.1 {status}\r\n{extra_headers}connection: close\r\ncontent-length: 0\r\ndate: {DATE}\
+             \r\n\r\n"
+        )
+    }
+
+    #[test]
+    fn builtin_response_requires_exact_match() {
+        let find = |text: &str| {
+            find_builtin_response(text.as_bytes()).map(|builtin| (builtin.start, builtin.error))
+        };
+        let (malformed, large) = (head("400 Bad Request", ""), head("431 Too Large", ""));
+        assert_eq!(find(&malformed), Some((0, HeadError::Malformed)));
+        assert_eq!(find(&large), Some((0, HeadError::TooLarge)));
+        assert_eq!(find(&head("414 URI Too Long", "")), Some((0, HeadError::TooLarge)));
+        // Behind the answer to a request before it.
+        let pipelined = format!("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi{malformed}");
+        assert_eq!(
+            find(&pipelined),
+            Some((pipelined.len() - malformed.len(), HeadError::Malformed))
+        );
+        for other in [
+            head("200 OK", ""),
+            head("404 Not Found", ""),
+            head("400 Bad Request", "x-request-id: a\r\n"),
+            format!("{malformed}x"),
+            "HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n".to_owned(),
+            "\r\n\r\n".to_owned(),
+            String::new(),
+        ] {
+            assert_eq!(find(&other), None, "{other}");
+        }
+    }
+}

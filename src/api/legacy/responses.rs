@@ -1,0 +1,174 @@
+//! Answers: a sentence, and what belongs to it.
+
+use super::MomCall;
+use crate::problem::{self, Problem};
+use poem::http::StatusCode;
+use poem::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, SET_COOKIE};
+use poem::{IntoResponse as _, Response};
+use serde_json::{Map, Value};
+use tertulia_broker::error::BrokerError;
+
+/// A success.
+pub struct MomResponse {
+    status: StatusCode,
+    fields: Map<String, Value>,
+    cookie: Option<HeaderValue>,
+}
+
+impl MomResponse {
+    /// A sentence alone.
+    pub fn new(message: impl Into<String>) -> Self {
+        let fields = [("message".to_owned(), Value::String(message.into()))];
+        Self { status: StatusCode::OK, fields: fields.into_iter().collect(), cookie: None }
+    }
+
+    /// With another field.
+    pub fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
+        self.fields.insert(name.to_owned(), value.into());
+        self
+    }
+
+    /// With a cookie that is set.
+    pub fn with_cookie(self, cookie: HeaderValue) -> Self {
+        Self { cookie: Some(cookie), ..self }
+    }
+
+    /// As 201.
+    pub fn created(self) -> Self {
+        Self { status: StatusCode::CREATED, ..self }
+    }
+
+    /// The success as an HTTP answer.
+    pub fn into_http(self, is_plain: bool) -> Response {
+        let mut response = build_response(self.status, self.fields, is_plain);
+        if let Some(cookie) = self.cookie {
+            response.headers_mut().insert(SET_COOKIE, cookie);
+        }
+        response
+    }
+}
+
+fn build_response(status: StatusCode, fields: Map<String, Value>, is_plain: bool) -> Response {
+    let (content_type, text) = if is_plain {
+        let message = fields.get("message").and_then(Value::as_str).unwrap_or_default();
+        ("text/plain; charset=utf-8", message.to_owned())
+    } else {
+        ("application/json", Value::Object(fields).to_string())
+    };
+    Response::builder().status(status).content_type(content_type).body(text)
+}
+
+/// A refusal.
+#[derive(Debug)]
+pub struct MomError {
+    status: u16,
+    message: String,
+    retry_after: Option<i32>,
+}
+
+impl MomError {
+    /// This status, with a sentence.
+    pub fn new(status: u16, message: impl Into<String>) -> Self {
+        Self { status, message: message.into(), retry_after: None }
+    }
+
+    /// The status it is answered with.
+    pub fn status(&self) -> u16 {
+        self.status
+    }
+
+    /// What the framework refused.
+    pub fn from_poem(error: &poem::Error) -> Self {
+        problem::from_error(error).into()
+    }
+
+    /// The refusal as an HTTP answer.
+    pub fn into_http(self, is_plain: bool) -> Response {
+        let status = StatusCode::from_u16(self.status);
+        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let mut response =
+            MomResponse { status, ..MomResponse::new(self.message) }.into_http(is_plain);
+        if let Some(seconds) = self.retry_after {
+            response.headers_mut().insert(RETRY_AFTER, seconds.into());
+        }
+        response
+    }
+}
+
+impl From<BrokerError> for MomError {
+    fn from(error: BrokerError) -> Self {
+        Problem::from(error).into()
+    }
+}
+
+impl From<Problem> for MomError {
+    /// Statuses are the problem's, but what is wrong with a parameter is 400 here.
+    fn from(problem: Problem) -> Self {
+        let status = u16::try_from(problem.status).unwrap_or(500);
+        let field = problem.errors.as_ref().and_then(|errors| errors.first());
+        let message = match (problem.code.as_str(), field) {
+            ("validation", Some(field)) => validation_message(&field.field, &field.code),
+            (code, _) => problem_message(code),
+        };
+        let message = match field.and_then(|it| it.field.strip_prefix("quotas.")) {
+            Some(quota) => format!("Se alcanzó la cuota {quota}: vuelva más tarde."),
+            None => message.to_owned(),
+        };
+        let status = if status == 422 { 400 } else { status };
+        Self { status, message, retry_after: problem.retry_after_seconds }
+    }
+}
+
+/// What is wrong with a value, in words.
+fn validation_message(field: &str, code: &str) -> &'static str {
+    match (field, code) {
+        (_, "name") => {
+            "Un nombre tiene de 1 a 128 letras sin tilde, cifras, puntos y guiones, y empieza por \
+            letra o cifra; «me» no puede ser un usuario."
+        }
+        ("password", "same-as-name") => "La contraseña no puede ser el nombre del usuario.",
+        ("password", _) => "La contraseña tiene de 8 a 128 caracteres.",
+        _ => "Un valor no sirve.",
+    }
+}
+
+/// A problem's code in words.
+fn problem_message(code: &str) -> &'static str {
+    match code {
+        "unauthenticated" => "Inicie sesión primero: no hay una sesión abierta.",
+        "bad-credentials" => "El usuario o la contraseña no son correctos.",
+        "forbidden" => "No tiene permiso para eso.",
+        "not-owner" => "Eso solo lo puede hacer su dueño.",
+        "registration-closed" => "El registro está cerrado.",
+        "queue-not-found" => "No existe esa cola.",
+        "topic-not-found" => "No existe ese tópico.",
+        "subscription-not-found" => "No existe esa asociación.",
+        "method-not-allowed" => "Esta ruta no acepta ese método.",
+        "body-timeout" => "El cuerpo de la petición no llegó a tiempo.",
+        "name-taken" | "config-differs" => "Ese nombre ya está en uso.",
+        "draining" => "La cola se está vaciando y ya no acepta mensajes.",
+        "too-large" => "El mensaje o la petición es demasiado grande.",
+        "unroutable" => "Ninguna cola está vinculada.",
+        "rate-limited" => "Demasiados intentos: vuelva más tarde.",
+        "in-flight-limit" | "quota" => "Se alcanzó un límite: vuelva más tarde.",
+        "not-enough-replicas" => "No respondieron bastantes réplicas: repita la petición.",
+        "overloaded" | "starting" | "not-ready" | "not-a-member" => {
+            "El nodo no puede atender ahora: vuelva más tarde."
+        }
+        "malformed" | "validation" => "No se entiende la petición.",
+        _ => "Algo falló en el servidor.",
+    }
+}
+
+/// Answers a problem that was found before the handlers, in the form of these routes.
+pub fn problem_response(problem: Problem, call: MomCall, mut original: Response) -> Response {
+    let mut response = MomError::from(problem).into_http(call.is_plain).into_response();
+    // `Allow` and the like.
+    let should_copy = |name: &HeaderName| *name != CONTENT_TYPE && *name != RETRY_AFTER;
+    for (name, value) in original.headers_mut().drain() {
+        if let Some(name) = name.filter(should_copy) {
+            response.headers_mut().insert(name, value);
+        }
+    }
+    response
+}

@@ -1,0 +1,100 @@
+//! Counts of many queues at once, and their history.
+
+use crate::auth::Auth;
+use crate::body::JsonResponse;
+use crate::dto::stats::{ResourceKind, StatsHistory, StatsPage, StatsSort};
+use crate::params::{
+    Cursor, Limit, Path, Query, QueueSegment, Search, SubscriptionSegment, TopicSegment,
+};
+use crate::problem::Problem;
+use poem_openapi::OpenApi;
+use tertulia_broker::Source;
+use tertulia_broker::stats::{StatsQuery, StatsScope};
+
+/// The handlers of `/backlogs` and `…/history`.
+pub struct StatsRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl StatsRoutes {
+    /// Search and sort queues, topics and subscriptions by what waits there
+    #[oai(path = "/backlogs", method = "get", operation_id = "list_backlogs")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// Only this kind. Default: queues and subscriptions.
+        kind: Query<ResourceKind>,
+        /// Only names that contain this text, in any case.
+        search: Query<Search>,
+        /// The order. Default: `name`.
+        sort: Query<StatsSort>,
+        /// Items on a page. Default: 100.
+        limit: Query<Limit>,
+        /// Where the page before ended: its `next_cursor`.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<StatsPage>, Problem> {
+        let query = StatsQuery {
+            kind: kind.0.map(Into::into),
+            search: search.text().unwrap_or_default().to_owned(),
+            sort: sort.0.map(Into::into).unwrap_or_default(),
+            cursor: cursor.text().map(str::to_owned),
+            limit: limit.get(),
+        };
+        let broker = &auth.app.broker;
+        let page = broker.stats.list(&auth.caller, query).await?;
+        Ok(JsonResponse::ok(StatsPage::new(broker, page)))
+    }
+
+    /// The totals of the last hour
+    #[oai(path = "/history", method = "get", operation_id = "get_history")]
+    async fn total_history(&self, auth: Auth) -> Result<JsonResponse<StatsHistory>, Problem> {
+        history(&auth, StatsScope::All).await
+    }
+
+    /// A queue's counts of the last hour
+    #[oai(path = "/queues/:queue/history", method = "get", operation_id = "get_queue_history")]
+    async fn queue_history(
+        &self,
+        auth: Auth,
+        /// The queue's name.
+        queue: Path<QueueSegment>,
+    ) -> Result<JsonResponse<StatsHistory>, Problem> {
+        history(&auth, StatsScope::Single(Source::Queue(&queue.0.0))).await
+    }
+
+    /// A topic's counts of the last hour
+    #[oai(path = "/topics/:topic/history", method = "get", operation_id = "get_topic_history")]
+    async fn topic_history(
+        &self,
+        auth: Auth,
+        /// The topic's name.
+        topic: Path<TopicSegment>,
+    ) -> Result<JsonResponse<StatsHistory>, Problem> {
+        history(&auth, StatsScope::Topic(&topic.0.0)).await
+    }
+
+    /// A subscription's counts of the last hour
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/history",
+        method = "get",
+        operation_id = "get_subscription_history"
+    )]
+    async fn subscription_history(
+        &self,
+        auth: Auth,
+        /// The topic's name.
+        topic: Path<TopicSegment>,
+        /// The subscription's name.
+        subscription: Path<SubscriptionSegment>,
+    ) -> Result<JsonResponse<StatsHistory>, Problem> {
+        let source = Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 };
+        history(&auth, StatsScope::Single(source)).await
+    }
+}
+
+async fn history(
+    auth: &Auth,
+    subject: StatsScope<'_>,
+) -> Result<JsonResponse<StatsHistory>, Problem> {
+    let samples = Box::pin(auth.app.broker.stats.history(&auth.caller, subject)).await?;
+    Ok(JsonResponse::ok(samples.into()))
+}

@@ -1,0 +1,131 @@
+//! Answers clients while the node is starting: that it is, and why it still is. Then it lets the API
+//! answer.
+
+use super::exposition::allows_anonymous;
+use super::middleware::{X_REQUEST_ID, request_id};
+use super::problem::Problem;
+use super::{Readiness, codes};
+use crate::MetricsAccess;
+use crate::httpd::App;
+use futures_util::future::BoxFuture;
+use poem::endpoint::DynEndpoint;
+use poem::http::Version;
+use poem::http::header::{CACHE_CONTROL, CONNECTION, HeaderValue};
+use poem::{Request, Response};
+use std::sync::{Arc, OnceLock};
+use tertulia_base::env::Rng;
+use tertulia_base::ids::NodeId;
+use tokio::sync::watch;
+
+/// Answers in the place of the API until there is one.
+pub struct StartupEndpoint {
+    /// This node, named in problems once its store has told the id.
+    pub node: OnceLock<NodeId>,
+    /// Why it does not answer yet.
+    pub ready: watch::Receiver<Readiness>,
+    /// Writes the metrics in Prometheus' text format.
+    pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
+    /// Which clients get them: no credentials can be checked yet.
+    pub metrics_access: MetricsAccess,
+    /// Draws request ids.
+    pub rng: Arc<dyn Rng>,
+    /// The API, once it is there.
+    pub api: OnceLock<App>,
+}
+
+impl StartupEndpoint {
+    /// What is served from the beginning on.
+    #[must_use]
+    pub fn app(self: &Arc<Self>) -> App {
+        self.clone()
+    }
+
+    /// Lets the API through from now on.
+    pub fn serve(&self, api: App) {
+        // A second call changes nothing.
+        let _ = self.api.set(api);
+    }
+
+    fn respond(&self, request: &Request) -> Response {
+        let id = request_id(&*self.rng, request);
+        let mut response = match request.uri().path() {
+            "/livez" => {
+                Response::builder().content_type("application/json").body(r#"{"status":"live"}"#)
+            }
+            "/metrics" if allows_anonymous(request, self.metrics_access) => Response::builder()
+                .content_type("text/plain; version=0.0.4; charset=utf-8")
+                .body((self.metrics)()),
+            _ => self.problem(&id).to_response(),
+        };
+        let headers = response.headers_mut();
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        if let Ok(id) = HeaderValue::try_from(id) {
+            headers.insert(X_REQUEST_ID, id);
+        }
+        // No body was read.
+        if request.version() == Version::HTTP_11 {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+
+    fn problem(&self, request_id: &str) -> Problem {
+        let starting = || Problem::new(codes::STARTING, "the node is starting");
+        let mut problem = self.ready.borrow().problem().unwrap_or_else(starting);
+        problem.node = self.node.get().map(NodeId::to_string).unwrap_or_default();
+        request_id.clone_into(&mut problem.request_id);
+        problem
+    }
+}
+
+impl DynEndpoint for StartupEndpoint {
+    type Output = Response;
+
+    fn call(&self, request: Request) -> BoxFuture<'_, poem::Result<Response>> {
+        match self.api.get() {
+            Some(api) => DynEndpoint::call(&**api, request),
+            None => Box::pin(std::future::ready(Ok(self.respond(&request)))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use poem::http::StatusCode;
+    use poem::{Endpoint as _, EndpointExt as _};
+    use tertulia_base::rng::SystemRng;
+
+    async fn get(app: &App, path: &'static str) -> (StatusCode, String) {
+        let request = Request::builder().uri_str(path).finish();
+        let response = app.get_response(request).await;
+        let status = response.status();
+        (status, response.into_body().into_string().await.unwrap())
+    }
+
+    #[tokio::test]
+    async fn reports_startup_status_until_the_api_is_set() {
+        let (_ready, receiver) = watch::channel(Readiness::Starting("b:1 does not answer".into()));
+        let endpoint = Arc::new(StartupEndpoint {
+            node: NodeId(7).into(),
+            ready: receiver,
+            metrics: Arc::new(|| "up 1\n".to_owned()),
+            metrics_access: MetricsAccess::All,
+            rng: Arc::new(SystemRng),
+            api: OnceLock::new(),
+        });
+        let app = endpoint.app();
+        for path in ["/readyz", "/v1/queues", "/nothing"] {
+            let (status, body) = get(&app, path).await;
+            assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+            assert!(body.contains(r#""code":"starting""#), "{body}");
+            assert!(body.contains("b:1 does not answer"), "{body}");
+            assert!(!body.contains(r#""request_id":"""#), "{body}");
+        }
+        assert_eq!(get(&app, "/livez").await.0, StatusCode::OK);
+        assert_eq!(get(&app, "/metrics").await.1, "up 1\n");
+        endpoint.serve(App::from(poem::endpoint::make_sync(|_| Response::from("open")).boxed()));
+        assert_eq!(get(&app, "/readyz").await, (StatusCode::OK, "open".to_owned()));
+    }
+}

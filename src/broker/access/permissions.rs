@@ -1,0 +1,426 @@
+//! What a caller may do: everything is denied unless a rule here allows it.
+
+use super::Access;
+use super::users::user_key;
+use crate::object::Object;
+use crate::{BrokerError, BrokerResult, Caller, Credential};
+use std::collections::BTreeSet;
+use std::slice::from_ref;
+use tertulia_base::ids::UserId;
+use tertulia_base::names::QueueName;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::record::{Grantee, Kind, Permission, RecordKey, Session, User};
+
+/// A right as the API writes it.
+#[must_use]
+pub fn permission_name(permission: Permission) -> &'static str {
+    match permission {
+        Permission::Send => "send",
+        Permission::Receive => "receive",
+        Permission::Manage => "manage",
+        Permission::Browse => "browse",
+        Permission::Publish => "publish",
+        Permission::Subscribe => "subscribe",
+    }
+}
+
+/// Rights as the audit writes them.
+pub(crate) fn format_permissions(permissions: &BTreeSet<Permission>) -> String {
+    permissions.iter().map(|permission| permission_name(*permission)).collect::<Vec<_>>().join(",")
+}
+
+/// The rights of an enabled user on a queue or a topic; a right may come twice.
+fn granted_permissions<T: Object>(
+    user: UserId,
+    is_admin: bool,
+    object: &T,
+) -> impl Iterator<Item = Permission> {
+    let implicit = if is_admin || object.owner() == user { T::PERMISSIONS } else { &[] };
+    let grantees = [Grantee::Everyone, Grantee::User(user)].into_iter();
+    let grants = grantees.filter_map(move |grantee| object.grants().get(&grantee));
+    implicit.iter().chain(grants.flat_map(|grant| &grant.permissions)).copied()
+}
+
+impl Access {
+    /// The caller's rights on a queue or a topic: all for its owner and administrators, for others those
+    /// that grants give; with an API key only those in its scopes. Uses the user's current record, so that a
+    /// long wait can check again [R45].
+    #[must_use]
+    pub fn permissions_on<T: Object>(&self, caller: &Caller, object: &T) -> BTreeSet<Permission> {
+        let mut permissions = self.permissions_of(caller.user, object);
+        if let Some(scopes) = caller.scopes() {
+            permissions.retain(|permission| scopes.contains(permission));
+        }
+        permissions
+    }
+
+    /// The rights of a user on a queue or a topic, for what the broker does on the user's behalf.
+    pub(crate) fn permissions_of<T: Object>(
+        &self,
+        user: UserId,
+        object: &T,
+    ) -> BTreeSet<Permission> {
+        let is_admin = self.with_enabled_user(user, |user| user.admin);
+        is_admin
+            .map(|is_admin| granted_permissions(user, is_admin, object).collect())
+            .unwrap_or_default()
+    }
+
+    /// Tells whether the caller has any right on a queue or a topic. The user's record is read once, here, so the
+    /// result serves a walk over the catalog.
+    pub(crate) fn access_filter<T: Object>(&self, caller: &Caller) -> impl Fn(&T) -> bool {
+        let is_admin = self.with_caller(caller, |user| user.admin);
+        let is_in_scope =
+            |permission| caller.scopes().is_none_or(|scopes| scopes.contains(&permission));
+        move |object| {
+            is_admin.is_some_and(|is_admin| {
+                granted_permissions(caller.user, is_admin, object).any(is_in_scope)
+            })
+        }
+    }
+
+    /// Whether the caller's credential is still valid: for waits that may outlast it [R45].
+    #[must_use]
+    pub fn is_credential_valid(&self, caller: &Caller) -> bool {
+        if !rule_on(Rule::LongPollsAreReauthorized) {
+            return true;
+        }
+        let now_ms = self.clock.wall_ms();
+        let is_valid = match &caller.credential {
+            Credential::Session { key, .. } => {
+                let record = self.catalog.live(key);
+                let session = record.as_ref().and_then(|record| record.session());
+                session.is_some_and(|session| {
+                    !self.has_expired(session, now_ms)
+                        && self.with_caller(caller, |user| user.is_session_valid(session))
+                            == Some(true)
+                })
+            }
+            Credential::ApiKey { id, .. } => {
+                let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
+                let key = record.as_ref().and_then(|record| record.api_key());
+                key.is_some_and(|key| {
+                    key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms)
+                        && self.with_caller(caller, |user| user.is_key_valid(key)) == Some(true)
+                })
+            }
+            Credential::Password { version } => {
+                self.with_caller(caller, |user| user.password_version) == Some(*version)
+            }
+        };
+        is_valid && self.with_caller(caller, |_| ()).is_some()
+    }
+
+    /// Whether a session's time is over at a wall time.
+    ///
+    /// A cluster outvotes a wrong wall clock. A node that is alone cannot, so it goes by the boottime, which never
+    /// steps, as long as the kernel runs in which the session began.
+    pub(super) fn has_expired(&self, session: &Session, now_ms: u64) -> bool {
+        let is_wall_expired = session.expires_ms <= now_ms;
+        let is_boottime_expired = session.expires_boottime_ms <= self.clock.boottime_ms();
+        let clocks_differ =
+            is_wall_expired != is_boottime_expired && session.kernel_boot_id == self.kernel_boot_id;
+        if clocks_differ && self.layouts.peers().is_empty() {
+            is_boottime_expired
+        } else {
+            is_wall_expired
+        }
+    }
+
+    /// Refuses a caller whose credential has ended since it was authenticated: for waits and connections
+    /// [R45]. Unlike [`Self::is_credential_valid`] it asks the homes if this node may have missed that [R42].
+    ///
+    /// # Errors
+    /// `Unauthenticated`, `NotEnoughReplicas`.
+    pub async fn revalidate(&self, caller: &Caller) -> BrokerResult<()> {
+        self.refresh_credential(caller).await?;
+        self.is_credential_valid(caller).then_some(()).ok_or(BrokerError::Unauthenticated)
+    }
+
+    /// Asks for the records of a caller's credential and user, if this node may have missed a revocation.
+    pub(crate) async fn refresh_credential(&self, caller: &Caller) -> BrokerResult<()> {
+        match &caller.credential {
+            Credential::Session { key, .. } => self.records.refresh(from_ref(key)).await?,
+            Credential::ApiKey { id, .. } => {
+                self.records.refresh(&[RecordKey::new(Kind::ApiKey, id.0)]).await?;
+            }
+            Credential::Password { .. } => {}
+        }
+        self.records.refresh(&[user_key(&caller.name)]).await
+    }
+
+    pub(super) fn with_caller<T>(
+        &self,
+        caller: &Caller,
+        read: impl FnOnce(&User) -> T,
+    ) -> Option<T> {
+        self.with_enabled_user(caller.user, read)
+    }
+
+    fn with_enabled_user<T>(&self, user: UserId, read: impl FnOnce(&User) -> T) -> Option<T> {
+        let (_, record) = self.catalog.user_by_id(user)?;
+        record.user().filter(|user| !user.disabled).map(read)
+    }
+
+    /// Refuses when the caller has no right at all on a queue or a topic.
+    pub(crate) fn require_any<T: Object>(&self, caller: &Caller, object: &T) -> BrokerResult<()> {
+        match self.access_filter(caller)(object) {
+            true => Ok(()),
+            false => Err(BrokerError::Forbidden { required: T::ANY_PERMISSION }),
+        }
+    }
+
+    /// Refuses when the caller lacks the right.
+    pub(crate) fn require<T: Object>(
+        &self,
+        caller: &Caller,
+        object: &T,
+        permission: Permission,
+    ) -> BrokerResult<()> {
+        require_scope(caller, permission)?;
+        if self.permissions_on(caller, object).contains(&permission) {
+            return Ok(());
+        }
+        Err(BrokerError::Forbidden { required: permission_name(permission) })
+    }
+
+    /// Refuses when the caller is neither the owner nor an administrator, or its API key lacks the scope
+    /// `no_scope`.
+    pub(crate) fn require_owner<T: Object>(&self, caller: &Caller, object: &T) -> BrokerResult<()> {
+        require_scope(caller, Permission::Manage)?;
+        if self.may_act_for(caller, object.owner()) {
+            return Ok(());
+        }
+        Err(BrokerError::NotOwner { kind: T::KIND_NAME })
+    }
+
+    /// Whether the caller is that user or an administrator, and not disabled. Does not check scopes.
+    pub(crate) fn may_act_for(&self, caller: &Caller, owner: UserId) -> bool {
+        self.with_caller(caller, |user| user.admin)
+            .is_some_and(|is_admin| is_admin || owner == caller.user)
+    }
+
+    /// Refuses when the caller is no administrator (any more).
+    pub(crate) fn require_admin(&self, caller: &Caller) -> BrokerResult<()> {
+        if self.is_admin(caller) {
+            Ok(())
+        } else {
+            Err(BrokerError::Forbidden { required: "admin" })
+        }
+    }
+
+    /// Whether the caller is an administrator now. With an API key that has scopes it never is.
+    pub(crate) fn is_admin(&self, caller: &Caller) -> bool {
+        caller.scopes().is_none() && self.with_caller(caller, |user| user.admin).unwrap_or(false)
+    }
+
+    /// Refuses a caller that is no administrator according to the homes of its record [R41].
+    pub(crate) async fn confirm_admin(&self, caller: &Caller) -> BrokerResult<()> {
+        self.records.look_up(&[user_key(&caller.name)], || self.require_admin(caller)).await
+    }
+}
+
+/// Refuses when the caller uses an API key whose scopes lack the right.
+pub(crate) fn require_scope(caller: &Caller, permission: Permission) -> BrokerResult<()> {
+    match caller.scopes() {
+        Some(scopes) if !scopes.contains(&permission) => {
+            Err(BrokerError::OutOfScope { required: permission_name(permission) })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// A queue's name from the path.
+pub(crate) fn parse_queue_name(name: &str) -> BrokerResult<QueueName> {
+    QueueName::parse(name).map_err(|e| BrokerError::invalid("path.queue", "name", e.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::testing::*;
+    use crate::{Broker, QueueChange, UserPatch};
+    use tertulia_protocol::record::Queue;
+
+    fn set(permissions: &[Permission]) -> BTreeSet<Permission> {
+        permissions.iter().copied().collect()
+    }
+
+    #[tokio::test]
+    async fn permissions_are_denied_by_default() {
+        let broker = broker();
+        let admin = user(&broker, "root").await;
+        let owner = user(&broker, "ana").await;
+        let grantee = user(&broker, "eva").await;
+        let third_user = user(&broker, "leo").await;
+        broker.objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
+        let queue = || queue_record(&broker, "q").queue().unwrap().clone();
+        let all_permissions = set(Queue::PERMISSIONS);
+        assert_eq!(broker.access.permissions_on(&owner, &queue()), all_permissions);
+        assert_eq!(broker.access.permissions_on(&admin, &queue()), all_permissions);
+        assert!(broker.access.permissions_on(&grantee, &queue()).is_empty());
+        broker.objects.put_grant(&owner, "q", "*", set(&[Permission::Send])).await.unwrap();
+        broker.objects.put_grant(&owner, "q", "eva", set(&[Permission::Receive])).await.unwrap();
+        assert_eq!(
+            broker.access.permissions_on(&grantee, &queue()),
+            set(&[Permission::Send, Permission::Receive])
+        );
+        assert_eq!(broker.access.permissions_on(&third_user, &queue()), set(&[Permission::Send]));
+        let required = |required| Some(BrokerError::Forbidden { required });
+        assert!(broker.access.require(&grantee, &queue(), Permission::Receive).is_ok());
+        assert_eq!(
+            broker.access.require(&grantee, &queue(), Permission::Manage).err(),
+            required("manage")
+        );
+        assert_eq!(
+            broker.access.require(&third_user, &queue(), Permission::Receive).err(),
+            required("receive")
+        );
+        assert_eq!(
+            broker.objects.get_queue(&third_user, "x").await.err(),
+            Some(BrokerError::QueueNotFound)
+        );
+        assert_eq!(broker.access.require_owner(&owner, &queue()), Ok(()));
+        assert_eq!(broker.access.require_owner(&admin, &queue()), Ok(()));
+        let not_owner = Err(BrokerError::NotOwner { kind: "queue" });
+        assert_eq!(broker.access.require_owner(&grantee, &queue()), not_owner);
+    }
+
+    #[tokio::test]
+    async fn r45_caller_is_authorized_against_current_state() {
+        let broker = broker();
+        let admin = user(&broker, "root").await;
+        let second_admin = user(&broker, "ana").await;
+        let make_admin = UserPatch { admin: Some(true), ..UserPatch::default() };
+        broker.access.update_user(&admin, "ana", make_admin, None).await.unwrap();
+        let second_admin = Caller { is_admin: true, ..second_admin };
+        broker.objects.put_queue(&admin, "q", QueueChange::default()).await.unwrap();
+        let queue = queue_record(&broker, "q").queue().unwrap().clone();
+        assert_eq!(
+            broker.access.permissions_on(&second_admin, &queue).len(),
+            Queue::PERMISSIONS.len()
+        );
+        let session = log_in(&broker, "ana").await;
+        assert!(broker.access.is_credential_valid(&session));
+        let demote = UserPatch { admin: Some(false), ..UserPatch::default() };
+        broker.access.update_user(&admin, "ana", demote, None).await.unwrap();
+        assert!(broker.access.permissions_on(&second_admin, &queue).is_empty());
+        assert!(broker.access.require_admin(&second_admin).is_err());
+        broker.access.log_out_current(&session).await.unwrap();
+        assert!(!broker.access.is_credential_valid(&session));
+        assert!(broker.access.is_credential_valid(&second_admin));
+        broker
+            .objects
+            .delete_user(&admin, "ana", crate::OwnershipPolicy::Fail, None)
+            .await
+            .unwrap();
+        assert!(!broker.access.is_credential_valid(&second_admin));
+    }
+
+    /// The user of an API key with these scopes.
+    async fn scoped_caller(broker: &Broker, caller: &Caller, scopes: &[Permission]) -> Caller {
+        let created =
+            broker.access.create_api_key(caller, "scoped", None, Some(set(scopes))).await.unwrap();
+        broker.access.authenticate_bearer(created.0.as_str(), CLIENT_IP).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn scopes_also_restrict_owners_and_admins() {
+        let broker = broker();
+        let admin = user(&broker, "root").await;
+        let owner = user(&broker, "ana").await;
+        broker.objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
+        let queue = || queue_record(&broker, "q").queue().unwrap().clone();
+        for caller in [&owner, &admin] {
+            let key =
+                scoped_caller(&broker, caller, &[Permission::Receive, Permission::Publish]).await;
+            assert_eq!(broker.access.permissions_on(&key, &queue()), set(&[Permission::Receive]));
+            assert!(broker.access.require(&key, &queue(), Permission::Receive).is_ok());
+            let error = broker.access.require(&key, &queue(), Permission::Send).err();
+            assert_eq!(error, Some(BrokerError::OutOfScope { required: "send" }));
+            let no_scope = BrokerError::OutOfScope { required: "manage" };
+            assert_eq!(broker.access.require_owner(&key, &queue()), Err(no_scope.clone()));
+            let result = broker.objects.put_queue(&key, "other", QueueChange::default()).await;
+            assert_eq!(result.err(), Some(no_scope.clone()));
+            let existing = broker.objects.put_queue(&key, "q", QueueChange::default()).await;
+            assert_eq!(existing.err(), Some(no_scope));
+            assert!(!broker.access.is_admin(&key) && !key.is_admin);
+        }
+    }
+
+    #[tokio::test]
+    async fn key_with_all_scopes_can_manage_but_is_not_admin() {
+        let broker = broker();
+        let admin = user(&broker, "root").await;
+        let owner = user(&broker, "ana").await;
+        let key = scoped_caller(&broker, &owner, &Permission::ALL).await;
+        broker.objects.put_queue(&key, "q", QueueChange::default()).await.unwrap();
+        let queue = queue_record(&broker, "q").queue().unwrap().clone();
+        assert_eq!(broker.access.permissions_on(&key, &queue), set(Queue::PERMISSIONS));
+        let admin_key = scoped_caller(&broker, &admin, &Permission::ALL).await;
+        assert_eq!(broker.access.require_owner(&admin_key, &queue), Ok(()));
+        assert!(broker.access.require_admin(&admin_key).is_err());
+    }
+
+    #[tokio::test]
+    async fn out_of_scope_queues_are_not_listed() {
+        let broker = broker();
+        let owner = user(&broker, "ana").await;
+        let eva = user(&broker, "eva").await;
+        for (name, permission) in [("a", Permission::Send), ("b", Permission::Receive)] {
+            broker.objects.put_queue(&owner, name, QueueChange::default()).await.unwrap();
+            broker.objects.put_grant(&owner, name, "eva", [permission]).await.unwrap();
+        }
+        let key = scoped_caller(&broker, &eva, &[Permission::Receive]).await;
+        let listed = broker.objects.list_queues(&key, None, "", None, 100).await.unwrap();
+        let names: Vec<_> = listed.items.iter().map(|queue| queue.name.as_str()).collect();
+        assert_eq!(names, ["b"]);
+        assert!(broker.objects.get_queue(&key, "b").await.is_ok());
+        assert!(broker.objects.get_queue(&key, "a").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn key_can_grant_only_its_own_permissions() {
+        let broker = broker();
+        let (ana, _eva) = (user(&broker, "ana").await, user(&broker, "eva").await);
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        let key = scoped_caller(&broker, &ana, &[Permission::Manage, Permission::Send]).await;
+        let result = broker
+            .objects
+            .put_grant(&key, "q", "eva", [Permission::Send, Permission::Receive])
+            .await;
+        assert_eq!(result.err(), Some(BrokerError::OutOfScope { required: "receive" }));
+        broker.objects.put_grant(&key, "q", "eva", [Permission::Send]).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn g6_setting_dead_letter_queue_requires_send_permission() {
+        let broker = broker();
+        let (ana, gus) = (user(&broker, "ana").await, user(&broker, "gus").await);
+        for name in ["inbox", "payments"] {
+            broker.objects.put_queue(&ana, name, QueueChange::default()).await.unwrap();
+        }
+        broker.objects.put_grant(&ana, "inbox", "gus", [Permission::Manage]).await.unwrap();
+        let dead_letter_queue = Some("payments".to_owned());
+        let change =
+            QueueChange { dead_letter_queue: dead_letter_queue.clone(), ..QueueChange::default() };
+        let update =
+            async |caller| broker.objects.update_queue(caller, "inbox", change.clone(), None).await;
+        assert_eq!(update(&gus).await.err(), Some(BrokerError::Forbidden { required: "send" }));
+        let key = scoped_caller(&broker, &ana, &[Permission::Manage, Permission::Subscribe]).await;
+        let no_scope = Some(BrokerError::OutOfScope { required: "send" });
+        assert_eq!(broker.objects.put_queue(&key, "new", change.clone()).await.err(), no_scope);
+        broker.objects.put_topic(&ana, "t", Default::default()).await.unwrap();
+        let subscription = crate::SubscriptionChange {
+            delivery: crate::DeliveryChange { dead_letter_queue, ..Default::default() },
+            ..Default::default()
+        };
+        assert_eq!(
+            broker.objects.put_subscription(&key, "t", "s", &subscription).await.err(),
+            no_scope
+        );
+        update(&ana).await.unwrap();
+        assert!(update(&gus).await.is_ok(), "repeating what the owner has chosen gives nothing");
+    }
+}

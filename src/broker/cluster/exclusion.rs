@@ -1,0 +1,121 @@
+//! Changes of the layout that members order by themselves. A member that is away for long is put to rest:
+//! the others take over its copies, and need not remember what it may have missed. When it is back, it
+//! wakes itself and copies what it has missed. A member whose machine is in another zone by now corrects
+//! the layout.
+
+use super::ClusterControl;
+use super::layout::ChangeRequest;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::{EXCLUDE_AFTER, EXCLUSION_CHECK_INTERVAL};
+use tertulia_base::tasks::Task;
+use tertulia_metadata::layouts::ActiveLayout;
+use tertulia_protocol::layout::changes::LayoutCommand;
+use tokio::time::Instant;
+
+/// Since when each absent member is away.
+#[derive(Debug, Default)]
+struct OfflineTracker(BTreeMap<NodeId, Instant>);
+
+impl OfflineTracker {
+    /// Notes which members are away now. Returns those that have been for [`EXCLUDE_AFTER`].
+    fn update(&mut self, offline: Vec<NodeId>, now: Instant) -> Vec<NodeId> {
+        self.0.retain(|node, _| offline.contains(node));
+        offline
+            .into_iter()
+            .filter(|node| now.duration_since(*self.0.entry(*node).or_insert(now)) >= EXCLUDE_AFTER)
+            .collect()
+    }
+}
+
+impl ClusterControl {
+    /// Worker: puts members to rest that are away for long. Runs for ever.
+    pub async fn run_exclusion(self: Arc<Self>, task: Task) {
+        let mut tracker = OfflineTracker::default();
+        loop {
+            let jitter_ms = self.rng.below(EXCLUSION_CHECK_INTERVAL.as_secs() * 1_000);
+            tokio::time::sleep(EXCLUSION_CHECK_INTERVAL / 2 + Duration::from_millis(jitter_ms))
+                .await;
+            task.start_run();
+            let active = self.coordinator.layouts().current();
+            let layout = &active.layout;
+            // The goal of a change counts, as a member that was about to wake may be away again.
+            let is_excluded = |node| {
+                layout
+                    .target_members()
+                    .values()
+                    .any(|member| member.node == node && member.is_excluded)
+            };
+            let mut offline: Vec<NodeId> = layout.member_ids().collect();
+            offline.retain(|node| !is_excluded(*node) && self.is_offline(*node));
+            let mut error = match layout.change.is_none() {
+                true => self.update_zone(&active).await.err(),
+                false => None,
+            };
+            for node in tracker.update(offline, Instant::now()) {
+                match self.request_change(LayoutCommand::Exclude(node)).await {
+                    Ok(()) => tracing::warn!(%node, "a member that is away for long rests"),
+                    Err(reason) => error = Some(reason),
+                }
+            }
+            task.finish_run(tracker.0.len(), error);
+        }
+    }
+
+    /// Whether neither calls nor gossip reach a member.
+    pub(crate) fn is_offline(&self, node: NodeId) -> bool {
+        let is_gossip_up = self.cluster.members.borrow().get(&node).is_some_and(|it| it.is_alive);
+        !is_gossip_up && !self.coordinator.is_up(node)
+    }
+
+    /// Wakes this node if it rests, or cancels its rest if that is under way.
+    pub(crate) async fn rejoin(&self, active: &ActiveLayout) -> Result<(), String> {
+        let node = self.cluster.node;
+        if active.layout.may_rejoin(node) {
+            self.request_change(LayoutCommand::Rejoin(node)).await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Corrects this node's zone in the layout if its settings name another one.
+    pub(crate) async fn update_zone(&self, active: &ActiveLayout) -> Result<(), String> {
+        let (node, zone) = (self.cluster.node, self.cluster.zone);
+        let is_moved = active.layout.member(node).is_some_and(|member| member.zone != zone);
+        if !is_moved {
+            return Ok(());
+        }
+        // This change moves copies of other nodes too, and would wait for one that is away.
+        if !active.layout.member_ids().all(|node| self.coordinator.is_up(node)) {
+            return Ok(());
+        }
+        self.request_change(LayoutCommand::SetZone { node, zone }).await
+    }
+
+    /// Requests a layout change on behalf of the cluster.
+    pub(super) async fn request_change(&self, command: LayoutCommand) -> Result<(), String> {
+        let request = ChangeRequest { command, accept_loss: false, is_dry_run: false };
+        let result = self.submit_change(request).await;
+        result
+            .map(|_| ())
+            .map_err(|error| format!("{:?} of node {}: {error}", command.kind(), command.node()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_that_returns_in_time_is_not_excluded() {
+        let (mut tracker, start) = (OfflineTracker::default(), Instant::now());
+        let (a, b) = (NodeId(1), NodeId(2));
+        let half = EXCLUDE_AFTER / 2;
+        assert_eq!(tracker.update(vec![a, b], start), []);
+        assert_eq!(tracker.update(vec![a], start + half), []);
+        assert_eq!(tracker.update(vec![a, b], start + 2 * half), [a]);
+        assert_eq!(tracker.update(vec![a, b], start + 4 * half), [a, b]);
+    }
+}

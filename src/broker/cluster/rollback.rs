@@ -1,0 +1,63 @@
+//! While the replicas before and after a change of the layout decide together, a node that goes away may
+//! cost a stream or record its quorum. Then the old replicas decide alone again, until that node is back
+//! and has copied.
+
+use super::ClusterControl;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::ROLLBACK_AFTER;
+use tertulia_base::tasks::Task;
+use tertulia_metadata::layouts::ActiveLayout;
+use tertulia_protocol::layout::changes::ChangePhase;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::quorum::is_quorum;
+
+impl ClusterControl {
+    /// Worker: takes a change of the layout back to its first phase if it costs a stream or record its
+    /// quorum. Runs for ever.
+    pub async fn run_rollback(self: Arc<Self>, task: Task) {
+        let layouts = self.coordinator.layouts().clone();
+        loop {
+            let active = layouts.current();
+            let version = active.layout.version;
+            let is_joint =
+                active.layout.change.as_ref().is_some_and(|it| it.phase == ChangePhase::Joint);
+            if !is_joint || !layouts.is_voting_member() {
+                layouts.wait_for_newer(version).await;
+                continue;
+            }
+            let was_blocked = self.is_blocked(&active);
+            // A random delay, as it is enough that one member steps back.
+            let jitter = Duration::from_millis(self.rng.below(500));
+            let newer =
+                tokio::time::timeout(ROLLBACK_AFTER + jitter, layouts.wait_for_newer(version));
+            if newer.await.is_ok() || !was_blocked || !self.is_blocked(&active) {
+                continue;
+            }
+            task.start_run();
+            let result = self.update_layout(version, |layout| layout.roll_back()).await;
+            if result.is_ok() {
+                tracing::warn!(version, "a node went away: the members decide without it again");
+            }
+            task.finish_run(0, result.err());
+        }
+    }
+
+    /// Whether some quorum is out of reach only because of the change.
+    fn is_blocked(&self, active: &ActiveLayout) -> bool {
+        let is_up = |node: &NodeId| *node == self.cluster.node || self.coordinator.is_up(*node);
+        let up_nodes: BTreeSet<NodeId> =
+            active.layout.participants().into_iter().filter(is_up).collect();
+        if up_nodes.len() == active.layout.participants().len() {
+            return false;
+        }
+        let factors = self.catalog.replication_factors().into_iter().map(|(_, factor)| factor);
+        let factors: BTreeSet<usize> = factors.collect();
+        let streams = factors.into_iter().flat_map(|factor| active.placement.views(factor));
+        let is_view_blocked =
+            |view: View| !is_quorum(&view, &up_nodes) && is_quorum(&view.old_set_only(), &up_nodes);
+        active.placement.acceptors().chain(streams).any(is_view_blocked)
+    }
+}

@@ -1,0 +1,75 @@
+//! A manager ends a consumer's lease, for example one of twelve hours whose consumer has died.
+//!
+//! The broker makes the receipt that the consumer has, and releases the message with it. So the replicas judge and
+//! record this like any release [R57].
+
+use super::Messaging;
+use super::receipts::{Receipt, fingerprint};
+use super::settle::{SettleStatus, Settlement};
+use super::sources::Source;
+use crate::{Action, BrokerError, BrokerResult, Caller, Outcome, ReleaseOutcome};
+use tertulia_protocol::lease::Attempt;
+use tertulia_protocol::record::Permission;
+
+impl Messaging {
+    /// Releases a message whoever holds it. `release` says how; its receipt is not looked at.
+    ///
+    /// # Errors
+    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` for a text that is no id of its messages, `NotLeased`, `Invalid`
+    /// as of [`Self::settle`], `Overloaded`, `NotEnoughReplicas`.
+    pub async fn force_release(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+        id: &str,
+        release: Settlement,
+    ) -> BrokerResult<()> {
+        let Action::Release { outcome, .. } = release.action else {
+            return Err(BrokerError::Internal);
+        };
+        let (info, parsed_id) =
+            self.resolve_message(caller, source, Permission::Manage, id).await?;
+        let (stream, reader, address) = (&info.stream, info.reader, &info.address);
+        let leases = match self.operations.active_leases(stream, reader, parsed_id.dot()).await {
+            Ok(leases) => leases,
+            Err(Some(error)) => return Err(self.translate_error(address, error).await),
+            Err(None) => {
+                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
+            }
+        };
+        for Attempt { position, requester, counter, receive_count, failure_count, .. } in leases {
+            let receipt = Receipt {
+                generation: stream.generation,
+                reader,
+                address: fingerprint(address),
+                position,
+                requester,
+                counter,
+                receive_count,
+                failure_count,
+                // As for a lease that seems over, a majority is asked before anything is written [F4].
+                expires_ms: 0,
+            };
+            let settlement =
+                Settlement { receipt: receipt.encrypt(&self.receipts), ..release.clone() };
+            match self
+                .settle_with_permission(Permission::Manage, caller, source, vec![settlement])
+                .await?
+                .pop()
+            {
+                Some(SettleStatus::Done { .. }) => {
+                    let detail =
+                        format!("message={id} failed={}", outcome != ReleaseOutcome::Requeue);
+                    caller.audit("end_lease", (address.kind(), &address.to_string()), &detail);
+                    return Ok(());
+                }
+                Some(SettleStatus::Lost | SettleStatus::Invalid) => {}
+                Some(SettleStatus::Rejected(error)) => return Err(error),
+                Some(SettleStatus::Unknown) | None => {
+                    return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
+                }
+            }
+        }
+        Err(BrokerError::NotLeased)
+    }
+}

@@ -1,0 +1,50 @@
+//! Background work passes over an idle queue, and comes back to it with each kind of use.
+
+#![allow(clippy::unwrap_used)]
+use crate::testing::{broker, user};
+use crate::{
+    Action, Body, Broker, Caller, Durability, OutgoingMessage, QueueChange, ReceiveRequest,
+    Settlement, Source,
+};
+use tokio::sync::Notify;
+
+const Q: Source<'static> = Source::Queue("q");
+
+async fn send(broker: &Broker, caller: &Caller, dedup_id: Option<String>) {
+    let message =
+        OutgoingMessage { dedup_id, ..OutgoingMessage::from_body(Body::Text("x".into())) };
+    broker.messages.send(caller, "q", vec![message], Durability::Quorum, None).await.unwrap();
+}
+
+#[tokio::test]
+async fn queue_needs_maintenance_only_with_lease_long_poll_or_dedup_key() {
+    let broker = broker();
+    let ana = user(&broker, "ana").await;
+    broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+    let replica = broker.messages.coordinator.replica();
+    let needs_maintenance = || !replica.cells_needing_maintenance().is_empty();
+    send(&broker, &ana, None).await;
+    assert_eq!((replica.loaded_cells().len(), needs_maintenance()), (1, false));
+    assert!(replica.active_cells().is_empty(), "the next round does not look at it");
+
+    let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
+    let mut messages = broker.messages.receive(&ana, Q, request.clone(), || ()).await.unwrap();
+    assert!(needs_maintenance() && needs_maintenance(), "a lease, in each round");
+    let ack = Settlement::new(messages.remove(0).receipt.unwrap(), Action::Ack);
+    broker.messages.settle(&ana, Q, vec![ack]).await.unwrap();
+    assert!(!needs_maintenance());
+
+    let (idle, long_poll) = (Notify::new(), ReceiveRequest { wait_seconds: 20, ..request });
+    let observe = async {
+        idle.notified().await;
+        (needs_maintenance(), replica.awaited_streams().len())
+    };
+    tokio::select! {
+        _ = broker.messages.receive(&ana, Q, long_poll, || idle.notify_one()) => panic!("it has not waited"),
+        state = observe => assert_eq!(state, (true, 1)),
+    }
+    assert!(!needs_maintenance());
+
+    send(&broker, &ana, Some("key".into())).await;
+    assert!(needs_maintenance());
+}

@@ -1,0 +1,168 @@
+//! Moving messages from one queue into another of the same owner, by the steps of `requeue`.
+//!
+//! A message keeps its sender. So it must not cross to another owner, whose consumers would take it for a message that
+//! the sender sent to them.
+
+use super::Messaging;
+use super::browse::saturating_i64;
+use super::redrive::{PAGE_SIZE, RedriveReport, Selection};
+use super::reschedule::copy_for_move;
+use super::sources::{Source, SourceInfo};
+use crate::{BrokerError, BrokerResult, Caller};
+use std::collections::BTreeSet;
+use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
+use tertulia_protocol::record::{DeletionState, Permission};
+use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
+use tertulia_replication::operations::send::NewMessage;
+use tokio::time::Instant;
+
+/// The two queues of a move.
+struct Route {
+    from: SourceInfo,
+    to: SourceInfo,
+    /// Bytes of the largest message that `to` takes.
+    message_bytes_max: usize,
+    /// Groups of which a message stays. Their later messages stay too, or they would overtake it.
+    blocked_groups: BTreeSet<String>,
+}
+
+impl Route {
+    /// The message that takes the place of `snapshot`, with what is left of its delay and its time to live. `None`: it
+    /// stays, because the other queue would refuse it.
+    fn prepare_copy(&self, snapshot: &MessageSnapshot) -> Option<NewMessage> {
+        let delay_ms = snapshot.due_in_ms.unwrap_or(0);
+        if snapshot.content.size() > self.message_bytes_max || delay_ms > self.to.retention_ms {
+            return None;
+        }
+        let has_ttl = snapshot.header.ttl_ms > 0 && !snapshot.was_dead_lettered;
+        let ttl_ms = if has_ttl { snapshot.expires_in_ms.max(1) } else { 0 };
+        Some(NewMessage { delay_ms, ttl_ms, ..copy_for_move(&self.from, snapshot, &self.to) })
+    }
+}
+
+impl Messaging {
+    /// Moves messages of a queue into another one, where they get new ids and have never failed.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`, `NotEnoughReplicas`, those of a send.
+    pub async fn move_messages(
+        &self,
+        caller: &Caller,
+        (from, to): (&str, &str),
+        selection: Selection,
+    ) -> BrokerResult<RedriveReport> {
+        let route = &mut self.resolve_route(caller, from, to).await?;
+        let mut report = RedriveReport::default();
+        let result = match selection {
+            Selection::Oldest(max) => {
+                let max = usize::try_from(max).unwrap_or(0).clamp(1, REDRIVE_BATCH_MAX);
+                self.move_oldest(caller, route, max, &mut report).await
+            }
+            Selection::Ids(ids) => self.move_by_ids(caller, from, route, &ids, &mut report).await,
+        };
+        report.finalize(result)?;
+        caller.audit("move", ("queue", from), &format!("to={to} messages={}", report.moved));
+        Ok(report)
+    }
+
+    async fn resolve_route(&self, caller: &Caller, from: &str, to: &str) -> BrokerResult<Route> {
+        let invalid_target =
+            || BrokerError::invalid("to", "unfit", "it must name another queue of the same owner");
+        self.resolve_source(caller, Source::Queue(from), Permission::Manage).await?;
+        // The caller may be able to read the messages in the other queue.
+        let from = self.resolve_source(caller, Source::Queue(from), Permission::Receive).await?;
+        let to = match self.resolve_source(caller, Source::Queue(to), Permission::Send).await {
+            Err(BrokerError::QueueNotFound) => return Err(invalid_target()),
+            other => other?,
+        };
+        let record = self.catalog.stream_by_generation(to.stream.generation);
+        let queue =
+            record.as_ref().and_then(|(_, record)| record.queue()).ok_or_else(invalid_target)?;
+        if to.owner != from.owner || to.stream.generation == from.stream.generation {
+            return Err(invalid_target());
+        }
+        if queue.deletion != DeletionState::NotRequested {
+            return Err(BrokerError::Draining);
+        }
+        let message_bytes_max = usize::try_from(queue.config.max_message_bytes).unwrap_or(0);
+        Ok(Route { from, to, message_bytes_max, blocked_groups: BTreeSet::new() })
+    }
+
+    async fn move_oldest(
+        &self,
+        caller: &Caller,
+        route: &mut Route,
+        max: usize,
+        report: &mut RedriveReport,
+    ) -> BrokerResult<()> {
+        // Half of the time is left for the last page, and for the answer.
+        let (from, deadline) = (route.from.clone(), Instant::now() + OPERATION_TIMEOUT / 2);
+        let mut after = None;
+        while (report.moved as usize) < max && Instant::now() < deadline {
+            let limit = PAGE_SIZE.min(max - report.moved as usize);
+            let options = BrowseOptions {
+                state: None,
+                only_dead_letters: false,
+                after,
+                limit,
+                bytes_max: self.memory.page_bytes_max(),
+            };
+            let query =
+                self.operations.browse(&from.stream, from.reader, options, from.retention_ms);
+            let page = self.translate_result(&from.address, query.await).await?;
+            self.move_snapshots(caller, route, &page.items, report).await?;
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+        if report.moved == 0 {
+            return Err(BrokerError::Overloaded {
+                reason: "too many of the first messages have to stay: name others by id",
+            });
+        }
+        let stats_query = self.operations.stats(&from.stream, from.reader);
+        let stats = self.translate_result(&from.address, stats_query.await).await?.stats;
+        let total = saturating_i64(stats.ready + stats.leased + stats.delayed + stats.dead);
+        report.remaining = (total - report.skipped).max(0);
+        Ok(())
+    }
+
+    async fn move_by_ids(
+        &self,
+        caller: &Caller,
+        queue: &str,
+        route: &mut Route,
+        ids: &[String],
+        report: &mut RedriveReport,
+    ) -> BrokerResult<()> {
+        for id in self.sort_oldest_first(caller, Source::Queue(queue), ids).await? {
+            let (from, id) =
+                self.resolve_message(caller, Source::Queue(queue), Permission::Manage, id).await?;
+            if from.stream.generation != route.from.stream.generation {
+                return Err(BrokerError::MessageNotFound);
+            }
+            let lookup = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
+            match self.translate_result(&from.address, lookup.await).await? {
+                Some(snapshot) => self.move_snapshots(caller, route, &[snapshot], report).await?,
+                None => report.skipped += 1,
+            }
+        }
+        Ok(())
+    }
+
+    async fn move_snapshots(
+        &self,
+        caller: &Caller,
+        route: &mut Route,
+        snapshots: &[MessageSnapshot],
+        report: &mut RedriveReport,
+    ) -> BrokerResult<()> {
+        let _memory =
+            self.reserve_memory(caller, snapshots.iter().map(|snapshot| &snapshot.content))?;
+        let to = &route.to;
+        let snapshots =
+            snapshots.iter().map(|snapshot| (snapshot, to, route.prepare_copy(snapshot))).collect();
+        self.move_batch(&route.from, snapshots, &mut route.blocked_groups, report).await
+    }
+}

@@ -1,0 +1,152 @@
+//! What the refusals of replicas mean to a client.
+
+use super::Messaging;
+use crate::error::CHANGED_CONCURRENTLY;
+use crate::{Address, BrokerError, BrokerResult, Outcome};
+use tertulia_base::limits;
+use tertulia_base::names::{SubscriptionName, TopicName};
+use tertulia_protocol::op;
+use tertulia_protocol::record::{DeletionState, Kind, RecordKey};
+
+impl Messaging {
+    /// What a replica's refusal means to a client.
+    pub(crate) async fn translate_error(
+        &self,
+        address: &Address,
+        error: op::ReplicaError,
+    ) -> BrokerError {
+        self.error_translator(address, error == op::ReplicaError::Sealed).await(error)
+    }
+
+    /// The result of asking replicas, with a refusal translated for the client.
+    ///
+    /// # Errors
+    /// What their refusal means.
+    pub(crate) async fn translate_result<T>(
+        &self,
+        address: &Address,
+        result: Result<T, op::ReplicaError>,
+    ) -> BrokerResult<T> {
+        match result {
+            Ok(result) => Ok(result),
+            Err(error) => Err(self.translate_error(address, error).await),
+        }
+    }
+
+    /// What refusals of one request mean to its client; `has_sealed`: one of them is that the stream is
+    /// sealed.
+    pub(crate) async fn error_translator<'a>(
+        &'a self,
+        address: &'a Address,
+        has_sealed: bool,
+    ) -> impl Fn(op::ReplicaError) -> BrokerError + 'a {
+        let sealed_error =
+            if has_sealed { self.translate_sealed(address).await } else { CHANGED_CONCURRENTLY };
+        move |error| match error {
+            op::ReplicaError::Sealed => sealed_error.clone(),
+            error => self.translate_other(address, error),
+        }
+    }
+
+    fn translate_other(&self, address: &Address, error: op::ReplicaError) -> BrokerError {
+        match error {
+            op::ReplicaError::DiskFull => {
+                BrokerError::Overloaded { reason: "the disk is full up to its reserve" }
+            }
+            op::ReplicaError::Overloaded => {
+                BrokerError::Overloaded { reason: "too many writes are waiting" }
+            }
+            op::ReplicaError::ContentConflict => BrokerError::IdempotencyMismatch,
+            op::ReplicaError::Full => {
+                let limit = usize::try_from(self.bytes_max(address)).unwrap_or(0);
+                BrokerError::QuotaExceeded { resource: "bytes (max_bytes)", limit }
+            }
+            op::ReplicaError::TooManyKeys => BrokerError::QuotaExceeded {
+                resource: "remembered keys",
+                limit: limits::DEDUP_KEYS_MAX,
+            },
+            op::ReplicaError::DeliveryMetaLimit => BrokerError::Overloaded {
+                reason: "the owner has its share of the messages that wait with a time or a group",
+            },
+            op::ReplicaError::StaleSet => {
+                BrokerError::Overloaded { reason: "the subscriptions keep changing" }
+            }
+            // A replica that was down may not have the subscription yet.
+            op::ReplicaError::NoReader if self.has_subscription(address) => CHANGED_CONCURRENTLY,
+            op::ReplicaError::NoReader => BrokerError::SubscriptionNotFound,
+            op::ReplicaError::Behind => {
+                BrokerError::Overloaded { reason: "a replica is catching up" }
+            }
+            op::ReplicaError::Corrupt => BrokerError::Overloaded {
+                reason: "the queue or topic is damaged on the disk of this node, and no other replica answers",
+            },
+            op::ReplicaError::Stopping => {
+                BrokerError::Overloaded { reason: "the node is stopping" }
+            }
+            op::ReplicaError::Sealed => CHANGED_CONCURRENTLY,
+            op::ReplicaError::ViewChanged
+            | op::ReplicaError::NotMember
+            | op::ReplicaError::StaleIncarnation
+            | op::ReplicaError::ClockAhead => {
+                tracing::error!(%error, "a replica refused an operation of this node");
+                BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }
+            }
+        }
+    }
+
+    fn has_subscription(&self, address: &Address) -> bool {
+        let Address::Subscription(name) = address else { return false };
+        let (topic, name) = name.split_once('/').unwrap_or_default();
+        match (TopicName::parse(topic), SubscriptionName::parse(name)) {
+            (Ok(topic), Ok(name)) => self.catalog.subscription(&topic, &name).is_some(),
+            _ => false,
+        }
+    }
+
+    fn bytes_max(&self, address: &Address) -> i64 {
+        let bytes = match address {
+            Address::Queue(name) => {
+                self.catalog.queue(name).and_then(|record| Some(record.queue()?.config.max_bytes))
+            }
+            Address::Topic(name) => {
+                self.catalog.topic(name).and_then(|record| Some(record.topic()?.config.max_bytes))
+            }
+            Address::Subscription(_) => None,
+        };
+        bytes.unwrap_or(0)
+    }
+
+    /// The name is gone, or stands for a new queue, topic or subscription. This node may know of the
+    /// deletion and not yet of the new creation, so the homes are asked before the answer is "not found"
+    /// [R41].
+    async fn translate_sealed(&self, address: &Address) -> BrokerError {
+        let exists = match address {
+            Address::Queue(name) => {
+                if self.records.confirm(&RecordKey::new(Kind::Queue, name.as_str())).await.is_err()
+                {
+                    return CHANGED_CONCURRENTLY;
+                }
+                match self.catalog.queue(name).and_then(|r| r.queue().map(|q| q.deletion)) {
+                    Some(DeletionState::Drain) => return BrokerError::Draining,
+                    deletion_state => deletion_state.is_some(),
+                }
+            }
+            Address::Topic(name) => {
+                self.records.confirm(&RecordKey::new(Kind::Topic, name.as_str())).await.is_err()
+                    || self.catalog.topic(name).is_some()
+            }
+            Address::Subscription(name) => {
+                let (topic, name) = name.split_once('/').unwrap_or_default();
+                self.records.confirm(&RecordKey::new(Kind::Topic, topic)).await.is_err()
+                    || self.records.confirm(&RecordKey::subscription(topic, name)).await.is_err()
+                    || self.has_subscription(address)
+            }
+        };
+        match address {
+            _ if exists => CHANGED_CONCURRENTLY,
+            Address::Queue(_) => BrokerError::QueueNotFound,
+            Address::Topic(_) => BrokerError::TopicNotFound,
+            Address::Subscription(_) => BrokerError::SubscriptionNotFound,
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! Rescheduling, and the steps that a move and a redrive from a dead-letter queue share.
+
+use super::Messaging;
+use super::redrive::RedriveReport;
+use super::send::Due;
+use super::sources::{Source, SourceInfo};
+use crate::{BrokerError, BrokerResult, Caller, Outcome};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_protocol::message::envelope::Original;
+use tertulia_protocol::record::Permission;
+use tertulia_protocol::stream::MessageState;
+use tertulia_replication::operations::browse::MessageSnapshot;
+use tertulia_replication::operations::moves::{self, Move, MoveOutcome};
+use tertulia_replication::operations::send::{Dedup, NewMessage, Sender};
+
+const UNKNOWN_OUTCOME: BrokerError = BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };
+/// How often rescheduling tries to lease a message that another request has, and the longest pause in ms.
+const RESCHEDULE_ATTEMPTS: u32 = 20;
+const RESCHEDULE_BACKOFF_MS_MAX: u64 = 100;
+
+/// A delayed message with its new time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RescheduledMessage {
+    /// Its id, which has not changed.
+    pub id: String,
+    /// When it is due, wall time in ms.
+    pub ready_ms: u64,
+}
+
+impl Messaging {
+    /// Gives another time to a delayed message that was never received. It keeps its id and its place in its group.
+    ///
+    /// # Errors
+    /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `NotDelayed`, `Invalid`, `Overloaded`, `NotEnoughReplicas`.
+    pub async fn reschedule(
+        &self,
+        caller: &Caller,
+        queue: &str,
+        id: &str,
+        due: Due,
+    ) -> BrokerResult<RescheduledMessage> {
+        let (info, parsed_id) =
+            self.resolve_message(caller, Source::Queue(queue), Permission::Manage, id).await?;
+        let SourceInfo { stream, reader, address, retention_ms, .. } = &info;
+        for _ in 0..RESCHEDULE_ATTEMPTS {
+            let lookup = self.operations.find(stream, *reader, parsed_id, *retention_ms);
+            let snapshot = self.translate_result(address, lookup.await).await?;
+            let snapshot = snapshot.ok_or(BrokerError::MessageNotFound)?;
+            // A leased message that was never received is being rescheduled or moved by another request.
+            if !matches!(snapshot.state, MessageState::Delayed | MessageState::Leased)
+                || snapshot.receive_count > 0
+            {
+                return Err(BrokerError::NotDelayed);
+            }
+            let now_ms = self.clock.wall_ms();
+            let delay_ms = new_delay_ms(&snapshot, due, now_ms, *retention_ms)?;
+            let request = self.operations.reschedule(stream, snapshot.position, (now_ms, delay_ms));
+            match self.translate_result(address, request.await).await? {
+                moves::RescheduleOutcome::Done => {
+                    caller.audit("reschedule", ("queue", queue), &format!("message={id}"));
+                    return Ok(RescheduledMessage {
+                        id: id.to_owned(),
+                        ready_ms: now_ms + delay_ms,
+                    });
+                }
+                moves::RescheduleOutcome::Delivered => return Err(BrokerError::NotDelayed),
+                moves::RescheduleOutcome::Unknown => return Err(UNKNOWN_OUTCOME),
+                moves::RescheduleOutcome::Busy => {}
+            }
+            tokio::time::sleep(Duration::from_millis(self.rng.below(RESCHEDULE_BACKOFF_MS_MAX)))
+                .await;
+        }
+        Err(BrokerError::Overloaded {
+            reason: "another request is moving or rescheduling the message",
+        })
+    }
+
+    /// Moves messages out of `from`, each into its target, and counts them in `report`. A message stays if it has no
+    /// copy, is leased, or its group is in `blocked_groups`. The groups of those that stay are added there, so that
+    /// later messages do not overtake them.
+    pub(super) async fn move_batch(
+        &self,
+        from: &SourceInfo,
+        items: Vec<(&MessageSnapshot, &SourceInfo, Option<NewMessage>)>,
+        blocked_groups: &mut BTreeSet<String>,
+        report: &mut RedriveReport,
+    ) -> BrokerResult<()> {
+        let (mut moves, mut targets) = (Vec::new(), Vec::new());
+        for (snapshot, to, copy) in items {
+            let is_blocked =
+                snapshot.content.group.as_ref().is_some_and(|it| blocked_groups.contains(it));
+            let Some(copy) = copy.filter(|_| !is_blocked && snapshot.state != MessageState::Leased)
+            else {
+                report.skipped += 1;
+                blocked_groups.extend(snapshot.content.group.clone());
+                continue;
+            };
+            let sender =
+                Sender { id: snapshot.header.sender, name: snapshot.header.sender_name.clone() };
+            moves.push(Move {
+                position: snapshot.position,
+                target: to.stream.clone(),
+                sender,
+                copy,
+            });
+            targets.push((snapshot, to));
+        }
+        let outcomes = self.operations.move_all(&from.stream, moves).await;
+        let outcomes = self.translate_result(&from.address, outcomes).await?;
+        self.objects.notify_if_drained(from.stream.generation);
+        let mut result = Ok(());
+        for ((snapshot, to), outcome) in targets.into_iter().zip(outcomes) {
+            match outcome {
+                MoveOutcome::Done => report.moved += 1,
+                MoveOutcome::Skipped if result.is_ok() => {
+                    report.skipped += 1;
+                    blocked_groups.extend(snapshot.content.group.clone());
+                }
+                MoveOutcome::Rejected(error) if result.is_ok() => {
+                    result = Err(self.translate_error(&to.address, error).await)
+                }
+                MoveOutcome::Unknown if result.is_ok() => result = Err(UNKNOWN_OUTCOME),
+                _ => {}
+            }
+        }
+        result
+    }
+}
+
+fn new_delay_ms(
+    snapshot: &MessageSnapshot,
+    due: Due,
+    now_ms: u64,
+    retention_ms: u64,
+) -> BrokerResult<u64> {
+    let (field, delay_ms) = match due {
+        Due::At(at_ms) => ("deliver_at", at_ms.saturating_sub(now_ms)),
+        Due::After(seconds) => ("delay_seconds", u64::try_from(seconds).unwrap_or(0) * 1_000),
+        Due::Default => ("delay_seconds", 0),
+    };
+    if delay_ms > retention_ms {
+        let message = format!("later than the retention of {} s from now", retention_ms / 1_000);
+        return Err(BrokerError::invalid(field, "range", message));
+    }
+    let ttl_ms = snapshot.expires_in_ms.max(1);
+    if snapshot.header.ttl_ms > 0 && ttl_ms <= delay_ms {
+        let message = format!("the message's time to live ends before, in {} s", ttl_ms / 1_000);
+        return Err(BrokerError::invalid(field, "range", message));
+    }
+    Ok(delay_ms)
+}
+
+/// The copy of `snapshot` in `to`, without a delay or a time to live. Its name follows from the original's, so a move that
+/// is repeated after a failure stores nothing twice.
+pub(super) fn copy_for_move(
+    from: &SourceInfo,
+    snapshot: &MessageSnapshot,
+    to: &SourceInfo,
+) -> NewMessage {
+    let (stream, dot) = (from.stream.generation, snapshot.position.1);
+    let original = Arc::new(Original { stream, reader: from.reader, dot, is_dead_letter: false });
+    let dedup = Some(Dedup::Copy(dot.moved_id(stream, to.purges), original));
+    let mut copy = NewMessage { dedup, ..NewMessage::new(snapshot.content.clone()) };
+    // Otherwise a redrive of the other queue would take it for a dead letter, and send it away.
+    copy.content.dead_letter = None;
+    copy
+}

@@ -1,0 +1,186 @@
+//! How a subscription begins and ends, step by step, and how interrupted steps are completed.
+
+use super::*;
+use futures_util::future::join_all;
+
+/// Subscriptions ended at once, so that they share commits.
+const DELETE_BATCH_SIZE: usize = 100;
+
+impl Objects {
+    /// Completes the creation of a subscription that a crash left `Starting`.
+    pub(crate) async fn ensure_active(
+        &self,
+        key: &RecordKey,
+        record: Arc<Record>,
+    ) -> BrokerResult<Arc<Record>> {
+        match record.subscription() {
+            Some(subscription) if subscription.phase == Phase::Starting => {
+                self.activate_subscription(key, &record).await
+            }
+            _ => Ok(record),
+        }
+    }
+
+    /// Ends the subscriptions that read a topic, or deliver into a queue, that is sealed and about to be
+    /// freed.
+    pub(crate) async fn delete_dependents(&self, stream: Generation) -> BrokerResult<()> {
+        let mut subscriptions = self.catalog.subscriptions_of(stream);
+        subscriptions.extend(self.catalog.links_into(stream));
+        self.remove_subscriptions(subscriptions).await
+    }
+
+    /// Ends the subscriptions that a deleted user created.
+    pub(crate) async fn delete_subscriptions_by(&self, user: UserId) -> BrokerResult<()> {
+        self.remove_subscriptions(self.catalog.subscriptions_by(user)).await
+    }
+
+    /// Part of the deletion worker: completes subscriptions that are `Starting`, and ends those that were
+    /// left behind when their topic, target queue or creator was deleted.
+    pub(crate) async fn reconcile_subscriptions(&self) {
+        for (key, record) in self.catalog.starting_subscriptions() {
+            let topic = record.subscription().map(|it| self.catalog.stream_by_generation(it.topic));
+            // A subscription of a topic that is being deleted ends with the topic.
+            let is_topic_live =
+                topic.flatten().is_some_and(|(_, it)| it.state == RecordState::Live);
+            if is_topic_live && let Err(error) = self.activate_subscription(&key, &record).await {
+                tracing::warn!(subscription = record_name(&key), ?error, "it has to wait");
+            }
+        }
+        let mut orphans = Vec::new();
+        for (key, record) in self.catalog.orphaned_subscriptions() {
+            if self.is_orphan(&key, &record).await {
+                orphans.push((key, record));
+            }
+        }
+        if let Err(error) = self.remove_subscriptions(orphans).await {
+            tracing::warn!(?error, "subscriptions that lost something have to wait");
+        }
+    }
+
+    /// Whether the subscription's topic, target queue or creator was deleted. This node may lack their
+    /// records or have old ones, so the homes are asked about a topic or queue that seems to be gone [R40].
+    async fn is_orphan(&self, key: &RecordKey, record: &Record) -> bool {
+        let Some(subscription) = record.subscription() else { return false };
+        let name = record_name(key);
+        let topic = name.split_once('/').map_or("", |(topic, _)| topic);
+        let topic = (RecordKey::new(Kind::Topic, topic), subscription.topic);
+        let target = subscription.deliver_to.as_ref();
+        let target = target.map(|it| (RecordKey::new(Kind::Queue, &*it.name), it.generation));
+        for (key, generation) in [Some(topic), target].into_iter().flatten() {
+            let is_gone = || {
+                let latest = self.catalog.get(&key);
+                latest
+                    .is_some_and(|it| it.state == RecordState::Free || it.generation != generation)
+            };
+            if is_gone() && self.registers.confirm(&key).await.is_ok() && is_gone() {
+                return true;
+            }
+        }
+        self.access.is_deleted(subscription.owner)
+    }
+
+    async fn remove_subscriptions(
+        &self,
+        subscriptions: Vec<(RecordKey, Arc<Record>)>,
+    ) -> BrokerResult<()> {
+        for batch in subscriptions.chunks(DELETE_BATCH_SIZE) {
+            let removals = batch.iter().map(|(key, record)| self.remove_subscription(key, record));
+            join_all(removals).await.into_iter().collect::<BrokerResult<()>>()?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn remove_subscription(
+        &self,
+        key: &RecordKey,
+        record: &Record,
+    ) -> BrokerResult<()> {
+        let generation = record.generation;
+        let rule = |latest: Option<&Arc<Record>>| {
+            let latest = latest.filter(|it| it.generation == generation);
+            let latest = latest.ok_or(BrokerError::SubscriptionNotFound)?;
+            match latest.subscription() {
+                Some(live) => Ok(Step::Write(subscription_draft(
+                    generation,
+                    RecordState::Sealed,
+                    live.clone(),
+                ))),
+                None => Ok(Step::Keep(Arc::clone(latest))),
+            }
+        };
+        match self.records.update(key, rule).await {
+            Ok(sealed) => self.finish_removal(key, &sealed).await,
+            Err(BrokerError::SubscriptionNotFound) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn activate_subscription(
+        &self,
+        key: &RecordKey,
+        starting: &Arc<Record>,
+    ) -> BrokerResult<Arc<Record>> {
+        let rule = |latest: Option<&Arc<Record>>| {
+            let (latest, subscription) = live_subscription(latest, starting.generation)?;
+            if subscription.phase == Phase::Active {
+                return Ok(Step::Keep(Arc::clone(latest)));
+            }
+            let active = Subscription { phase: Phase::Active, ..subscription.clone() };
+            Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, active)))
+        };
+        let result = match self.attach_reader(starting).await {
+            Ok(()) => self.records.update(key, rule).await,
+            Err(error) => Err(error),
+        };
+        if result.is_err() {
+            // A concurrent deletion may have removed it from the readers before it was added to them.
+            self.records.confirm(key).await?;
+            let is_same_generation = |it: &Arc<Record>| it.generation == starting.generation;
+            if !self.catalog.live(key).as_ref().is_some_and(is_same_generation) {
+                self.detach_reader(key, starting).await?;
+            }
+        }
+        result
+    }
+
+    pub(crate) async fn finish_removal(
+        &self,
+        key: &RecordKey,
+        sealed: &Arc<Record>,
+    ) -> BrokerResult<()> {
+        self.detach_reader(key, sealed).await?;
+        let rule = |latest: Option<&Arc<Record>>| match latest {
+            Some(it) if it.generation == sealed.generation && it.state == RecordState::Sealed => {
+                Ok(Step::Write(free_draft(it)))
+            }
+            _ => Ok(Step::Keep(Arc::clone(sealed))),
+        };
+        self.records.update(key, rule).await.map(|_| ())
+    }
+
+    /// Ends a new subscription if its creator, topic or target queue was deleted while it was written: that
+    /// deletion did not see it.
+    pub(super) async fn require_dependencies(
+        &self,
+        key: &RecordKey,
+        record: &Arc<Record>,
+    ) -> BrokerResult<()> {
+        let Some(subscription) = record.subscription() else { return Ok(()) };
+        let is_live = |generation| {
+            let stream = self.catalog.stream_by_generation(generation);
+            stream.is_some_and(|(_, record)| record.state == RecordState::Live)
+        };
+        let target = subscription.deliver_to.as_ref();
+        let error = if self.catalog.user_by_id(subscription.owner).is_none() {
+            BrokerError::Unauthenticated
+        } else if !is_live(subscription.topic) {
+            BrokerError::TopicNotFound
+        } else if target.is_some_and(|target| !is_live(target.generation)) {
+            BrokerError::QueueNotFound
+        } else {
+            return Ok(());
+        };
+        self.remove_subscription(key, record).await?;
+        Err(error)
+    }
+}

@@ -1,0 +1,340 @@
+//! What waits where, now and over the last hour, for people to look at. No decision depends on it.
+//!
+//! Every node asks all members for their counts (`replication::operations::cluster_stats`) and keeps the answers in memory. So
+//! any node sorts all queues by depth without asking anybody, and tells how old the counts are.
+
+mod history;
+mod listing;
+
+pub use history::Level;
+pub use listing::{ResourceKind, ResourceStats, StatsPage, StatsQuery, StatsSort};
+
+use super::access::Access;
+use super::cluster::{ClusterControl, ClusterState};
+use super::objects::Objects;
+use super::{BrokerDeps, BrokerError, BrokerResult, Caller, Source};
+use history::{STEPS, Series, StatsHistory, Sum};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use tertulia_base::env::{Clock, blocking};
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::limits::OPERATION_TIMEOUT;
+use tertulia_base::shares::{FairPermit, FairPool};
+use tertulia_base::tasks::Task;
+use tertulia_metadata::Catalog;
+use tertulia_replication::operations::Operations;
+use tertulia_replication::quorum::coordinator::Coordinator;
+use tertulia_security::Keys;
+use tokio::sync::{OnceCell, Semaphore, watch};
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+
+/// Seconds from one sample of a curve to the next. The members are asked at least so often.
+pub const STEP_SECONDS: u64 = 10;
+const STEP_MS: u64 = STEP_SECONDS * 1_000;
+/// How often the members are asked while somebody looks, in ms. It divides a step.
+const ROUND_MS: u64 = 2_000;
+/// Streams of counts that may be open at a node; users share them by the rule of `base::shares`.
+const WATCHERS_MAX: usize = 256;
+
+/// What some queues and subscriptions held at a time, and how fast that changed.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Sample {
+    /// Wall time in ms.
+    pub at_ms: u64,
+    /// What they held.
+    pub level: Level,
+    /// Messages that were stored, per second.
+    pub in_per_second: f64,
+    /// Messages that were settled, expired, moved or purged, per second.
+    pub out_per_second: f64,
+}
+
+impl Sample {
+    fn from_sum(sum: &Sum, span_ms: u64, at_ms: u64) -> Self {
+        let rate = |messages: f64| (messages * 100_000. / span_ms.max(1) as f64).round() / 100.;
+        let (in_per_second, out_per_second) = (rate(sum.messages_in), rate(sum.messages_out));
+        Self { at_ms, level: sum.level, in_per_second, out_per_second }
+    }
+
+    /// Seconds since the oldest message was sent that is ready or leased; 0: there is none.
+    #[must_use]
+    pub fn oldest_age_seconds(&self) -> u64 {
+        match self.level.oldest_sent_ms {
+            0 => 0,
+            sent_ms => self.at_ms.saturating_sub(sent_ms) / 1_000,
+        }
+    }
+}
+
+/// The queues and subscriptions that a curve adds up.
+#[derive(Clone, Copy, Debug)]
+pub enum StatsScope<'a> {
+    /// All that the caller may see.
+    All,
+    /// One queue or subscription.
+    Single(Source<'a>),
+    /// The subscriptions of a topic that the caller may see.
+    Topic(&'a str),
+}
+
+/// What the members have told this node.
+#[derive(Default)]
+struct PeerStats {
+    history: StatsHistory,
+    /// When the last round was due, in ms since the node started.
+    round_ms: u64,
+    /// The rows of the last request for a page, if they were made since that round.
+    table: Option<Arc<listing::StatsTable>>,
+}
+
+impl PeerStats {
+    /// The step of the last round. A round at the very end of a step belongs to that step.
+    fn step(&self) -> u64 {
+        self.round_ms.div_ceil(STEP_MS)
+    }
+
+    /// The series of these queues and subscriptions; of all, the deleted ones too, if none are named.
+    fn series(&self, generations: Option<&[Generation]>) -> impl Iterator<Item = &Series> {
+        let series = &self.history.series;
+        let all_series = generations.is_none().then(|| series.values()).into_iter().flatten();
+        all_series.chain(
+            generations
+                .unwrap_or_default()
+                .iter()
+                .filter_map(move |generation| series.get(generation)),
+        )
+    }
+
+    /// The present sum of some series, with their rates over the last 10 to 20 seconds.
+    fn current_sample<'a>(&self, series: impl Iterator<Item = &'a Series>, now_ms: u64) -> Sample {
+        let mut sum = Sum::default();
+        series.for_each(|series| sum.add(&series.recent(self.step())));
+        Sample::from_sum(&sum, self.round_ms - self.step().saturating_sub(2) * STEP_MS, now_ms)
+    }
+}
+
+/// Collects the counts of all members, and answers questions about them.
+pub struct StatsCollector {
+    access: Arc<Access>,
+    objects: Arc<Objects>,
+    cluster: Arc<ClusterControl>,
+    catalog: Arc<Catalog>,
+    coordinator: Arc<Coordinator>,
+    operations: Arc<Operations>,
+    keys: Arc<Keys>,
+    clock: Arc<dyn Clock>,
+    stopping: CancellationToken,
+    started: Instant,
+    peer_stats: Mutex<PeerStats>,
+    /// Somebody has looked since the last round.
+    has_demand: AtomicBool,
+    /// Changes with each round. The first watcher of a round looks at the cluster for all.
+    rounds: watch::Sender<Arc<OnceCell<ClusterState>>>,
+    /// An answer may walk over all queues. One is made at a time, so that looking takes one core at most.
+    query_semaphore: Arc<Semaphore>,
+    /// A user waits for `turn` with one request at a time, so that other users do not wait for all of its requests.
+    user_semaphores: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
+    watchers: FairPool<UserId>,
+}
+
+impl StatsCollector {
+    pub(super) fn new(
+        deps: &BrokerDeps,
+        access: &Arc<Access>,
+        objects: &Arc<Objects>,
+        cluster: &Arc<ClusterControl>,
+    ) -> Self {
+        Self {
+            access: access.clone(),
+            objects: objects.clone(),
+            cluster: cluster.clone(),
+            catalog: deps.registers.catalog().clone(),
+            coordinator: deps.replication.coordinator.clone(),
+            operations: deps.replication.operations.clone(),
+            keys: deps.keys.clone(),
+            clock: deps.clock.clone(),
+            stopping: deps.stopping.clone(),
+            started: Instant::now(),
+            peer_stats: Mutex::default(),
+            has_demand: AtomicBool::new(false),
+            rounds: watch::Sender::default(),
+            query_semaphore: Arc::new(Semaphore::new(1)),
+            user_semaphores: Mutex::default(),
+            watchers: FairPool::new(WATCHERS_MAX),
+        }
+    }
+
+    /// Asks the members for their counts until the node stops: at the end of each step, and more often while
+    /// somebody looks.
+    pub async fn run(self: Arc<Self>, task: Task) {
+        let mut ticks = tokio::time::interval_at(self.started, Duration::from_millis(ROUND_MS));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut last_step = None;
+        while self.stopping.run_until_cancelled(ticks.tick()).await.is_some() {
+            let round_ms = self.uptime_ms() / ROUND_MS * ROUND_MS;
+            let is_due = last_step != Some(round_ms / STEP_MS);
+            if self.has_demand.swap(false, Relaxed) || is_due {
+                last_step = Some(round_ms / STEP_MS);
+                task.start_run();
+                self.collect(round_ms).await;
+                task.finish_run(0, None);
+            }
+        }
+    }
+
+    /// One round: asks the members, and notes their answers.
+    async fn collect(self: &Arc<Self>, round_ms: u64) {
+        let (now_ms, collector) = (self.uptime_ms(), self.clone());
+        let responses = self.operations.cluster_stats().await;
+        let merge = move || {
+            let peers = collector.coordinator.layouts().peers();
+            let local_node = collector.coordinator.replica().node();
+            let mut stats = collector.lock_stats();
+            (stats.round_ms, stats.table) = (round_ms, None);
+            let step = stats.step();
+            for (node, reader_stats) in &responses {
+                stats.history.record(*node, reader_stats, step, now_ms);
+            }
+            stats.history.retain_nodes(|node| node == local_node || peers.contains(&node));
+            stats
+                .history
+                .trim(step, |generation| collector.objects.reader_record(generation).is_some());
+        };
+        blocking(&**self.coordinator.replica().spawn(), merge).await;
+        self.rounds.send_replace(Arc::default());
+    }
+
+    /// A sample for each step that has ended, over the last hour or since the node started; the oldest first.
+    ///
+    /// # Errors
+    /// Those of looking at the subject; `Overloaded`.
+    pub async fn history(
+        self: &Arc<Self>,
+        caller: &Caller,
+        scope: StatsScope<'_>,
+    ) -> BrokerResult<Vec<Sample>> {
+        let generations = match scope {
+            StatsScope::All => None,
+            StatsScope::Single(Source::Queue(name)) => {
+                Some(vec![self.objects.get_queue(caller, name).await?.record.generation])
+            }
+            StatsScope::Single(Source::Subscription { topic, name }) => Some(vec![
+                self.objects.get_subscription(caller, topic, name).await?.record.generation,
+            ]),
+            StatsScope::Topic(name) => {
+                let topic = self.objects.get_topic(caller, name).await?.record;
+                let visible = self.objects.visible_subscriptions(caller, &topic).into_iter();
+                Some(visible.map(|(_, record)| record.generation).collect())
+            }
+        };
+        let build_samples = move |collector: &Self, caller: &Caller| {
+            let generations = generations.or_else(|| collector.visible_generations(caller));
+            let started_ms = collector.clock.wall_ms().saturating_sub(collector.uptime_ms());
+            let stats = collector.lock_stats();
+            let last_step = stats.round_ms / STEP_MS;
+            let steps = (last_step + 1).saturating_sub(STEPS)..=last_step;
+            let sums = history::sums(stats.series(generations.as_deref()), steps.clone());
+            let sample = |(step, sum)| Sample::from_sum(sum, STEP_MS, started_ms + step * STEP_MS);
+            steps.zip(&sums).map(sample).collect()
+        };
+        self.run_query(caller, build_samples).await
+    }
+
+    /// Begins to follow the totals of all that the caller may see.
+    ///
+    /// # Errors
+    /// `Overloaded`: the caller has its share of watchers.
+    pub fn watch(self: &Arc<Self>, caller: Caller) -> BrokerResult<Watcher> {
+        let reason = "you have your share of the streams of counts that may be open";
+        let permit =
+            self.watchers.try_acquire(caller.user).ok_or(BrokerError::Overloaded { reason })?;
+        let mut rounds = self.rounds.subscribe();
+        rounds.mark_changed();
+        Ok(Watcher { collector: self.clone(), caller, rounds, _permit: permit })
+    }
+
+    /// Makes an answer on a thread that may block, when it is the caller's turn.
+    async fn run_query<T: Send + 'static>(
+        self: &Arc<Self>,
+        caller: &Caller,
+        query: impl FnOnce(&Self, &Caller) -> T + Send + 'static,
+    ) -> BrokerResult<T> {
+        self.has_demand.store(true, Relaxed);
+        let acquire = async {
+            let user_permit = self.user_semaphore(caller.user).acquire_owned().await.ok()?;
+            Some((user_permit, self.query_semaphore.clone().acquire_owned().await.ok()?))
+        };
+        let Ok(Some(permits)) = tokio::time::timeout(OPERATION_TIMEOUT / 2, acquire).await else {
+            return Err(BrokerError::Overloaded {
+                reason: "too many requests for counts are waiting",
+            });
+        };
+        let (collector, caller) = (self.clone(), caller.clone());
+        let work = move || {
+            let _permits = permits;
+            query(&collector, &caller)
+        };
+        Ok(blocking(&**self.coordinator.replica().spawn(), work).await)
+    }
+
+    fn user_semaphore(&self, user: UserId) -> Arc<Semaphore> {
+        let mut semaphores = self.user_semaphores.lock().unwrap_or_else(PoisonError::into_inner);
+        semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = semaphores
+            .get(&user)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Arc::new(Semaphore::new(1)));
+        semaphores.insert(user, Arc::downgrade(&semaphore));
+        semaphore
+    }
+
+    fn lock_stats(&self) -> MutexGuard<'_, PeerStats> {
+        self.peer_stats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Since the node started, in ms.
+    fn uptime_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+/// Follows the totals of one caller.
+pub struct Watcher {
+    collector: Arc<StatsCollector>,
+    caller: Caller,
+    rounds: watch::Receiver<Arc<OnceCell<ClusterState>>>,
+    _permit: FairPermit<UserId>,
+}
+
+impl Watcher {
+    /// The totals: at once, and then after each round. `None`: the node stops.
+    ///
+    /// # Errors
+    /// `Unauthenticated`: the caller's credential has ended [R45]; `NotEnoughReplicas`, `Overloaded`.
+    pub async fn next(&mut self) -> BrokerResult<Option<Sample>> {
+        let collector = &self.collector;
+        let round = tokio::time::timeout(Duration::from_millis(STEP_MS), self.rounds.changed());
+        if collector.stopping.run_until_cancelled(round).await.is_none() {
+            return Ok(None);
+        }
+        collector.access.revalidate(&self.caller).await?;
+        let totals = |collector: &StatsCollector, caller: &Caller| {
+            let (generations, stats) =
+                (collector.visible_generations(caller), collector.lock_stats());
+            stats.current_sample(stats.series(generations.as_deref()), collector.clock.wall_ms())
+        };
+        collector.run_query(&self.caller, totals).await.map(Some)
+    }
+
+    /// The cluster as of the last round.
+    pub async fn cluster(&self) -> ClusterState {
+        let round_state = self.rounds.borrow().clone();
+        round_state.get_or_init(|| self.collector.cluster.state()).await.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,304 @@
+//! The table of queues, topics and subscriptions: searched by name, sorted by counts, and paged.
+
+use super::{PeerStats, Sample, StatsCollector};
+use crate::cursors::{Paginator, page_limit};
+use crate::objects::record_name;
+use crate::{BrokerResult, Caller, Page};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, Value};
+
+/// What a row of the table stands for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResourceKind {
+    /// A queue.
+    Queue,
+    /// A topic: the sum of those of its subscriptions that the caller may see.
+    Topic,
+    /// A subscription.
+    Subscription,
+}
+
+/// The column by which the table is sorted. Names ascend; numbers descend, and equal ones go by name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each is a field of `Backlog`")]
+pub enum StatsSort {
+    #[default]
+    Name,
+    Ready,
+    Leased,
+    Delayed,
+    Dead,
+    DeadLetters,
+    Bytes,
+    OldestAge,
+}
+
+/// Which page of the table is wanted.
+#[derive(Clone, Debug, Default)]
+pub struct StatsQuery {
+    /// `None`: queues and subscriptions.
+    pub kind: Option<ResourceKind>,
+    /// A part of the name, in any case.
+    pub search: String,
+    /// The order.
+    pub sort: StatsSort,
+    /// Where the page before ended.
+    pub cursor: Option<String>,
+    /// Rows on the page.
+    pub limit: i32,
+}
+
+/// A row of the table.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ResourceStats {
+    /// What it stands for.
+    pub kind: ResourceKind,
+    /// The name; `topic/subscription` for a subscription.
+    pub name: String,
+    /// The owner or the creator.
+    pub owner: UserId,
+    /// Receives find nothing.
+    pub is_paused: bool,
+    /// Its messages and rates.
+    pub sample: Sample,
+    /// Its dead messages; all its messages if it takes the dead letters of another.
+    pub dead_letters: u64,
+    /// Receivers that wait for messages.
+    pub consumers_waiting: u64,
+    /// Replicas that are away or behind.
+    pub replicas_behind: u64,
+    /// How old its counts are; `None`: no node has counted it, as it was not used.
+    pub stats_age_ms: Option<u64>,
+}
+
+impl ResourceStats {
+    /// A number and the name, which ascend in the order of the table. They also make the cursor behind this row.
+    fn sort_key(&self, sort: StatsSort) -> (u64, &[u8]) {
+        let level = &self.sample.level;
+        let number = match sort {
+            StatsSort::Name => 0,
+            StatsSort::Ready => level.messages[0],
+            StatsSort::Leased => level.messages[1],
+            StatsSort::Delayed => level.messages[2],
+            StatsSort::Dead => level.messages[3],
+            StatsSort::DeadLetters => self.dead_letters,
+            StatsSort::Bytes => level.bytes,
+            // By the time of the send, not by the age: the age grows between two pages.
+            StatsSort::OldestAge => level.oldest_sent_ms.wrapping_neg(),
+        };
+        (!number, self.name.as_bytes())
+    }
+}
+
+/// A page of the table.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StatsPage {
+    /// The rows.
+    pub page: Page<ResourceStats>,
+    /// Rows on all pages.
+    pub total: usize,
+    /// Since the members were last asked, in ms.
+    pub stats_age_ms: u64,
+}
+
+/// All rows of one caller. A page of the console asks for several orders at once, and with 10,000 queues making the
+/// rows takes much longer than sorting them. They are kept until the next round of counts.
+pub(super) struct StatsTable {
+    /// The user, the scopes of its key, the kind of rows, and the digest of all records.
+    cache_key: (UserId, Option<BTreeSet<Permission>>, Option<ResourceKind>, u64),
+    /// The node's age when the rows were made, in ms.
+    built_ms: u64,
+    rows: Vec<ResourceStats>,
+}
+
+/// The owners and names of the queues that take the dead letters of other queues and of subscriptions.
+type DeadLetterQueues = BTreeMap<UserId, BTreeSet<Vec<u8>>>;
+
+impl StatsCollector {
+    /// A page of the rows that the caller may see. A row whose counts change between two pages may be on both, or
+    /// on neither.
+    ///
+    /// # Errors
+    /// `Invalid`, `Overloaded`.
+    pub async fn list(
+        self: &Arc<Self>,
+        caller: &Caller,
+        query: StatsQuery,
+    ) -> BrokerResult<StatsPage> {
+        self.run_query(caller, move |collector, caller| collector.build_page(caller, &query))
+            .await?
+    }
+
+    fn build_page(&self, caller: &Caller, query: &StatsQuery) -> BrokerResult<StatsPage> {
+        let (limit, search) = (page_limit(query.limit)?, query.search.to_ascii_lowercase());
+        let options = [query.kind.map_or(u8::MAX, |kind| kind as u8), query.sort as u8];
+        let parts: [&[u8]; 3] = [b"backlogs", &options, search.as_bytes()];
+        let paginator = Paginator::new(&parts);
+        let after = paginator.decode_cursor(&self.keys, query.cursor.as_deref())?;
+        let mut stats = self.lock_stats();
+        let table = self.cached_table(&mut stats, caller, query.kind);
+        let (round_ms, uptime_ms) = (stats.round_ms, self.uptime_ms());
+        drop(stats);
+        let equals_search = |part: &[u8]| part.eq_ignore_ascii_case(search.as_bytes());
+        let matches_search = |row: &&ResourceStats| {
+            search.is_empty() || row.name.as_bytes().windows(search.len()).any(equals_search)
+        };
+        let mut rows: Vec<&ResourceStats> = table.rows.iter().filter(matches_search).collect();
+        let total = rows.len();
+        if let Some((number, name)) = after.as_ref().and_then(|after| after.split_first_chunk()) {
+            rows.retain(|row| row.sort_key(query.sort) > (u64::from_be_bytes(*number), name));
+        }
+        // The page, and one row that tells whether another page follows.
+        let compare = |a: &&ResourceStats, b: &&ResourceStats| {
+            a.sort_key(query.sort).cmp(&b.sort_key(query.sort))
+        };
+        if rows.len() > limit {
+            rows.select_nth_unstable_by(limit, compare);
+            rows.truncate(limit + 1);
+        }
+        rows.sort_unstable_by(compare);
+        let (at_ms, cache_age_ms) =
+            (self.clock.wall_ms(), uptime_ms.saturating_sub(table.built_ms));
+        let with_current_age = |row: &ResourceStats| ResourceStats {
+            sample: Sample { at_ms, ..row.sample },
+            stats_age_ms: row.stats_age_ms.map(|ms| ms + cache_age_ms),
+            ..row.clone()
+        };
+        let page = paginator.page(
+            &self.keys,
+            rows.into_iter().map(with_current_age).collect(),
+            limit,
+            |row| {
+                let (number, name) = row.sort_key(query.sort);
+                [&number.to_be_bytes(), name].concat()
+            },
+        );
+        Ok(StatsPage { page, total, stats_age_ms: uptime_ms.saturating_sub(round_ms) })
+    }
+
+    /// All rows that the caller may see: those of the last request, if they still hold.
+    fn cached_table(
+        &self,
+        stats: &mut PeerStats,
+        caller: &Caller,
+        kind: Option<ResourceKind>,
+    ) -> Arc<StatsTable> {
+        // Read before the records, so that a change during the walk outdates the table.
+        let cache_key = (caller.user, caller.scopes().cloned(), kind, self.catalog.digest());
+        if let Some(table) = stats.table.take().filter(|table| table.cache_key == cache_key) {
+            return stats.table.insert(table).clone();
+        }
+        let (dead_letter_queues, built_ms) = (self.dead_letter_queues(), self.uptime_ms());
+        let mut rows = Vec::new();
+        self.for_each_visible(caller, kind, &mut |key, record, generations| {
+            rows.extend(build_row(
+                stats,
+                (key, record),
+                generations,
+                &dead_letter_queues,
+                built_ms,
+            ));
+        });
+        stats.table.insert(Arc::new(StatsTable { cache_key, built_ms, rows })).clone()
+    }
+
+    /// The queues and subscriptions that the caller may see; `None`: all.
+    pub(super) fn visible_generations(&self, caller: &Caller) -> Option<Vec<Generation>> {
+        (!self.access.is_admin(caller)).then(|| {
+            let mut visible = Vec::new();
+            self.for_each_visible(caller, None, &mut |_, record, _| {
+                visible.push(record.generation)
+            });
+            visible
+        })
+    }
+
+    /// Shows `visit` each record that the caller may see, with the queue or subscriptions whose counts make its row.
+    /// `visit` must not read the catalog.
+    fn for_each_visible(
+        &self,
+        caller: &Caller,
+        kind: Option<ResourceKind>,
+        visit: &mut dyn FnMut(&RecordKey, &Record, &[Generation]),
+    ) {
+        if matches!(kind, None | Some(ResourceKind::Queue)) {
+            let has_permission = self.access.access_filter(caller);
+            self.catalog.for_each_live(Kind::Queue, |key, record| {
+                if record.queue().is_some_and(&has_permission) {
+                    visit(key, record, &[record.generation]);
+                }
+            });
+        }
+        if kind == Some(ResourceKind::Queue) {
+            return;
+        }
+        let has_permission = self.access.access_filter(caller);
+        for (key, topic) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &|_, _| true) {
+            // A creator sees its subscription also without a right on the topic.
+            let visible = self.objects.visible_subscriptions(caller, &topic);
+            if kind != Some(ResourceKind::Topic) {
+                visible.iter().for_each(|(key, record)| visit(key, record, &[record.generation]));
+            } else if topic.topic().is_some_and(&has_permission) {
+                let generations: Vec<_> =
+                    visible.iter().map(|(_, record)| record.generation).collect();
+                visit(&key, &topic, &generations);
+            }
+        }
+    }
+
+    fn dead_letter_queues(&self) -> DeadLetterQueues {
+        let mut queues = DeadLetterQueues::new();
+        for kind in [Kind::Queue, Kind::Subscription] {
+            self.catalog.for_each_live(kind, |_, record| {
+                let (owner, target) = match &record.value {
+                    Value::Queue(reader) => (reader.owner, &reader.config.dead_letter_queue),
+                    Value::Subscription(reader) => (reader.owner, &reader.config.dead_letter_queue),
+                    _ => return,
+                };
+                if let Some(name) = target {
+                    queues.entry(owner).or_default().insert(name.as_bytes().to_vec());
+                }
+            });
+        }
+        queues
+    }
+}
+
+/// The row of a record, at the node's age in ms. The time of its sample is set when the row is shown.
+fn build_row(
+    stats: &PeerStats,
+    (key, record): (&RecordKey, &Record),
+    generations: &[Generation],
+    dead_letter_queues: &DeadLetterQueues,
+    uptime_ms: u64,
+) -> Option<ResourceStats> {
+    let (kind, owner, is_paused) = match &record.value {
+        Value::Queue(it) => (ResourceKind::Queue, it.owner, it.config.paused),
+        Value::Topic(it) => (ResourceKind::Topic, it.owner, false),
+        Value::Subscription(it) => (ResourceKind::Subscription, it.owner, it.config.paused),
+        _ => return None,
+    };
+    let (mut consumers_waiting, mut replicas_behind, mut max_age_ms) = (0, 0, None);
+    let series = stats.series(Some(generations)).inspect(|series| {
+        consumers_waiting += series.consumers_waiting;
+        replicas_behind = series.replicas_behind.max(replicas_behind);
+        max_age_ms = max_age_ms.max(Some(uptime_ms.saturating_sub(series.updated_ms)));
+    });
+    let sample = stats.current_sample(series, 0);
+    let takes_dead_letters = kind == ResourceKind::Queue
+        && dead_letter_queues.get(&owner).is_some_and(|names| names.contains(&key.name));
+    let level = sample.level;
+    Some(ResourceStats {
+        kind,
+        name: record_name(key),
+        owner,
+        is_paused,
+        sample,
+        dead_letters: if takes_dead_letters { level.total() } else { level.messages[3] },
+        consumers_waiting,
+        replicas_behind,
+        stats_age_ms: max_age_ms,
+    })
+}

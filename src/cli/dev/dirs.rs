@@ -1,0 +1,195 @@
+//! The folders of a local cluster: each a data folder that its node can be started from by itself.
+
+use anyhow::{Context as _, bail, ensure};
+use std::cell::OnceCell;
+use std::fs;
+use std::path::{Path, PathBuf};
+use tertulia_base::rng::SystemRng;
+use tertulia_node::config::Settings;
+use tertulia_node::data_dir;
+use tertulia_security::{ClientCa, ClusterSecret, Keys};
+
+const CONFIG_FILE: &str = "tertulia.toml";
+const LOG_FILE: &str = "node.log";
+/// Between the ports of one node and the next.
+const PORT_STEP: u16 = 10;
+
+/// One node's folder.
+pub(super) struct NodeDir {
+    /// `node-1`.
+    pub name: String,
+    /// Where it is; absolute.
+    pub path: PathBuf,
+    /// Where clients connect, once that is known.
+    pub url: OnceCell<String>,
+}
+
+impl NodeDir {
+    /// Where its log lines go.
+    pub(super) fn log_path(&self) -> PathBuf {
+        self.path.join(LOG_FILE)
+    }
+}
+
+/// Makes what is missing: an existing folder is left as it is, settings that somebody has changed
+/// included. A folder that was taken away is made anew, which makes a new node of it.
+pub(super) fn prepare(
+    dir: &Path,
+    count: u16,
+    port: u16,
+    reset: bool,
+) -> anyhow::Result<Vec<NodeDir>> {
+    let existing = existing_node_dirs(dir)?;
+    if reset {
+        for node_dir in &existing {
+            fs::remove_dir_all(node_dir).with_context(|| node_dir.display().to_string())?;
+        }
+    } else if let Some(highest) = existing.iter().filter_map(|node_dir| node_number(node_dir)).max()
+    {
+        ensure!(
+            highest <= count,
+            "{} is of a cluster of {highest} nodes; give --nodes {highest}, another --dir, or --reset",
+            dir.display()
+        );
+    }
+    let last_port = port.checked_add(PORT_STEP * (count - 1) + 1);
+    ensure!(
+        port > 0 && last_port.is_some(),
+        "--port {port}: there is no room for {count} nodes above it"
+    );
+    let nodes: Vec<NodeDir> = (1..=count)
+        .map(|number| {
+            let name = format!("node-{number}");
+            NodeDir { path: dir.join(&name), name, url: OnceCell::new() }
+        })
+        .collect();
+    let secret = load_or_generate_secret(&nodes)?;
+    for (index, node) in nodes.iter().enumerate() {
+        write_node_files(node, index, count, port, &secret)?;
+    }
+    let name = Settings::default().cluster.name;
+    let ca = ClientCa::derive(&Keys::derive(&secret, &name), &name, &Default::default()).pem();
+    data_dir::replace(&dir.join(data_dir::CA), ca.as_bytes(), 0o644)?;
+    Ok(nodes)
+}
+
+/// The folders of nodes in `dir`; refuses a folder that is somebody else's.
+fn existing_node_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error).with_context(|| dir.display().to_string()),
+    };
+    let (mut existing, mut has_other_files) = (Vec::new(), false);
+    for entry in entries {
+        let path = entry?.path();
+        // Only what was made here is ever removed.
+        match node_number(&path) {
+            Some(_) if path.join(CONFIG_FILE).is_file() => existing.push(path),
+            _ => has_other_files |= path.file_name().is_none_or(|name| name != data_dir::CA),
+        }
+    }
+    if existing.is_empty() && has_other_files {
+        bail!("{} is not empty and holds no nodes; choose another --dir", dir.display());
+    }
+    Ok(existing)
+}
+
+fn node_number(node_dir: &Path) -> Option<u16> {
+    node_dir.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()
+}
+
+/// The secret of the nodes that are there, or a new one.
+fn load_or_generate_secret(nodes: &[NodeDir]) -> anyhow::Result<ClusterSecret> {
+    for node in nodes {
+        let path = node.path.join(data_dir::SECRET);
+        if path.is_file() {
+            let text = zeroize::Zeroizing::new(fs::read_to_string(&path)?);
+            return ClusterSecret::parse(&text).with_context(|| path.display().to_string());
+        }
+    }
+    Ok(ClusterSecret::generate(&SystemRng))
+}
+
+fn write_node_files(
+    node: &NodeDir,
+    index: usize,
+    count: u16,
+    port: u16,
+    secret: &ClusterSecret,
+) -> anyhow::Result<()> {
+    data_dir::prepare(&node.path)?;
+    let path = node.path.join(data_dir::SECRET);
+    if !path.exists() {
+        let mut text = secret.to_base64();
+        text.push('\n');
+        data_dir::replace(&path, text.as_bytes(), 0o600)?;
+    }
+    let path = node.path.join(CONFIG_FILE);
+    if !path.exists() {
+        let http_port = port + PORT_STEP * u16::try_from(index)?;
+        let seeds: Vec<String> = (0..count)
+            .map(|other| format!("\"127.0.0.1:{}\"", port + PORT_STEP * other + 1))
+            .collect();
+        let text = format!(
+            "[http]\nlisten = \"127.0.0.1:{http_port}\"\n\n[cluster]\nlisten = \"127.0.0.1:{}\"\n\
+             seeds = [{}]\nbootstrap_expect = {count}\n",
+            http_port + 1,
+            seeds.join(", ")
+        );
+        data_dir::replace(&path, text.as_bytes(), 0o644)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use tertulia_node::config::{Overrides, load};
+
+    fn settings(node: &NodeDir) -> Settings {
+        let data_dir = Some(node.path.clone());
+        load(None, [], &Overrides { data_dir, ..Overrides::default() }).unwrap()
+    }
+
+    #[test]
+    fn each_dir_has_a_complete_config() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = prepare(&dir.path().join("new"), 3, 7420, false).unwrap();
+        let configs: Vec<_> = nodes.iter().map(settings).collect();
+        assert_eq!(configs[2].http.listen.port(), 7440);
+        assert_eq!(configs[2].advertised_peer_addr(), "127.0.0.1:7441");
+        assert!(configs.iter().all(|config| config.cluster.seeds == configs[0].cluster.seeds));
+        let secrets: Vec<_> =
+            nodes.iter().map(|n| fs::read(n.path.join(data_dir::SECRET)).unwrap()).collect();
+        assert!(secrets.iter().all(|secret| *secret == secrets[0]));
+    }
+
+    #[test]
+    fn only_missing_dirs_are_recreated_unless_reset() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = prepare(dir.path(), 3, 7420, false).unwrap();
+        let secret = |node: &NodeDir| fs::read(node.path.join(data_dir::SECRET)).unwrap();
+        let first_secret = secret(&nodes[0]);
+        fs::remove_dir_all(&nodes[0].path).unwrap();
+        fs::write(nodes[1].path.join("mine"), "x").unwrap();
+        prepare(dir.path(), 3, 7420, false).unwrap();
+        assert_eq!(secret(&nodes[0]), first_secret, "the others have it");
+        assert!(nodes[1].path.join("mine").exists());
+        let larger = prepare(dir.path(), 5, 7420, true).unwrap();
+        assert_ne!(secret(&larger[0]), first_secret);
+        assert!(!nodes[1].path.join("mine").exists());
+        let error = prepare(dir.path(), 3, 7420, false).err().unwrap();
+        assert!(error.to_string().contains("--nodes 5"), "{error}");
+    }
+
+    #[test]
+    fn reset_does_not_delete_unrelated_files() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("node-1")).unwrap();
+        fs::write(dir.path().join("node-1/photo"), "x").unwrap();
+        assert!(prepare(dir.path(), 3, 7420, true).is_err());
+        assert!(dir.path().join("node-1/photo").exists());
+    }
+}

@@ -1,0 +1,220 @@
+//! `tertulia cluster recover`: makes one member's copy a cluster of its own.
+
+use super::exit::{CliError, DATA_DIR, FAILURE};
+use super::process::print;
+use super::serve::{self, ServeFlags};
+use anyhow::anyhow;
+use clap::Args;
+use std::io::{BufRead as _, IsTerminal as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tertulia_node::config::Settings;
+use tertulia_node::data_dir;
+use tertulia_node::member_file::MemberFile;
+use tertulia_node::merge::{self, MergeReport, NamedStore};
+use tertulia_node::recovery::{CopySummary, RecoveryError, SurvivingCopy};
+use tertulia_node::{NodeDeps, StartError, replacement_hint};
+use tertulia_store::FileDisk;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+/// Queues and topics that are named one by one.
+const LISTED_MAX: usize = 20;
+
+/// The warning after other copies were taken in.
+const MERGE_WARNING: &str = "\
+Users, API keys, queues and topics that were deleted after those copies were made may be back, and acknowledged
+messages may come again: check the users and their API keys before clients connect.
+";
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+For when most members are lost for good. Stop the node, and run this where it runs, with its settings. Of several \
+copies that are left take the one to which the last message was sent, and name the others with --with: what only they \
+have is taken in. Their nodes begin anew: start them with an empty data folder, and have them join.
+
+Name all copies in the first run if you can. A recovered node forgets what was deleted or acknowledged, so a copy that \
+is taken in later may bring back deleted users, API keys, queues and topics, and acknowledged messages.
+
+Example:
+  TERTULIA_DATA_DIR=/var/lib/tertulia tertulia cluster recover --with from-node-2/store")]
+pub(super) struct RecoverFlags {
+    #[command(flatten)]
+    node: ServeFlags,
+    /// Take in what the store of another member has, its folder `store`, copied to this machine; may be given
+    /// several times, and later too, as long as this node is the only member
+    #[arg(long, value_name = "FOLDER")]
+    merge_from: Vec<PathBuf>,
+    /// Do not ask
+    #[arg(long)]
+    yes: bool,
+}
+
+/// `tertulia cluster recover`.
+pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
+    let settings = serve::load_settings(&flags.node)?;
+    let path = settings.data_dir.join(data_dir::STORE);
+    ensure_store_exists(&path)?;
+    let stores = flags.merge_from.iter().map(open_store).collect::<Result<Vec<_>, _>>()?;
+    let disk = Arc::new(serve::open_disk(&settings)?);
+    let deps = || -> Result<NodeDeps, CliError> {
+        let secret = serve::load_secret(&settings)?;
+        Ok(NodeDeps::system(disk.clone(), secret, Arc::new(String::new)))
+    };
+    let copy = match SurvivingCopy::open(&deps()?, &settings) {
+        Ok(copy) => Some(copy),
+        // Another copy was found since.
+        Err(RecoveryError::SingleNode) if !stores.is_empty() => None,
+        Err(error) => {
+            let member_file = MemberFile::awaiting_replacement(&settings.data_dir);
+            let hint = |it: MemberFile| {
+                CliError::new(FAILURE, anyhow!("{error}. {}", replacement_hint(it.node)))
+            };
+            return Err(member_file.map(hint).unwrap_or_else(|| to_cli_error(error)));
+        }
+    };
+    for (name, file) in &stores {
+        let owner_check = merge::store_owner(&deps()?, &settings, file.clone()).and_then(|node| {
+            let is_known = copy.as_ref().is_none_or(|copy| copy.knows_member(node));
+            if is_known { Ok(()) } else { Err(merge::WRONG_CLUSTER.to_owned()) }
+        });
+        owner_check.map_err(|error| {
+            CliError::new(FAILURE, anyhow!("{name}: {error}; nothing was changed"))
+        })?;
+    }
+    if let Some(copy) = copy {
+        confirm_and_recover(copy, &deps()?, &settings, flags.yes).await?;
+        MemberFile::remove(&settings.data_dir);
+    }
+    if stores.is_empty() {
+        return Ok(());
+    }
+    let result = merge::merge_stores(deps()?, &settings, stores).await;
+    let MergeReport { names, messages, skipped, deleted_elsewhere } =
+        result.map_err(|error| to_cli_error(error.into()))?;
+    print(format!("\nTaken in from the other copies: {names} names, {messages} messages.\n"))?;
+    if names > 0 || messages > 0 {
+        print(MERGE_WARNING)?;
+    }
+    if !deleted_elsewhere.is_empty() {
+        let deleted_elsewhere = deleted_elsewhere.join(", ");
+        print(format!(
+            "Another copy says that these were deleted; they are here: {deleted_elsewhere}\n"
+        ))?;
+    }
+    match skipped.is_empty() {
+        true => Ok(()),
+        false => {
+            let skipped = skipped.join("\n  ");
+            let error = anyhow!("keep the other copies; this was left out:\n  {skipped}");
+            Err(CliError::new(FAILURE, error))
+        }
+    }
+}
+
+/// One that is not there must not be made.
+fn ensure_store_exists(path: &Path) -> Result<(), CliError> {
+    match FileDisk::FILES.iter().map(|name| path.join(name)).find(|file| !file.exists()) {
+        None => Ok(()),
+        Some(file) => Err(CliError::new(
+            DATA_DIR,
+            anyhow!("{} does not exist; nothing was changed", file.display()),
+        )),
+    }
+}
+
+/// The store of another member.
+fn open_store(path: &PathBuf) -> Result<NamedStore, CliError> {
+    ensure_store_exists(path)?;
+    let disk = FileDisk::open(path).map_err(|error| CliError::new(DATA_DIR, error))?;
+    Ok((path.display().to_string(), Arc::new(disk)))
+}
+
+/// Makes the copy a cluster of its own, once somebody has agreed.
+async fn confirm_and_recover(
+    copy: SurvivingCopy,
+    deps: &NodeDeps,
+    settings: &Settings,
+    yes: bool,
+) -> Result<(), CliError> {
+    copy.check_peers(deps, settings).await.map_err(to_cli_error)?;
+    print(format_summary(&copy.summary()))?;
+    if !yes {
+        if !confirm()? {
+            return Err(CliError::new(FAILURE, anyhow!("nothing was changed")));
+        }
+        // That may have taken a while.
+        copy.check_peers(deps, settings).await.map_err(to_cli_error)?;
+    }
+    let (node, unreadable) =
+        copy.recover(deps).await.map_err(|error| to_cli_error(error.into()))?;
+    let mut text = format!(
+        "\nIt is a cluster of its own now, of node {node}. Start it, and check that nothing is missing. Then empty the data folders of the other nodes, also \
+         where that was done before this, start them, and have them join.\n"
+    );
+    if !unreadable.is_empty() {
+        text += &format!("These could not be read, and are gone: {}\n", unreadable.join(", "));
+    }
+    print(text)
+}
+
+fn to_cli_error(error: RecoveryError) -> CliError {
+    let code = match &error {
+        RecoveryError::Unusable(StartError::WrongSecret { .. }) => DATA_DIR,
+        _ => FAILURE,
+    };
+    CliError::new(code, error)
+}
+
+/// What somebody has to know before they agree.
+fn format_summary(summary: &CopySummary) -> String {
+    let last_sent = i128::from(summary.last_sent_ms) * 1_000_000;
+    let last_sent =
+        OffsetDateTime::from_unix_timestamp_nanos(last_sent).ok().filter(|_| last_sent > 0);
+    let last_sent = last_sent.and_then(|at| at.replace_nanosecond(0).ok()?.format(&Rfc3339).ok());
+    let last_sent_text = last_sent
+        .map_or_else(String::new, |at| format!(" The last message sent to it came at {at}."));
+    let mut text = format!(
+        "This is the copy of node {}.{last_sent_text}\nUsers: {}; queues and topics: {}.\n\nThe other members, which are \
+         lost:\n",
+        summary.node, summary.users, summary.streams
+    );
+    for (node, at) in &summary.others {
+        let at = at.map_or_else(|| "address unknown".to_owned(), |at| at.to_string());
+        text += &format!("  {node}  {at}\n");
+    }
+    text += "
+What only they had is lost, but for what is taken in from their stores. That may be what was sent last; and what was
+done last may be undone: an acknowledged message may come again, a deleted queue or a right that was taken away may be
+back. All sessions end.
+";
+    if !summary.missing_streams.is_empty() {
+        let (names, count) =
+            (summary.missing_streams.iter().take(LISTED_MAX), summary.missing_streams.len());
+        let names: Vec<&str> = names.map(String::as_str).collect();
+        let more = if count > LISTED_MAX {
+            format!(" and {} more", count - LISTED_MAX)
+        } else {
+            String::new()
+        };
+        text += &format!(
+            "This node had no copy of these, or not yet a whole one; they will lack messages: {}{more}\n",
+            names.join(", ")
+        );
+    }
+    text
+}
+
+fn confirm() -> Result<bool, CliError> {
+    let stdin = std::io::stdin();
+    if !stdin.is_terminal() {
+        return Err(CliError::new(
+            FAILURE,
+            anyhow!("nobody can be asked here; say --yes if you are sure"),
+        ));
+    }
+    print("\nMake this copy a cluster of its own? Type yes: ")?;
+    let mut input = String::new();
+    stdin.lock().read_line(&mut input).map_err(|error| CliError::new(FAILURE, error))?;
+    Ok(input.trim() == "yes")
+}

@@ -1,0 +1,76 @@
+//! `tertulia key`: credentials for programs.
+
+use super::grants::Permission;
+use super::parsers::{id, seconds};
+use super::request::CliRequest;
+use super::table::Column;
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::json;
+use tertulia_base::clock::{Clock as _, SystemClock};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+const COLUMNS: &[Column] = &[
+    ("ID", "/api_key_id"),
+    ("NAME", "/name"),
+    ("SCOPES", "/scopes"),
+    ("CREATED", "/created_at"),
+    ("EXPIRES", "/expires_at"),
+];
+const FIELDS: &[&str] = &["api_key_id", "name", "scopes", "expires_at", "secret"];
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ApiKeyCommand {
+    /// Create an API key, and print its secret: this once
+    #[command(after_help = "Examples:\n  tertulia key create till --scope send\n  \
+                            tertulia key create till -o json | jq -r .secret >till.key")]
+    Create {
+        /// What you call it
+        name: String,
+        /// All that it may do of what you may; may be repeated [default: the key is you]
+        #[arg(long = "scope", value_name = "RIGHT", value_delimiter = ',')]
+        scopes: Vec<Permission>,
+        /// How long it lives [default: until it is deleted]
+        #[arg(long, value_name = "TIME", value_parser = seconds)]
+        expires_in: Option<i32>,
+    },
+    /// List your API keys
+    List,
+    /// Delete an API key: it is accepted no more
+    Delete {
+        /// Its id, as `list` shows it
+        #[arg(value_parser = id, allow_hyphen_values = true)]
+        id: String,
+    },
+}
+
+impl ApiKeyCommand {
+    pub(super) fn into_request(self) -> anyhow::Result<CliRequest> {
+        Ok(match self {
+            Self::Create { name, scopes, expires_in } => {
+                let mut body = json!({ "name": name });
+                if !scopes.is_empty() {
+                    body["scopes"] = json!(scopes);
+                }
+                if let Some(seconds) = expires_in {
+                    body["expires_at"] = json!(timestamp_after(seconds)?);
+                }
+                CliRequest::post("/v1/api-keys", FIELDS, body)
+            }
+            Self::List => CliRequest::list("/v1/api-keys", COLUMNS),
+            Self::Delete { id } => {
+                let message = format!("the API key {id} is deleted");
+                // No other key ever has this id.
+                CliRequest::with_message(Method::DELETE, format!("/v1/api-keys/{id}"), message)
+                    .retryable(true)
+            }
+        })
+    }
+}
+
+/// So many seconds from now.
+fn timestamp_after(seconds: i32) -> anyhow::Result<String> {
+    let now = i64::try_from(SystemClock.wall_ms() / 1_000)?;
+    Ok(OffsetDateTime::from_unix_timestamp(now + i64::from(seconds))?.format(&Rfc3339)?)
+}

@@ -1,0 +1,352 @@
+//! One question to the broker, whichever node answers it.
+
+use super::access::{Output, RemoteAccess, system_ca};
+use crate::cli::exit::{CliError, FAILURE};
+use crate::cli::process::print;
+use anyhow::anyhow;
+use bytes::Bytes;
+use hyper::Method;
+use serde_json::Value;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::env::{SystemNet, SystemSpawn};
+use tertulia_base::rng::{Rng, SystemRng};
+use tertulia_client::{
+    Authorization, Call, Client, ConnectError, Connection, Endpoint, FieldError, Problem,
+    REQUEST_TIMEOUT, Response, TransportError, retry_delay,
+};
+
+/// How often all nodes are asked in turn, where some answer "later".
+const ROUNDS_MAX: u32 = 3;
+/// Edits up to which a name counts as a typo of another one.
+const TYPO_DISTANCE_MAX: usize = 2;
+/// Bytes of a body for which another second is granted.
+const UPLOAD_BYTES_PER_SECOND: usize = 256 << 10;
+
+/// The broker, through any of its nodes.
+pub(super) struct RemoteBroker {
+    connection: Connection,
+    endpoint_count: usize,
+    username: Option<String>,
+    has_token: bool,
+    /// The path of the last request.
+    last_path: String,
+    pub output: Output,
+}
+
+/// A request that came to nothing, as far as we know.
+#[derive(Debug)]
+pub(super) struct RequestError {
+    cause: Cause,
+    /// One of the tries may have had its effect.
+    pub is_outcome_unknown: bool,
+}
+
+/// What the last round of tries came to.
+#[derive(Debug)]
+enum Cause {
+    /// No node answered: what each came to.
+    Unreachable(Vec<(Endpoint, TransportError)>),
+    /// The broker said no.
+    Rejected(Response),
+}
+
+impl RequestError {
+    /// The problem's code; empty if nobody answered.
+    pub fn code(&self) -> String {
+        match &self.cause {
+            Cause::Unreachable(_) => String::new(),
+            Cause::Rejected(response) => Problem::parse(response).code.into_owned(),
+        }
+    }
+
+    /// The queue or topic remembers no keys, and refuses them.
+    pub fn is_dedup_disabled(&self) -> bool {
+        match &self.cause {
+            Cause::Unreachable(_) => false,
+            Cause::Rejected(response) => Problem::parse(response)
+                .errors
+                .iter()
+                .any(|field_error| field_error.code == "no-dedup"),
+        }
+    }
+
+    /// The request was refused for what one of its messages is, and would be again.
+    pub fn is_invalid_message(&self) -> bool {
+        matches!(&self.cause, Cause::Rejected(response) if matches!(response.status, 413 | 422))
+    }
+
+    /// What the broker said, without the place in the request.
+    pub fn detail(&self) -> String {
+        match &self.cause {
+            Cause::Unreachable(_) => self.to_string(),
+            Cause::Rejected(response) => {
+                Problem::parse(response).detail.replace("messages[0].", "")
+            }
+        }
+    }
+
+    /// It may go well later.
+    pub fn is_transient(&self) -> bool {
+        match &self.cause {
+            Cause::Unreachable(_) => true,
+            Cause::Rejected(response) => response.retry_after().is_some(),
+        }
+    }
+}
+
+/// Whether a request that was answered so may have had its effect.
+fn may_have_applied(result: &Result<Response, TransportError>) -> bool {
+    match result {
+        Ok(response) if response.status == 503 => Problem::parse(response).is_unknown(),
+        Ok(response) => response.status >= 500,
+        Err(error) => !matches!(error, TransportError::Connect(_)),
+    }
+}
+
+impl std::error::Error for RequestError {}
+
+impl fmt::Display for RequestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let needs_warning = match &self.cause {
+            Cause::Unreachable(errors) => {
+                fmt_unreachable(f, errors)?;
+                self.is_outcome_unknown
+            }
+            Cause::Rejected(response) => {
+                fmt_rejected(f, response)?;
+                self.is_outcome_unknown && !Problem::parse(response).is_unknown()
+            }
+        };
+        if needs_warning {
+            write!(f, "\n  what was asked may have been done")?;
+        }
+        Ok(())
+    }
+}
+
+fn fmt_unreachable(
+    f: &mut fmt::Formatter<'_>,
+    errors: &[(Endpoint, TransportError)],
+) -> fmt::Result {
+    for (index, (endpoint, error)) in errors.iter().enumerate() {
+        write!(f, "{}{endpoint}: {error}", if index == 0 { "" } else { "; " })?;
+    }
+    if errors
+        .iter()
+        .any(|(_, error)| *error == TransportError::Connect(ConnectError::UntrustedCertificate))
+    {
+        return write!(
+            f,
+            "\n  give the broker's ca.pem with --ca; a broker that was made anew has a new one: log \
+             in again"
+        );
+    }
+    write!(f, "\n  is the broker up? --endpoint says where it is")
+}
+
+fn fmt_rejected(f: &mut fmt::Formatter<'_>, response: &Response) -> fmt::Result {
+    let problem = Problem::parse(response);
+    if problem.code.is_empty() {
+        return write!(f, "the answer was {}, and no reason was given", response.status);
+    }
+    write!(f, "{}", problem.detail)?;
+    // The detail of a single fault is often the fault itself.
+    let is_in_detail = |field_error: &&FieldError<'_>| {
+        problem.detail == field_error.message
+            || problem.detail == format!("{}: {}", field_error.field, field_error.message)
+    };
+    for field_error in problem.errors.iter().filter(|field_error| !is_in_detail(field_error)) {
+        write!(f, "\n  {}: {}", field_error.field, field_error.message)?;
+    }
+    write!(f, "\n  ({}, request {})", problem.code, problem.request_id)
+}
+
+impl From<RequestError> for CliError {
+    fn from(error: RequestError) -> Self {
+        Self::new(FAILURE, error)
+    }
+}
+
+impl RemoteBroker {
+    pub(super) fn new(access: RemoteAccess, output: Output) -> anyhow::Result<Self> {
+        let RemoteAccess { endpoints, ca, username, token, .. } = access;
+        let is_plain = endpoints.iter().all(Endpoint::is_plain);
+        let ca = if is_plain { String::new() } else { ca.map_or_else(system_ca, Ok)? };
+        let count = endpoints.len();
+        let client =
+            Client::new(Arc::new(SystemNet), Arc::new(SystemSpawn), endpoints, ca.as_bytes())?;
+        let has_token = token.is_some();
+        let connection = Arc::new(client).connection(0);
+        let mut broker = Self {
+            connection,
+            endpoint_count: count,
+            username,
+            has_token,
+            output,
+            last_path: String::new(),
+        };
+        if let Some(token) = token {
+            broker.authorize(&token)?;
+        }
+        Ok(broker)
+    }
+
+    pub(super) fn authorize(&mut self, token: &str) -> anyhow::Result<()> {
+        let authorization = Authorization::bearer(token);
+        let authorization =
+            authorization.ok_or_else(|| anyhow!("the token has characters that no token has"))?;
+        self.connection.authorize(&authorization);
+        self.has_token = true;
+        Ok(())
+    }
+
+    /// The node that answered last.
+    pub(super) fn endpoint(&self) -> &Endpoint {
+        self.connection.endpoint()
+    }
+
+    /// Asks until a node answers otherwise than "later", each in its turn. A request that may have
+    /// had its effect is made again only if it is `is_retryable`. `wait` is how long the broker may
+    /// wait for messages.
+    pub(super) async fn call(
+        &mut self,
+        call: &Call<'_>,
+        is_retryable: bool,
+        wait: Duration,
+    ) -> Result<Response, RequestError> {
+        let upload_time = Duration::from_secs((call.body.len() / UPLOAD_BYTES_PER_SECOND) as u64);
+        let timeout = REQUEST_TIMEOUT + upload_time + wait;
+        let (mut round, mut is_outcome_unknown) = (1, false);
+        call.path.clone_into(&mut self.last_path);
+        loop {
+            let (mut unreachable, mut unavailable, mut backoff) =
+                (Vec::new(), None, Duration::ZERO);
+            for _ in 0..self.endpoint_count {
+                let endpoint = self.endpoint().clone();
+                let result = self.connection.call(call, timeout).await;
+                let delay = retry_delay(&result, is_retryable);
+                let may_be_deleted = is_outcome_unknown && call.method == Method::DELETE;
+                is_outcome_unknown |= call.method != Method::GET && may_have_applied(&result);
+                match result {
+                    Ok(response) if response.status < 300 => return Ok(response),
+                    // An earlier try has deleted it, and its answer was lost.
+                    Ok(response) if response.status == 404 && may_be_deleted => {
+                        return Ok(Response { status: 204, body: Bytes::new(), ..response });
+                    }
+                    // 429 is said to the caller, by every node.
+                    Ok(response) if response.status != 503 || delay.is_none() => {
+                        return Err(RequestError {
+                            cause: Cause::Rejected(response),
+                            is_outcome_unknown,
+                        });
+                    }
+                    Ok(response) => {
+                        unavailable = Some(response);
+                        self.connection.next_endpoint();
+                    }
+                    Err(error) => unreachable.push((endpoint, error)),
+                }
+                match delay {
+                    Some(delay) => backoff = backoff.max(delay),
+                    None => {
+                        return Err(RequestError {
+                            cause: Cause::Unreachable(unreachable),
+                            is_outcome_unknown,
+                        });
+                    }
+                }
+            }
+            // Where nobody is, waiting does not help.
+            let is_reachable =
+                |(_, error): &(_, TransportError)| !matches!(error, TransportError::Connect(_));
+            if round == ROUNDS_MAX
+                || (unavailable.is_none() && !unreachable.iter().any(is_reachable))
+            {
+                let cause = unavailable.map_or(Cause::Unreachable(unreachable), Cause::Rejected);
+                return Err(RequestError { cause, is_outcome_unknown });
+            }
+            round += 1;
+            let backoff_ms = u64::try_from(backoff.as_millis()).unwrap_or(u64::MAX);
+            let jitter = (&SystemRng as &dyn Rng).below(backoff_ms / 2);
+            tokio::time::sleep(backoff + Duration::from_millis(jitter)).await;
+        }
+    }
+
+    /// Asks with a JSON body, and reads the answer's status and JSON.
+    pub(super) async fn call_json(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+        is_retryable: bool,
+    ) -> Result<(u16, Value), CliError> {
+        let body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
+        let call = Call::new(method, path, body);
+        match self.call(&call, is_retryable, Duration::ZERO).await {
+            Ok(response) => {
+                Ok((response.status, serde_json::from_slice(&response.body).unwrap_or_default()))
+            }
+            Err(error) => Err(self.explain(error).await),
+        }
+    }
+
+    /// The end that a failure is, with what to do about a missing or ended login, or a misspelt name.
+    pub(super) async fn explain(&mut self, error: RequestError) -> CliError {
+        let path = self.last_path.clone();
+        if let Some(hint) = not_found_hint(self, &error.code(), &path).await {
+            return anyhow!("{error}\n  {hint}").into();
+        }
+        if error.code() != "unauthenticated" {
+            return error.into();
+        }
+        let login = match &self.username {
+            Some(username) => format!("`tertulia login {username}`"),
+            None => "`tertulia login NAME`".to_owned(),
+        };
+        let hint = if self.has_token {
+            anyhow!("the session is over, or the API key is deleted: {login}\n  {error}")
+        } else {
+            anyhow!("you are not logged in: {login}, or give a token in TERTULIA_TOKEN")
+        };
+        CliError { code: FAILURE, error: hint }
+    }
+
+    /// Prints an answer: as it came, or as `format_text` says.
+    pub(super) fn print(
+        &self,
+        response: &Value,
+        format_text: impl FnOnce(&Value) -> String,
+    ) -> Result<(), CliError> {
+        match self.output {
+            // Nothing was answered: there is no document.
+            Output::Json if response.is_null() => Ok(()),
+            Output::Json => print(format!("{response}\n")),
+            Output::Table => print(format_text(response)),
+        }
+    }
+}
+
+/// Says which queue or topic a request to `path` did not find, and which one was probably meant.
+async fn not_found_hint(broker: &mut RemoteBroker, code: &str, path: &str) -> Option<String> {
+    let kind = code.strip_suffix("-not-found").filter(|kind| matches!(*kind, "queue" | "topic"))?;
+    let name = path.strip_prefix(&format!("/v1/{kind}s/"))?.split(['/', '?']).next()?;
+    let names = list_names(broker, &format!("{kind}s"), "").await;
+    let distance = names.iter().map(|other| (strsim::osa_distance(name, other), other));
+    Some(match distance.min().filter(|(distance, _)| *distance <= TYPO_DISTANCE_MAX) {
+        Some((_, suggestion)) => format!("no {kind} is called {name}: did you mean {suggestion}?"),
+        None => format!("no {kind} is called {name}: `tertulia {kind} create {name}` makes it"),
+    })
+}
+
+/// The first page of the names that begin so; none if the broker does not tell.
+pub(super) async fn list_names(broker: &mut RemoteBroker, kind: &str, prefix: &str) -> Vec<String> {
+    let path = format!("/v1/{kind}?limit=500&prefix={prefix}");
+    let result =
+        broker.call(&Call::new(Method::GET, &path, Bytes::new()), true, Duration::ZERO).await;
+    let page: Value =
+        result.ok().and_then(|it| serde_json::from_slice(&it.body).ok()).unwrap_or_default();
+    let items = page["items"].as_array().into_iter().flatten();
+    items.filter_map(|item| item["name"].as_str().map(str::to_owned)).collect()
+}

@@ -1,0 +1,124 @@
+//! What people type, as values: times, pairs, where messages come from, who gets a right.
+
+use std::fmt;
+use tertulia_base::names::{NameError, QueueName, SubscriptionName, TopicName, UserName};
+
+/// Seconds of `90`, `90s`, `5m`, `2h` or `14d`.
+pub(super) fn seconds(text: &str) -> Result<i32, &'static str> {
+    const FORMAT_HINT: &str = "a time looks like 90s, 5m, 2h or 14d";
+    let (number, unit) = match text.char_indices().last() {
+        Some((index, 's')) => (&text[..index], 1),
+        Some((index, 'm')) => (&text[..index], 60),
+        Some((index, 'h')) => (&text[..index], 3_600),
+        Some((index, 'd')) => (&text[..index], 86_400),
+        _ => (text, 1),
+    };
+    if !number.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(FORMAT_HINT);
+    }
+    let number: i32 = number.parse().map_err(|_| FORMAT_HINT)?;
+    number.checked_mul(unit).ok_or("that is too long")
+}
+
+/// The two sides of `table=4`.
+pub(super) fn pair(text: &str) -> Result<(String, String), &'static str> {
+    let (key, value) = text.split_once('=').ok_or("an attribute looks like table=4")?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// Where messages are received from: a queue, or a subscription as `TOPIC/NAME`.
+#[derive(Clone, Debug)]
+pub(super) struct Source {
+    text: String,
+    path: String,
+}
+
+impl Source {
+    pub(super) fn parse(text: &str) -> Result<Self, NameError> {
+        let path = match text.split_once('/') {
+            None => format!("/v1/queues/{}", QueueName::parse(text)?),
+            Some((topic, name)) => {
+                let (topic, name) = (TopicName::parse(topic)?, SubscriptionName::parse(name)?);
+                format!("/v1/topics/{topic}/subscriptions/{name}")
+            }
+        };
+        Ok(Self { text: text.to_owned(), path })
+    }
+
+    /// The path of what it has, like `leases`.
+    pub(super) fn path(&self, resource: &str) -> String {
+        format!("{}/{resource}", self.path)
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+/// The name of a queue, topic, subscription or user: it fits into a path as it is.
+pub(super) fn name(text: &str) -> Result<String, NameError> {
+    Ok(QueueName::parse(text)?.to_string())
+}
+
+/// An id that the broker gave: it fits into a path as it is.
+pub(super) fn id(text: &str) -> Result<String, &'static str> {
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    if text.is_empty() || !text.bytes().all(is_valid) {
+        return Err("an id has only letters, digits, '-' and '_'");
+    }
+    Ok(text.to_owned())
+}
+
+/// Who gets a right: a user, or `*` for all.
+pub(super) fn grantee(text: &str) -> Result<String, NameError> {
+    if text == "*" { Ok(text.to_owned()) } else { Ok(UserName::parse(text)?.to_string()) }
+}
+
+/// A query of what was said, with its `?`; values are names and words, which need no escaping.
+pub(super) fn query(parameters: &[(&str, Option<&str>)]) -> String {
+    let pairs = parameters.iter().filter_map(|(key, value)| Some(format!("{key}={}", (*value)?)));
+    let pairs: Vec<String> = pairs.collect();
+    if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn durations_are_parsed_with_their_unit() {
+        for (text, expected) in
+            [("90", 90), ("0", 0), ("60s", 60), ("5m", 300), ("2h", 7_200), ("14d", 1_209_600)]
+        {
+            assert_eq!(seconds(text), Ok(expected), "{text}");
+        }
+        for text in ["", "s", "-1", "+1", "1.5h", "5 m", "1w", "5ñ", "99999999999"] {
+            assert!(seconds(text).is_err(), "{text}");
+        }
+        assert_eq!(seconds("100000d"), Err("that is too long"));
+    }
+
+    #[test]
+    fn a_source_is_a_queue_or_a_subscription() {
+        assert_eq!(Source::parse("orders").unwrap().path("leases"), "/v1/queues/orders/leases");
+        let sports = Source::parse("news/sports").unwrap();
+        assert_eq!(sports.path("messages"), "/v1/topics/news/subscriptions/sports/messages");
+        for text in ["", "/", "news/", "/sports", "a/b/c", "a b"] {
+            assert!(Source::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn query_omits_unset_parameters() {
+        assert_eq!(
+            query(&[("owner", None), ("prefix", Some("a")), ("b", Some("c"))]),
+            "?prefix=a&b=c"
+        );
+        assert_eq!(query(&[("owner", None)]), "");
+        assert_eq!(pair("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
+    }
+}

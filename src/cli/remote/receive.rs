@@ -1,0 +1,452 @@
+//! `tertulia receive`: once, or on and on.
+
+use super::access::Output;
+use super::broker::{RemoteBroker, RequestError};
+use super::last_received::LastReceived;
+use super::output::{print_and_drain, spawn_printer, stdout_closed};
+use super::parsers::{Source, seconds};
+use super::send_request::random_key;
+use super::settle::{per_receipt, post_settlements, summarize_failures};
+use super::table::{escape_controls, format_record};
+use crate::cli::exit::{CliError, FAILURE, NO_MESSAGES};
+use crate::cli::process::{print, shutdown_signal};
+use anyhow::anyhow;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use clap::Args;
+use hyper::Method;
+use serde_json::{Value, json};
+use std::io::IsTerminal as _;
+use std::time::Duration;
+use tertulia_base::limits;
+use tertulia_client::Call;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Seconds that one request of `--follow` waits for a message.
+const FOLLOW_WAIT_SECONDS: i32 = 20;
+/// Seconds of a lease of `--follow`, which is extended as long as it goes on.
+const FOLLOW_LEASE_SECONDS: i32 = 60;
+/// Messages of one request of `--follow`.
+const FOLLOW_BATCH: i32 = 10;
+/// The pause of `--follow` while no node answers.
+const RECONNECT_DELAY: Duration = Duration::from_secs(2);
+/// How long a reader may take for what is being printed when `--follow` is told to end.
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+const FIELDS: &[&str] = &[
+    "id",
+    "sender",
+    "sent_at",
+    "topic",
+    "routing_key",
+    "group",
+    "attributes",
+    "failure_count",
+    "dead_letter",
+    "receipt",
+];
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+A message that is received is leased to you: acknowledge it in that time (`tertulia ack`), or it is
+handed out again. Where there is no message the exit code is 5.
+
+Examples:
+  tertulia receive orders --wait 20s
+  tertulia receive orders --ack --body >order.json
+  tertulia receive orders --follow --ack
+  tertulia receive news/sports --max 10 -o json | jq -r '.messages[].body'")]
+pub(super) struct ReceiveFlags {
+    /// A queue, or a subscription as TOPIC/NAME
+    #[arg(value_parser = Source::parse)]
+    source: Source,
+    /// Messages at most [default: 1, with --follow 10 at a time]
+    #[arg(long, value_name = "N")]
+    max: Option<i32>,
+    /// How long to wait for the first one, at most 30s [default: 0s]
+    #[arg(long, value_name = "TIME", value_parser = seconds, conflicts_with = "follow")]
+    wait: Option<i32>,
+    /// How long they are yours [default: as the queue says]
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    lease: Option<i32>,
+    /// Go on until Ctrl-C. What is shown stays yours until then, and is given back if you have not
+    /// acknowledged it; with `-o json` each message is a line
+    #[arg(long, short)]
+    follow: bool,
+    /// Acknowledge messages once they are printed; into a pipe, once its reader has taken them
+    #[arg(long)]
+    ack: bool,
+    /// Print bodies alone, as they were sent; with --max or --follow a line feed after each
+    #[arg(long, requires = "ack")]
+    body: bool,
+    /// Receive dead messages
+    #[arg(long)]
+    dead: bool,
+}
+
+/// `tertulia receive`.
+pub(super) async fn receive(
+    broker: &mut RemoteBroker,
+    flags: ReceiveFlags,
+    last: &LastReceived,
+) -> Result<(), CliError> {
+    last.clear();
+    if flags.follow {
+        return follow(broker, &flags).await;
+    }
+    let mut body = json!({ "max_messages": flags.max.unwrap_or(1) });
+    if let Some(wait) = flags.wait {
+        body["wait_seconds"] = json!(wait);
+    }
+    if let Some(lease) = flags.lease {
+        body["lease_seconds"] = json!(lease);
+    }
+    let response = match request_leases(broker, &flags, body).await {
+        Ok(response) => response,
+        Err(error) => return Err(broker.explain(error).await),
+    };
+    let messages = response["messages"].as_array().map_or(&[][..], Vec::as_slice);
+    let chunks = match broker.output {
+        Output::Json if !flags.body => vec![(format!("{response}\n").into_bytes(), messages.len())],
+        _ => messages.iter().map(|message| (flags.format_message(message), 1)).collect(),
+    };
+    print_and_settle(broker, &flags, &chunks, &receipts(messages)).await?;
+    if messages.is_empty() {
+        return Err(CliError::new(NO_MESSAGES, anyhow!("{} has no message for you", flags.source)));
+    }
+    if !flags.ack {
+        last.save(&flags.source, receipts(messages));
+    }
+    Ok(())
+}
+
+/// Asks for messages. A lost answer is asked for again, under the same key, and costs no lease.
+async fn request_leases(
+    broker: &mut RemoteBroker,
+    flags: &ReceiveFlags,
+    mut body: Value,
+) -> Result<Value, RequestError> {
+    if flags.dead {
+        body["from"] = json!("dead");
+    }
+    let wait = body["wait_seconds"].as_u64().unwrap_or_default();
+    let path = flags.source.path("leases");
+    let key = random_key();
+    let call = Call::new(Method::POST, &path, Bytes::from(body.to_string()));
+    let call = Call { idempotency_key: Some(&key), ..call };
+    // A longer wait is refused at once.
+    let wait = Duration::from_secs(wait.min(limits::WAIT_SECONDS_MAX.unsigned_abs().into()));
+    let response = broker.call(&call, true, wait).await?;
+    Ok(serde_json::from_slice(&response.body).unwrap_or_default())
+}
+
+fn receipts(messages: &[Value]) -> Vec<String> {
+    let receipt = |message: &Value| message["receipt"].as_str().map(str::to_owned);
+    messages.iter().filter_map(receipt).collect()
+}
+
+/// Prints texts, each of so many messages, and acknowledges those if that is wanted. Messages that nobody has
+/// read are given back.
+async fn print_and_settle(
+    broker: &mut RemoteBroker,
+    flags: &ReceiveFlags,
+    chunks: &[(Vec<u8>, usize)],
+    receipts: &[String],
+) -> Result<(), CliError> {
+    let mut count = 0;
+    let result = chunks.iter().try_for_each(|(text, messages)| {
+        if flags.ack { print_and_drain(text) } else { print(text) }.map(|()| count += messages)
+    });
+    let (read, unread) = receipts.split_at(count.min(receipts.len()));
+    requeue(broker, &flags.source, unread).await?;
+    if flags.ack
+        && !read.is_empty()
+        && let Some(error) = acknowledge(broker, &flags.source, read).await
+    {
+        return Err(error.into());
+    }
+    result
+}
+
+/// Acknowledges what was printed; returns why not all of it is.
+async fn acknowledge(
+    broker: &mut RemoteBroker,
+    source: &Source,
+    receipts: &[String],
+) -> Option<anyhow::Error> {
+    let error = match post_settlements(broker, source, &json!({ "ack": receipts })).await {
+        Ok(response) => {
+            summarize_failures(response["results"].as_array().map_or(&[][..], Vec::as_slice))
+        }
+        Err(failure) => Some(failure.error),
+    };
+    error.map(|error| error.context("printed, but not acknowledged: it may come again"))
+}
+
+/// Gives messages back as if they had never been handed out. Those that were settled meanwhile are
+/// no matter.
+async fn requeue(
+    broker: &mut RemoteBroker,
+    source: &Source,
+    receipts: &[String],
+) -> Result<(), CliError> {
+    for chunk in receipts.chunks(limits::SETTLEMENT_BATCH_MAX) {
+        let body = json!({ "release": per_receipt(chunk, &json!({ "outcome": "handed_back" })) });
+        post_settlements(broker, source, &body).await?;
+    }
+    Ok(())
+}
+
+/// Receives until it is told to end.
+async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), CliError> {
+    let fail = |error: std::io::Error| CliError::new(FAILURE, error);
+    let mut terminate = signal(SignalKind::terminate()).map_err(fail)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(fail)?;
+    let stop = CancellationToken::new();
+    let follow_loop = async {
+        let (mut leases, started_at) = (ActiveLeases::new(flags), Instant::now());
+        let result = leases.run(broker, flags, &stop).await;
+        let release_result = requeue(broker, &flags.source, &leases.receipts).await;
+        if std::io::stderr().is_terminal() {
+            eprintln!(
+                "\nmessages received: {}, in {:.1?}",
+                leases.printed_count,
+                started_at.elapsed()
+            );
+        }
+        result.and(release_result)
+    };
+    let closed = stdout_closed();
+    tokio::pin!(follow_loop, closed);
+    loop {
+        tokio::select! {
+            result = &mut follow_loop => return result,
+            () = &mut closed, if !stop.is_cancelled() => stop.cancel(),
+            () = shutdown_signal(&mut terminate, &mut interrupt) => {
+                if stop.is_cancelled() {
+                    return Err(anyhow!("told twice: ended at once").into());
+                }
+                stop.cancel();
+            }
+        }
+    }
+}
+
+/// The messages that `--follow` has shown and nobody has settled: their leases are extended, so that
+/// each is shown once. At most as many as one request can extend.
+struct ActiveLeases {
+    receipts: Vec<String>,
+    /// How many messages were shown in all.
+    printed_count: usize,
+    lease_seconds: i32,
+    /// When their leases are extended next: a third of the time is over then.
+    extend_at: Instant,
+}
+
+impl ActiveLeases {
+    fn new(flags: &ReceiveFlags) -> Self {
+        let lease_seconds = flags.lease.unwrap_or(FOLLOW_LEASE_SECONDS);
+        let mut leases = Self {
+            receipts: Vec::new(),
+            printed_count: 0,
+            lease_seconds,
+            extend_at: Instant::now(),
+        };
+        leases.extend_at += leases.period();
+        leases
+    }
+
+    fn period(&self) -> Duration {
+        Duration::from_secs(u64::from((self.lease_seconds / 3).max(1).unsigned_abs()))
+    }
+
+    async fn run(
+        &mut self,
+        broker: &mut RemoteBroker,
+        flags: &ReceiveFlags,
+        stop: &CancellationToken,
+    ) -> Result<(), CliError> {
+        let wait = (self.lease_seconds / 3).clamp(1, FOLLOW_WAIT_SECONDS);
+        let mut has_connected = false;
+        loop {
+            if Instant::now() >= self.extend_at {
+                self.extend(broker, flags).await;
+            }
+            let capacity = limits::SETTLEMENT_BATCH_MAX - self.receipts.len();
+            let capacity = i32::try_from(capacity).unwrap_or(i32::MAX);
+            let body = json!({
+                "max_messages": flags.max.unwrap_or(FOLLOW_BATCH).min(capacity),
+                "wait_seconds": wait,
+                "lease_seconds": self.lease_seconds,
+            });
+            let poll = async {
+                if capacity > 0 {
+                    return request_leases(broker, flags, body).await;
+                }
+                tokio::time::sleep_until(self.extend_at).await;
+                Ok(Value::Null)
+            };
+            // What is here already is shown; a request that still waits is closed, and leases nothing.
+            let response = tokio::select! {
+                biased;
+                response = poll => response,
+                () = stop.cancelled() => return Ok(()),
+            };
+            match response {
+                Ok(response) => {
+                    has_connected = true;
+                    self.print_batch(broker, flags, &response, stop).await?;
+                }
+                Err(error) if has_connected && error.is_transient() => {
+                    eprintln!("tertulia: {error}\n  trying again");
+                    tokio::select! {
+                        () = stop.cancelled() => return Ok(()),
+                        () = tokio::time::sleep(RECONNECT_DELAY) => {}
+                    }
+                }
+                Err(error) => return Err(broker.explain(error).await),
+            }
+        }
+    }
+
+    /// Shows messages. Whoever reads them may be slow: they stay ours meanwhile.
+    async fn print_batch(
+        &mut self,
+        broker: &mut RemoteBroker,
+        flags: &ReceiveFlags,
+        response: &Value,
+        stop: &CancellationToken,
+    ) -> Result<(), CliError> {
+        let messages = response["messages"].as_array().map_or(&[][..], Vec::as_slice);
+        if messages.is_empty() {
+            return Ok(());
+        }
+        let text = |message: &Value| match broker.output {
+            Output::Json if !flags.body => format!("{message}\n").into_bytes(),
+            _ => flags.format_message(message),
+        };
+        let mut print_results = spawn_printer(messages.iter().map(text).collect());
+        let mut receipts = receipts(messages);
+        self.receipts.extend(receipts.iter().cloned());
+        let (mut count, mut result) = (0, Ok(()));
+        let stop_deadline = async {
+            stop.cancelled().await;
+            tokio::time::sleep(STOP_GRACE_PERIOD).await;
+        };
+        tokio::pin!(stop_deadline);
+        loop {
+            tokio::select! {
+                biased;
+                next = print_results.recv() => match next {
+                    Some(Ok(())) => count += 1,
+                    Some(Err(failure)) => result = Err(failure),
+                    None => break,
+                },
+                // Those that nobody has read to the end are given back.
+                () = &mut stop_deadline => break,
+                () = tokio::time::sleep_until(self.extend_at) => self.extend(broker, flags).await,
+            }
+        }
+        receipts.truncate(count);
+        self.printed_count += count;
+        if flags.ack && count > 0 {
+            self.receipts.retain(|receipt| !receipts.contains(receipt));
+            if let Some(error) = acknowledge(broker, &flags.source, &receipts).await {
+                eprintln!("tertulia: {error:#}");
+            }
+        }
+        result
+    }
+
+    /// Extends all leases, and forgets those that are over.
+    async fn extend(&mut self, broker: &mut RemoteBroker, flags: &ReceiveFlags) {
+        self.extend_at = Instant::now() + self.period();
+        if self.receipts.is_empty() {
+            return;
+        }
+        let lease = json!({ "lease_seconds": self.lease_seconds });
+        let body = json!({ "extend": per_receipt(&self.receipts, &lease) });
+        match post_settlements(broker, &flags.source, &body).await {
+            Ok(response) => {
+                // The others were settled meanwhile, or are somebody else's now.
+                let results = response["results"].as_array().map_or(&[][..], Vec::as_slice);
+                let is_lost =
+                    |it: &&Value| matches!(it["status"].as_str(), Some("lost" | "invalid"));
+                let active = results.iter().filter(|result| !is_lost(result)).cloned();
+                self.receipts = receipts(&active.collect::<Vec<_>>());
+            }
+            Err(failure) => {
+                eprintln!("tertulia: leases could not be extended: {:#}", failure.error)
+            }
+        }
+    }
+}
+
+impl ReceiveFlags {
+    /// A message for people, or its body alone.
+    fn format_message(&self, message: &Value) -> Vec<u8> {
+        if !self.body {
+            return describe(message, !self.ack).into_bytes();
+        }
+        let mut text = decode_body(message);
+        if self.max.is_some() || self.follow {
+            text.push(b'\n');
+        }
+        text
+    }
+}
+
+/// A message's body as it was sent.
+fn decode_body(message: &Value) -> Vec<u8> {
+    match message["body_base64"].as_str() {
+        Some(bytes) => STANDARD.decode(bytes).unwrap_or_default(),
+        None => message["body"].as_str().unwrap_or_default().as_bytes().to_vec(),
+    }
+}
+
+/// A message for people: its body, then what else is known of it.
+pub(super) fn describe(message: &Value, with_receipt: bool) -> String {
+    let mut text = match message["body"].as_str() {
+        Some(text) => escape_controls(text, &['\n', '\t']),
+        None => {
+            format!("({} bytes that are no text; --body writes them)", decode_body(message).len())
+        }
+    };
+    if !text.ends_with('\n') {
+        text.push('\n');
+    }
+    let is_shown = |name: &&&str| match **name {
+        "receipt" => with_receipt,
+        "failure_count" => message["failure_count"] != 0,
+        _ => true,
+    };
+    let fields: Vec<&str> = FIELDS.iter().filter(is_shown).copied().collect();
+    for line in format_record(&fields, message).lines() {
+        text += &format!("  {line}\n");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn description_starts_with_the_body() {
+        let message = json!({
+            "id": "x", "receipt": "r", "body": "two\ncoffees\u{7}", "attributes": { "table": "4" },
+            "sender": "alice", "failure_count": 0,
+        });
+        let expected = "two\ncoffees\\u{7}\n  id          x\n  sender      alice\n  \
+                        attributes  table=4\n  receipt     r\n";
+        assert_eq!(describe(&message, true), expected);
+        let bytes = json!({ "id": "x", "body_base64": "/wA=", "failure_count": 2 });
+        assert_eq!(decode_body(&bytes), [0xff, 0]);
+        let expected = "(2 bytes that are no text; --body writes them)\n  id             x\n  \
+                        failure_count  2\n";
+        assert_eq!(describe(&bytes, true), expected);
+    }
+}

@@ -1,0 +1,87 @@
+//! `tertulia redrive`: dead letters go back to where they died, batch after batch.
+
+use super::broker::RemoteBroker;
+use super::parsers::{Source, id};
+use super::progress::progress_bar;
+use crate::cli::exit::CliError;
+use clap::Args;
+use hyper::Method;
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Messages of one request.
+const BATCH_MAX: u64 = 100;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Dead letters that are still in their queue become ready again. Those in a dead-letter queue go back
+to the queue or subscription in which they died. No more are moved than there are at the beginning.
+
+Examples:
+  tertulia redrive orders
+  tertulia redrive orders-dead --rate 50
+  tertulia redrive orders-dead 01JEXAMPLE")]
+pub(super) struct RedriveFlags {
+    /// A queue, or a subscription as TOPIC/NAME
+    #[arg(value_parser = Source::parse)]
+    source: Source,
+    /// Only these messages [default: all]
+    #[arg(value_name = "ID", value_parser = id, conflicts_with_all = ["max", "rate"])]
+    ids: Vec<String>,
+    /// Messages at most, the oldest first [default: all]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    max: Option<u64>,
+    /// Messages a second at most [default: as fast as it goes]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    rate: Option<u64>,
+}
+
+/// `tertulia redrive`.
+pub(super) async fn redrive(
+    broker: &mut RemoteBroker,
+    flags: RedriveFlags,
+) -> Result<(), CliError> {
+    let (path, bar, started_at) =
+        (flags.source.path("redrives"), progress_bar(Some(u64::MAX)), Instant::now());
+    let batch = flags.rate.map_or(BATCH_MAX, |rate| rate.div_ceil(10).min(BATCH_MAX));
+    let (mut moved, mut total) = (0, flags.max.unwrap_or(u64::MAX));
+    let mut response = loop {
+        let body = match flags.ids.as_slice() {
+            [] => json!({ "max_messages": batch.min(total - moved) }),
+            ids => json!({ "message_ids": ids }),
+        };
+        // A message that is ready again is no dead letter: a second try leaves it alone.
+        let result = broker.call_json(Method::POST, &path, Some(&body), true).await;
+        let (_, response) = result.map_err(|failure| match moved {
+            0 => failure,
+            _ => CliError {
+                error: failure.error.context(format!("after {moved} messages")),
+                ..failure
+            },
+        })?;
+        let count = |field: &str| response[field].as_u64().unwrap_or_default();
+        moved += count("moved_count");
+        // Messages that die again meanwhile must not keep this going for ever.
+        total = total.min(moved + count("remaining_count"));
+        bar.set_length(total);
+        bar.set_position(moved);
+        bar.set_message(format!("{moved} of {total}"));
+        if moved >= total || !flags.ids.is_empty() {
+            break response;
+        }
+        if let Some(rate) = flags.rate {
+            tokio::time::sleep_until(started_at + Duration::from_millis(moved * 1_000 / rate))
+                .await;
+        }
+    };
+    drop(bar);
+    response["moved_count"] = json!(moved);
+    broker.print(&response, |response| {
+        let skipped = match response["skipped_count"].as_u64().unwrap_or_default() {
+            0 => String::new(),
+            count => format!("{count} stay: they are leased, are no dead letters, or have no queue that you may send them back to\n"),
+        };
+        format!("{moved} dead messages are ready again, {} are left\n{skipped}", response["remaining_count"])
+    })
+}

@@ -1,0 +1,207 @@
+//! `tertulia send` and `tertulia publish`: a message on its way in, stored once however often it has
+//! to be sent.
+
+use super::broker::RemoteBroker;
+use super::lines::LineFormat;
+use super::parsers::{name, pair, seconds};
+use super::send_request::{message_from_bytes, post, random_key};
+use crate::cli::exit::{CliError, USAGE};
+use anyhow::{Context as _, anyhow, bail};
+use clap::Args;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{IsTerminal as _, Read};
+use std::path::PathBuf;
+use tertulia_base::limits;
+
+/// Lines of a body from which on a person is told that they are one message.
+const MANY_LINES: usize = 100;
+
+#[derive(Debug, Args)]
+pub(super) struct MessageFlags {
+    /// The message as text; `-` reads it from standard input, as it is
+    #[arg(required_unless_present_any = ["file", "lines", "json_lines"])]
+    body: Option<String>,
+    /// The file that is the message, as it is
+    #[arg(long, value_name = "FILE", conflicts_with = "body")]
+    file: Option<PathBuf>,
+    /// Each line of standard input or of --file is a message. With --key, the same input may be sent again
+    #[arg(long, conflicts_with = "json_lines")]
+    lines: bool,
+    /// Like --lines, and each line is a message as the API takes it: {"body": "…", "group": "…"}
+    #[arg(long)]
+    json_lines: bool,
+    /// Your own words about it; may be repeated
+    #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
+    attributes: Vec<(String, String)>,
+    /// Words joined by dots, by which subscriptions choose
+    #[arg(long, value_name = "WORDS")]
+    routing_key: Option<String>,
+    /// What it is [default: text/plain, or application/octet-stream if it is no text]
+    #[arg(long, value_name = "TYPE")]
+    content_type: Option<String>,
+    /// Your name for this message: sent again under it, it is stored once
+    #[arg(long, allow_hyphen_values = true)]
+    idempotency_key: Option<String>,
+    /// How long it waits before it may be received [default: as the queue says]
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    delay: Option<i32>,
+    /// How long it is kept at most [default: as the queue says]
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    ttl: Option<i32>,
+    /// Its group, where the queue is ordered by group
+    #[arg(long)]
+    group_id: Option<String>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  tertulia send orders 'two coffees'
+  echo 'two coffees' | tertulia send orders -
+  tertulia send orders --lines --file orders.txt
+  tertulia send orders --file order.json --attribute table=4 --key order-17")]
+pub(super) struct SendFlags {
+    #[arg(value_parser = name)]
+    queue: String,
+    #[command(flatten)]
+    message: MessageFlags,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  tertulia publish news goal --routing-key sports.football
+  tertulia publish news --file report.pdf --content-type application/pdf")]
+pub(super) struct PublishFlags {
+    #[arg(value_parser = name)]
+    topic: String,
+    #[command(flatten)]
+    message: MessageFlags,
+}
+
+/// `tertulia send`.
+pub(super) async fn send(broker: &mut RemoteBroker, flags: SendFlags) -> Result<(), CliError> {
+    let SendFlags { queue, message } = flags;
+    let path = format!("/v1/queues/{queue}/messages");
+    // Without a name of its own it is a duplicate only of a try whose answer was lost.
+    let has_key = message.idempotency_key.is_some();
+    store(broker, &path, message, |result| {
+        let id = result["id"].as_str().unwrap_or_default();
+        match result["status"].as_str() {
+            Some("duplicate") if has_key => format!("{queue} has it already, as {id}\n"),
+            _ => format!("{queue} has it, as {id}\n"),
+        }
+    })
+    .await
+}
+
+/// `tertulia publish`.
+pub(super) async fn publish(
+    broker: &mut RemoteBroker,
+    flags: PublishFlags,
+) -> Result<(), CliError> {
+    let PublishFlags { topic, message } = flags;
+    let path = format!("/v1/topics/{topic}/messages");
+    store(broker, &path, message, |result| {
+        let count = result["matched_subscriptions"].as_i64().unwrap_or_default();
+        match (count, result["id"].as_str().unwrap_or_default()) {
+            (0, _) => "it is published, and no subscription wants it\n".to_owned(),
+            (1, id) => format!("one subscription gets it, as {id}\n"),
+            (_, id) => format!("{count} subscriptions get it, as {id}\n"),
+        }
+    })
+    .await
+}
+
+async fn store(
+    broker: &mut RemoteBroker,
+    path: &str,
+    flags: MessageFlags,
+    format_text: impl FnOnce(&Value) -> String,
+) -> Result<(), CliError> {
+    let fields = flags.fields();
+    let MessageFlags { body, file, idempotency_key: explicit_key, lines, json_lines, .. } = flags;
+    if lines || json_lines {
+        if body.is_some_and(|body| body != "-") {
+            return Err(CliError::new(
+                USAGE,
+                anyhow!("lines come from standard input, or from --file"),
+            ));
+        }
+        let format = LineFormat { is_json: json_lines, fields, key: explicit_key };
+        return super::lines::send(broker, path, file.as_deref(), format).await;
+    }
+    let mut message = message_from_bytes(read_body(body, file)?);
+    let lines = message["body"].as_str().map_or(0, |text| text.lines().count());
+    if lines >= MANY_LINES && std::io::stderr().is_terminal() {
+        eprintln!("these {lines} lines are one message; --lines sends each by itself");
+    }
+    fields
+        .as_object()
+        .into_iter()
+        .flatten()
+        .for_each(|(field, value)| message[field] = value.clone());
+    let key = explicit_key.clone().unwrap_or_else(random_key);
+    match post(broker, path, &[&message], (&key, explicit_key.is_some())).await {
+        Ok(response) => broker.print(&response, |response| format_text(&response["results"][0])),
+        Err(error) => {
+            let is_unknown = error.is_outcome_unknown;
+            let mut failure = broker.explain(error).await;
+            if is_unknown {
+                let hint = format!("sent again with --key {key} it is stored once, in any case");
+                failure.error = anyhow!("{:#}\n  {hint}", failure.error);
+            }
+            Err(failure)
+        }
+    }
+}
+
+impl MessageFlags {
+    /// The fields of a message beside its body.
+    fn fields(&self) -> Value {
+        let mut message = json!({});
+        if !self.attributes.is_empty() {
+            message["attributes"] = json!(BTreeMap::from_iter(self.attributes.clone()));
+        }
+        let text_fields = [
+            ("routing_key", &self.routing_key),
+            ("content_type", &self.content_type),
+            ("group", &self.group_id),
+        ];
+        for (field, text) in text_fields {
+            if let Some(text) = text {
+                message[field] = json!(text);
+            }
+        }
+        for (field, seconds) in [("delay_seconds", self.delay), ("ttl_seconds", self.ttl)] {
+            if let Some(seconds) = seconds {
+                message[field] = json!(seconds);
+            }
+        }
+        message
+    }
+}
+
+fn read_body(body: Option<String>, file: Option<PathBuf>) -> anyhow::Result<Vec<u8>> {
+    match (body, file) {
+        (Some(text), _) if text != "-" => Ok(text.into_bytes()),
+        (_, Some(path)) => {
+            let name = path.display().to_string();
+            File::open(path).map_err(anyhow::Error::from).and_then(read_limited).context(name)
+        }
+        _ => read_limited(std::io::stdin()).context("standard input"),
+    }
+}
+
+/// All of it, as far as any queue takes so much.
+fn read_limited(reader: impl Read) -> anyhow::Result<Vec<u8>> {
+    let max_bytes = limits::MESSAGE_BYTES_MAX.unsigned_abs();
+    let mut bytes = Vec::new();
+    reader.take(u64::from(max_bytes) + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > max_bytes as usize {
+        bail!("a message has at most {max_bytes} bytes, and this is more");
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,193 @@
+//! `tertulia ack`, `release` and `extend`: what becomes of messages that were received.
+//!
+//! All go by the route that takes many receipts in its body: so no receipt is in a URL, which
+//! proxies write into their logs.
+
+use super::broker::RemoteBroker;
+use super::last_received::LastReceived;
+use super::parsers::{Source, id, seconds};
+use crate::cli::exit::{CliError, USAGE};
+use anyhow::{Context as _, anyhow};
+use clap::Args;
+use hyper::Method;
+use serde_json::{Value, json};
+
+#[derive(Debug, Args)]
+pub(super) struct Receipts {
+    /// A queue, or a subscription as TOPIC/NAME
+    #[arg(value_parser = Source::parse)]
+    source: Source,
+    /// What `receive` showed with the message; `-` reads receipts from standard input, one a line [default: all
+    /// that the last `receive` showed on this terminal]
+    #[arg(value_name = "RECEIPT")]
+    receipts: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  tertulia ack orders
+  tertulia ack orders AQ9hc3Nlc…
+  tertulia receive orders --max 10 -o json | jq -r '.messages[].receipt' | tertulia ack orders -")]
+pub(super) struct AckFlags {
+    #[command(flatten)]
+    receipts: Receipts,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  tertulia release orders AQ9hc3Nlc…
+  tertulia release orders AQ9hc3Nlc… --failed --reason 'out of milk'
+  tertulia release orders --id AAEC… --failed")]
+pub(super) struct ReleaseFlags {
+    #[command(flatten)]
+    receipts: Receipts,
+    /// End the lease on the message with this id, whoever holds it; needs the right `manage`
+    #[arg(long, value_name = "ID", conflicts_with = "receipts", allow_hyphen_values = true, value_parser = id)]
+    id: Option<String>,
+    /// The work failed: counts towards the queue's --max-failures
+    #[arg(long, conflicts_with = "poison")]
+    failed: bool,
+    /// The message is dead at once
+    #[arg(long)]
+    poison: bool,
+    /// Why; a dead message tells it
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    /// How long until it may be received again
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    delay: Option<i32>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  tertulia extend orders AQ9hc3Nlc… --lease 10m")]
+pub(super) struct ExtendFlags {
+    #[command(flatten)]
+    receipts: Receipts,
+    /// The lease ends so long from now
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    lease: i32,
+}
+
+/// `tertulia ack`.
+pub(super) async fn ack(
+    broker: &mut RemoteBroker,
+    flags: AckFlags,
+    last: &LastReceived,
+) -> Result<(), CliError> {
+    let (source, receipts) = flags.receipts.read(last)?;
+    settle(broker, &source, json!({ "ack": receipts }), "acknowledged").await
+}
+
+/// `tertulia release`.
+pub(super) async fn release(
+    broker: &mut RemoteBroker,
+    flags: ReleaseFlags,
+    last: &LastReceived,
+) -> Result<(), CliError> {
+    let outcome = match (flags.poison, flags.failed) {
+        (true, _) => "poison",
+        (false, true) => "failed",
+        (false, false) => "handed_back",
+    };
+    let mut release = json!({ "outcome": outcome });
+    if let Some(reason) = flags.reason {
+        release["reason"] = json!(reason);
+    }
+    if let Some(delay) = flags.delay {
+        release["delay_seconds"] = json!(delay);
+    }
+    if let Some(id) = flags.id {
+        let path = flags.receipts.source.path(&format!("messages/{id}/releases"));
+        // Asked again, it could end the lease of the next consumer.
+        broker.call_json(Method::POST, &path, Some(&release), false).await?;
+        return broker.print(&json!({ "id": id }), |_| "1 message is given back\n".to_owned());
+    }
+    let (source, receipts) = flags.receipts.read(last)?;
+    settle(broker, &source, json!({ "release": per_receipt(&receipts, &release) }), "given back")
+        .await
+}
+
+/// `tertulia extend`.
+pub(super) async fn extend(
+    broker: &mut RemoteBroker,
+    flags: ExtendFlags,
+    last: &LastReceived,
+) -> Result<(), CliError> {
+    let (source, receipts) = flags.receipts.read(last)?;
+    let lease = json!({ "lease_seconds": flags.lease });
+    settle(broker, &source, json!({ "extend": per_receipt(&receipts, &lease) }), "extended").await
+}
+
+/// The same wish for each receipt.
+pub(super) fn per_receipt(receipts: &[String], template: &Value) -> Vec<Value> {
+    let request = |receipt: &String| {
+        let mut request = template.clone();
+        request["receipt"] = json!(receipt);
+        request
+    };
+    receipts.iter().map(request).collect()
+}
+
+impl Receipts {
+    fn read(self, last: &LastReceived) -> Result<(Source, Vec<String>), CliError> {
+        if self.receipts.is_empty() {
+            let source = self.source;
+            let missing = || {
+                anyhow!(
+                    "name a receipt: the last `receive` on this terminal showed no message of {source}"
+                )
+            };
+            let receipts = last.receipts(&source).ok_or_else(|| CliError::new(USAGE, missing()))?;
+            return Ok((source, receipts));
+        }
+        if self.receipts != ["-"] {
+            return Ok((self.source, self.receipts));
+        }
+        let text = std::io::read_to_string(std::io::stdin());
+        let text = text.context("standard input")?;
+        let receipts: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
+        if receipts.is_empty() {
+            return Err(anyhow!("there is no receipt in standard input").into());
+        }
+        Ok((self.source, receipts))
+    }
+}
+
+/// Settles, and prints the verdicts. One that is not `action` is a failure.
+async fn settle(
+    broker: &mut RemoteBroker,
+    source: &Source,
+    body: Value,
+    action: &'static str,
+) -> Result<(), CliError> {
+    let response = post_settlements(broker, source, &body).await?;
+    let results = response["results"].as_array().map_or(&[][..], Vec::as_slice);
+    let count = results.iter().filter(|result| result["status"] == "done").count();
+    broker.print(&response, |_| match count {
+        0 => String::new(),
+        1 => format!("1 message is {action}\n"),
+        _ => format!("{count} messages are {action}\n"),
+    })?;
+    summarize_failures(results).map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// The broker's verdict on each receipt. Asked twice it says the same.
+pub(super) async fn post_settlements(
+    broker: &mut RemoteBroker,
+    source: &Source,
+    body: &Value,
+) -> Result<Value, CliError> {
+    let path = source.path("settlements");
+    Ok(broker.call_json(Method::POST, &path, Some(body), true).await?.1)
+}
+
+/// What is to be said of the receipts that are not `action`: how many, and why the first.
+pub(super) fn summarize_failures(results: &[Value]) -> Option<anyhow::Error> {
+    let mut failures = results.iter().filter(|result| result["status"] != "done");
+    let first = failures.next()?;
+    let (count, total) = (1 + failures.count(), results.len());
+    let reason = first["detail"].as_str().or(first["status"].as_str()).unwrap_or_default();
+    Some(anyhow!("{count} of {total}: {reason}"))
+}

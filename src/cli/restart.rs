@@ -1,0 +1,70 @@
+//! The cases in which `tertulia serve` starts over by itself: with a new store, or to repair its tables.
+
+use super::exit::{CliError, DATA_DIR, FAILURE};
+use anyhow::anyhow;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+use tertulia_base::clock::SystemClock;
+use tertulia_base::env::{Clock as _, SystemSpawn, blocking};
+use tertulia_node::member_file::MemberFile;
+use tertulia_node::{MemberState, Node, StartError, data_dir, telemetry};
+
+/// How often the file `member` is compared with the layout.
+const MEMBER_FILE_PERIOD: Duration = Duration::from_millis(500);
+
+/// Sets the store aside and starts over as a new node, if that is the remedy for this error. Returns `None` if it is
+/// not, and otherwise only when that fails.
+pub(super) fn with_new_store(data_dir: &Path, error: &StartError) -> Option<CliError> {
+    let obsolete = || data_dir.join(format!("{}.older-{}", data_dir::STORE, SystemClock.wall_ms()));
+    let backup = match error {
+        // The cluster has decided that the node has no place, or it never had one [R4, F14].
+        StartError::Replaced { .. } | StartError::Unused { .. } => obsolete(),
+        // Without the file the node may be the only member, and its store the only copy [R59].
+        _ if error.is_data_loss() => {
+            let backup = MemberFile::read(data_dir)?.corrupt_store_path(data_dir);
+            // If it exists, the new store is damaged as well, and a third one would not help.
+            Some(backup).filter(|backup| !backup.exists())?
+        }
+        _ => return None,
+    };
+    if let Err(error) = data_dir::set_aside(data_dir, &backup) {
+        return Some(CliError::new(DATA_DIR, error));
+    }
+    let reason = error.cause();
+    tracing::error!(reason, backup = %backup.display(), "the store is set aside; starting as a new node");
+    Some(restart())
+}
+
+/// Replaces this process with a new run of the same command. Returns only when that fails.
+pub(super) fn restart() -> CliError {
+    let program = std::env::current_exe().unwrap_or_else(|_| "tertulia".into());
+    telemetry::flush_log("");
+    let error = Command::new(program).args(std::env::args_os().skip(1)).exec();
+    CliError::new(FAILURE, anyhow!("the node cannot restart itself: {error}; start it again"))
+}
+
+/// Keeps the file `member` up to date. Runs for ever.
+pub(super) async fn maintain_member_file(data_dir: &Path, node: &Node) {
+    let mut written = None;
+    loop {
+        let state = node.member_state();
+        if written.as_ref() != Some(&state) {
+            let (data_dir, current) = (data_dir.to_owned(), state.clone());
+            let write = move || match current {
+                MemberState::Clustered(member) => member.write(&data_dir),
+                MemberState::Standalone => {
+                    MemberFile::remove(&data_dir);
+                    Ok(())
+                }
+                MemberState::Pending => Ok(()),
+            };
+            if let Err(error) = blocking(&SystemSpawn, write).await {
+                tracing::warn!(%error, "without this file, a damaged store needs an operator");
+            }
+            written = Some(state);
+        }
+        tokio::time::sleep(MEMBER_FILE_PERIOD).await;
+    }
+}

@@ -1,0 +1,73 @@
+//! Walks over the records of a kind, in the order of names. The lock is released between strides, so a long walk
+//! holds up no change.
+
+use super::Catalog;
+use std::ops::Bound;
+use std::sync::Arc;
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState};
+
+/// Records looked at under one hold of the lock.
+const BATCH_SIZE: usize = 256;
+
+impl Catalog {
+    /// Shows every live record of a kind to `visit`, without copying any. The lock is held while `visit` runs, so it
+    /// must not read the catalog.
+    pub fn for_each_live(&self, kind: Kind, mut visit: impl FnMut(&RecordKey, &Record)) {
+        let mut from = Bound::Included(RecordKey::new(kind, ""));
+        loop {
+            let (index, mut last) = (self.read(), None);
+            let remaining = index.records.range((from, Bound::Unbounded));
+            for (key, entry) in remaining.take_while(|(key, _)| key.kind == kind).take(BATCH_SIZE) {
+                if entry.value().state == RecordState::Live {
+                    visit(key, entry.value());
+                }
+                last = Some(key);
+            }
+            let Some(last) = last else { return };
+            from = Bound::Excluded(last.clone());
+        }
+    }
+
+    /// Up to `limit` live records of a kind whose names begin with `prefix` and lie after `after`, in the
+    /// order of names, of those that `filter` accepts. The lock is not held while `filter` runs, so it may read
+    /// the catalog itself.
+    #[must_use]
+    pub fn page(
+        &self,
+        kind: Kind,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+        filter: &dyn Fn(&RecordKey, &Record) -> bool,
+    ) -> Vec<(RecordKey, Arc<Record>)> {
+        let mut matches = Vec::new();
+        let mut from = match after {
+            Some(after) if after >= prefix => Bound::Excluded(RecordKey::new(kind, after)),
+            _ => Bound::Included(RecordKey::new(kind, prefix)),
+        };
+        while matches.len() < limit {
+            let batch = self.read_batch(from, prefix);
+            let Some((last, _)) = batch.last() else { break };
+            from = Bound::Excluded(last.clone());
+            let remaining = limit - matches.len();
+            let is_match = |(key, record): &(RecordKey, Arc<Record>)| {
+                record.state == RecordState::Live && filter(key, record)
+            };
+            matches.extend(batch.into_iter().filter(is_match).take(remaining));
+        }
+        matches
+    }
+
+    fn read_batch(&self, from: Bound<RecordKey>, prefix: &[u8]) -> Vec<(RecordKey, Arc<Record>)> {
+        let (Bound::Included(first) | Bound::Excluded(first)) = &from else { return Vec::new() };
+        let kind = first.kind;
+        let index = self.read();
+        index
+            .records
+            .range((from, Bound::Unbounded))
+            .take_while(|(key, _)| key.kind == kind && key.name.starts_with(prefix))
+            .take(BATCH_SIZE)
+            .map(|(key, entry)| (key.clone(), Arc::clone(entry.value())))
+            .collect()
+    }
+}

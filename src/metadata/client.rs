@@ -1,0 +1,370 @@
+//! The homes of records, which are their acceptors: which nodes decide what, how they are asked, and how
+//! fresh this node's copy is [R42, F3].
+
+use super::acceptor::Acceptors;
+use super::catalog::Catalog;
+use super::changelog::Changelog;
+use super::layouts::Layouts;
+use super::learner::Learner;
+use super::registers::{ChangeError, RegistersOpenError};
+use super::version_floor::SharedFloor;
+use super::wire::{KeyVersion, NamedRecord, RECORDS_CALL, Request, Response};
+use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::env::{Clock, Rng, Spawn};
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits::{RECORD_CACHE_TTL, REGISTER_CALL_TIMEOUT};
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::TaskRegistry;
+use tertulia_net::membership::Members;
+use tertulia_net::rpc::{Class, ClientPool};
+use tertulia_protocol::layout::view::{View, ViewId};
+use tertulia_protocol::quorum;
+use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
+use tertulia_store::Store;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+
+/// What a node's registers are made of.
+pub struct RegistersDeps {
+    /// This node.
+    pub node: NodeId,
+    /// The node's store.
+    pub store: Store,
+    /// Its copy of the decided records, as the store has them.
+    pub catalog: Arc<Catalog>,
+    /// Which nodes decide what, and in which view this node votes.
+    pub layouts: Arc<Layouts>,
+    /// The other nodes.
+    pub rpc_clients: ClientPool,
+    /// Runs tasks; they end with the node.
+    pub spawn: Arc<dyn Spawn>,
+    /// The cluster clock; it is told what the other members' clocks show.
+    pub clock: Arc<ClusterClock>,
+    /// Random numbers: for back-off, and for the id of this run's feed.
+    pub rng: Arc<dyn Rng>,
+    /// The node's workers.
+    pub tasks: Arc<TaskRegistry>,
+    /// The members as gossip knows them, each with a digest of its records.
+    pub members: watch::Receiver<Members>,
+}
+
+/// The homes of all records, as this node sees them.
+pub(super) struct AcceptorClient {
+    pub(super) deps: RegistersDeps,
+    pub(super) acceptors: Arc<Acceptors>,
+    pub(super) learner: Arc<Learner>,
+    pub(super) floor: Arc<SharedFloor>,
+    /// What changed here since the start, for other nodes that ask.
+    pub(super) changelog: Arc<Changelog>,
+    /// The greatest counter of a ballot met so far.
+    pub(super) ballot_counter: AtomicU64,
+    /// Locks on records that are being changed here: one change runs after the other.
+    pub(super) locks: super::key_lock::KeyLocks,
+    /// Names that this node was told to forget and could not, as a write about them was under way. The
+    /// other members have forgotten them, so this node has to try again by itself.
+    pub(super) gc_retries: Mutex<BTreeSet<KeyVersion>>,
+    /// When this node last heard all that each other member knew.
+    sync_times: Mutex<SyncTimes>,
+    /// Notified when `times` changes.
+    synced_notify: Notify,
+    /// The latest layout version that has reached every node, also those that have left by it. A node that
+    /// it has not reached has heard nothing for so long that it trusts none of its records.
+    pub(super) propagated_layout: AtomicU64,
+    pub(super) listener: OnceLock<super::notices::NoticeListener>,
+}
+
+/// When this node last heard all that each member knew: the time (boottime, ms) before it asked.
+#[derive(Default)]
+pub(super) struct SyncTimes {
+    by_member_ms: BTreeMap<NodeId, u64>,
+    /// The earliest of these times, if all other members are among them; with the layout that lists them.
+    all_members: Option<(ViewId, u64)>,
+    /// The time since which this node has heard from so many members that one of them is in every majority;
+    /// with the layout that lists them.
+    quorum_intersection: Option<(ViewId, u64)>,
+}
+
+/// The reply of one home; `None`: none that can be counted.
+pub(super) type NodeResponse = (NodeId, Option<Response>);
+
+impl AcceptorClient {
+    pub(super) fn open(deps: RegistersDeps) -> Result<Arc<Self>, RegistersOpenError> {
+        let changelog = Arc::new(Changelog::new((*deps.rng).u64()));
+        let (store, floor) = (&deps.store, Arc::new(SharedFloor::open(&deps.store)?));
+        Ok(Arc::new(Self {
+            acceptors: Acceptors::new(store.clone(), deps.spawn.clone(), floor.clone()),
+            learner: Arc::new(Learner::new(
+                store.clone(),
+                deps.catalog.clone(),
+                changelog.clone(),
+                deps.layouts.clone(),
+            )),
+            floor,
+            changelog,
+            ballot_counter: AtomicU64::new(0),
+            locks: super::key_lock::KeyLocks::default(),
+            gc_retries: Mutex::default(),
+            sync_times: Mutex::default(),
+            synced_notify: Notify::new(),
+            propagated_layout: AtomicU64::new(1),
+            listener: OnceLock::new(),
+            deps,
+        }))
+    }
+
+    /// Whether this node is a member. One that is only about to join knows too little yet.
+    pub(super) fn is_member(&self) -> bool {
+        self.deps.layouts.is_voting_member()
+    }
+
+    /// The homes of a record: placed like a stream, by its name. The next layout is decided by all members
+    /// of the one in force, without the nodes that are about to join: so the members can always take a
+    /// change back.
+    pub(super) fn view_of(&self, key: &RecordKey) -> View {
+        let active = self.deps.layouts.current();
+        if key.kind == Kind::Layout {
+            return active.placement.members().clone().decided_by_old_set();
+        }
+        let hash = Sha256::new().chain_update(super::rows::row_key(key)).finalize();
+        let name: [u8; 16] = hash[..16].try_into().expect("16 of 32 bytes");
+        active.placement.acceptors_of(Generation(name))
+    }
+
+    /// The homes of which a majority has to accept a record. A layout with new seats also needs a majority
+    /// of the new members: they decide the layout after it, and have to find this one.
+    pub(super) fn accept_view(&self, view: &View, record: &Record) -> View {
+        let members = &self.deps.layouts.current().layout.members;
+        match &record.value {
+            Value::Layout(next) if next.members != *members => view.clone().decided_by_all(),
+            _ => view.clone(),
+        }
+    }
+
+    fn sync_times(&self) -> MutexGuard<'_, SyncTimes> {
+        self.sync_times.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that this node has heard all that a member knew at the time `synced_ms`.
+    pub(super) fn record_sync(&self, member: NodeId, synced_ms: u64) {
+        let active = self.deps.layouts.current();
+        let mut times = self.sync_times();
+        times.by_member_ms.insert(member, synced_ms);
+        let earliest =
+            active.peers.iter().map(|other| times.by_member_ms.get(other).copied()).min();
+        times.all_members = earliest.flatten().map(|earliest| (active.id, earliest));
+        let mut latest: Vec<(u64, NodeId)> =
+            times.by_member_ms.iter().map(|(node, synced_ms)| (*synced_ms, *node)).collect();
+        latest.sort_unstable_by(|a, b| b.cmp(a));
+        let mut covered = BTreeSet::from([self.deps.node]);
+        let oldest_needed = latest.into_iter().find(|(_, node)| {
+            covered.insert(*node);
+            quorum::is_read_quorum(active.placement.members(), &covered)
+        });
+        times.quorum_intersection = oldest_needed.map(|(synced_ms, _)| (active.id, synced_ms));
+        drop(times);
+        self.synced_notify.notify_waiters();
+    }
+
+    fn is_recent(&self, synced_ms: u64) -> bool {
+        let fresh_ms = u64::try_from(RECORD_CACHE_TTL.as_millis()).unwrap_or(u64::MAX);
+        self.deps.clock.boottime_ms().saturating_sub(synced_ms) < fresh_ms
+    }
+
+    /// Whether this node must have heard of any layout that has been in force for [`RECORD_CACHE_TTL`]. By a
+    /// later one a record may have other homes, and revocations there do not wait for nodes that have left.
+    pub(super) fn is_layout_fresh(&self) -> bool {
+        let (synced_at, active) =
+            (self.sync_times().quorum_intersection, self.deps.layouts.current());
+        let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
+        // Every request asks this, so the usual case is fast: enough members were heard of late.
+        (synced_at.is_some_and(is_current) && self.is_member())
+            || self.is_fresh(active.placement.members())
+    }
+
+    /// Whether this node's copy of a record can be believed: see [`AcceptorClient::is_fresh`]. Usually all other
+    /// members were heard of late, and the record's homes need not be looked up.
+    pub(super) fn is_record_fresh(&self, key: &RecordKey) -> bool {
+        let (all_synced_at, active) = (self.sync_times().all_members, self.deps.layouts.current());
+        let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
+        let has_synced_all = active.peers.is_empty() || all_synced_at.is_some_and(is_current);
+        let has_synced_acceptors = || self.is_layout_fresh() && self.is_fresh(&self.view_of(key));
+        (has_synced_all && self.is_member()) || has_synced_acceptors()
+    }
+
+    /// Whether this node knows every revocation that was decided more than [`RECORD_CACHE_TTL`] ago: it has heard
+    /// from so many homes of the record that one of them is in every majority. Revocations do not wait for
+    /// a node that is no member, so such a node is never fresh.
+    pub(super) fn is_fresh(&self, view: &View) -> bool {
+        if !rule_on(Rule::CachedRecordsExpire) {
+            return true;
+        }
+        self.is_member() && self.has_synced_quorum(view, |synced_ms| self.is_recent(synced_ms))
+    }
+
+    /// Whether this node has heard from one home of every majority, asked at a time that `is_recent_enough` accepts.
+    fn has_synced_quorum(&self, view: &View, is_recent_enough: impl Fn(u64) -> bool) -> bool {
+        let times = self.sync_times();
+        let synced = view.replicas().into_iter().filter(|acceptor| {
+            let synced_ms = times.by_member_ms.get(acceptor).copied();
+            *acceptor == self.deps.node || synced_ms.is_some_and(&is_recent_enough)
+        });
+        quorum::is_read_quorum(view, &synced.collect())
+    }
+
+    /// Whether this node's copy of every record can be believed: see [`AcceptorClient::is_fresh`].
+    pub(super) fn are_all_records_fresh(&self) -> bool {
+        self.deps.layouts.current().placement.acceptors().all(|view| self.is_fresh(&view))
+    }
+
+    /// Returns once what this node knows of every record can be believed.
+    pub(super) async fn wait_until_fresh(&self) {
+        loop {
+            let notified = self.synced_notify.notified();
+            if self.are_all_records_fresh() {
+                return;
+            }
+            notified.await;
+        }
+    }
+
+    /// Returns once this node has heard again from every member that seems alive, and of every record from
+    /// so many homes that it knows what was decided before the call.
+    pub(super) async fn wait_for_next_sync(&self) {
+        let since_ms = self.deps.clock.boottime_ms();
+        loop {
+            let notified = self.synced_notify.notified();
+            let layout = self.deps.layouts.current();
+            let is_synced = |other: &NodeId| {
+                let synced_ms = self.sync_times().by_member_ms.get(other).copied();
+                synced_ms.is_some_and(|synced_ms| synced_ms >= since_ms)
+            };
+            let is_view_synced =
+                |view: View| self.has_synced_quorum(&view, |synced_ms| synced_ms >= since_ms);
+            if self.deps.layouts.peers().iter().all(|it| is_synced(it) || !self.is_up(*it))
+                && layout.placement.acceptors().all(is_view_synced)
+            {
+                return;
+            }
+            notified.await;
+        }
+    }
+
+    /// Whether so many members seem alive that this node learns the layout in force by hearing from them.
+    pub(super) fn can_reach_quorum(&self) -> bool {
+        let active = self.deps.layouts.current();
+        let view = active.placement.members();
+        let is_reachable = |acceptor: &NodeId| *acceptor == self.deps.node || self.is_up(*acceptor);
+        quorum::is_read_quorum(view, &view.replicas().into_iter().filter(is_reachable).collect())
+    }
+
+    /// Whether this node is the first of a record's homes that seems alive: that one cleans the record up.
+    pub(super) fn is_cleanup_owner(&self, key: &RecordKey) -> bool {
+        let is_reachable = |acceptor: &NodeId| *acceptor == self.deps.node || self.is_up(*acceptor);
+        self.view_of(key).replicas().into_iter().find(is_reachable) == Some(self.deps.node)
+    }
+
+    /// A greater counter than any met so far. The wall clock only saves rounds: no decision depends on it.
+    pub(super) fn next_counter(&self) -> u64 {
+        let now_ms = self.deps.clock.wall_ms();
+        let last = self.ballot_counter.fetch_max(now_ms, Ordering::SeqCst).max(now_ms);
+        self.ballot_counter.fetch_max(last + 1, Ordering::SeqCst).max(last + 1)
+    }
+
+    /// Asks all homes of a record at once. The calls go on to their end even if the caller stops waiting.
+    pub(super) fn call_acceptors(
+        self: &Arc<Self>,
+        view: &View,
+        request: &Request,
+    ) -> mpsc::Receiver<NodeResponse> {
+        self.call_all(&view.replicas(), request, REGISTER_CALL_TIMEOUT)
+    }
+
+    /// Asks several nodes at once.
+    pub(super) fn call_all(
+        self: &Arc<Self>,
+        nodes: &[NodeId],
+        request: &Request,
+        deadline: Duration,
+    ) -> mpsc::Receiver<NodeResponse> {
+        let (sender, receiver) = mpsc::channel(nodes.len().max(1));
+        let body: Bytes = encode(request).into();
+        for node in nodes.iter().copied() {
+            let (client, sender) = (Arc::clone(self), sender.clone());
+            let (request, body) = (request.clone(), body.clone());
+            self.deps.spawn.task(Box::pin(async move {
+                let response = if node == client.deps.node {
+                    Some(client.handle(request).await)
+                } else {
+                    client.call_encoded(node, body, deadline).await
+                };
+                let _ = sender.send((node, response)).await;
+            }));
+        }
+        receiver
+    }
+
+    /// Asks one other node.
+    pub(super) async fn call(&self, node: NodeId, request: &Request) -> Option<Response> {
+        self.call_encoded(node, encode(request).into(), REGISTER_CALL_TIMEOUT).await
+    }
+
+    async fn call_encoded(
+        &self,
+        node: NodeId,
+        body: Bytes,
+        deadline: Duration,
+    ) -> Option<Response> {
+        let rpc_client = self.deps.rpc_clients.get(node);
+        let response = rpc_client.call(Class::Control, RECORDS_CALL, body, deadline).await.ok()?;
+        postcard::from_bytes(&response).ok()
+    }
+
+    /// The other members, and the nodes that are about to join.
+    pub(super) fn peers(&self) -> Vec<NodeId> {
+        self.deps.layouts.current().peers.iter().copied().collect()
+    }
+
+    /// Whether that member seems alive, so that it can be expected to answer.
+    pub(super) fn is_up(&self, node: NodeId) -> bool {
+        self.deps.rpc_clients.get(node).is_up()
+    }
+
+    /// Takes over records that are decided for certain. Records that other nodes report go through
+    /// [`AcceptorClient::learn_reported`].
+    ///
+    /// # Errors
+    /// As the store says.
+    pub(super) async fn learn(&self, records: Vec<NamedRecord>) -> Result<(), ChangeError> {
+        let is_known = |(key, record): &NamedRecord| {
+            self.deps.catalog.get(key).is_some_and(|local| local.version >= record.version)
+        };
+        // What is in the catalog is durable.
+        if records.iter().all(is_known) {
+            return Ok(());
+        }
+        let learner = Arc::clone(&self.learner);
+        let result = self.run_detached(async move { learner.learn(records).await }).await;
+        result.unwrap_or(Err(ChangeError::Unknown))
+    }
+
+    /// Runs `work` to its end even if the caller stops waiting; `None`: the node stops.
+    pub(super) async fn run_detached<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        let (sender, receiver) = oneshot::channel();
+        self.deps.spawn.task(Box::pin(async move {
+            let _ = sender.send(work.await);
+        }));
+        receiver.await.ok()
+    }
+}
+
+fn encode(request: &Request) -> Vec<u8> {
+    postcard::to_stdvec(request).expect("a question has no part that postcard refuses")
+}

@@ -1,0 +1,389 @@
+//! Recovers records from what a single home has: when the majority of a cluster is gone and this home
+//! becomes the only one of all names, or when rows are damaged on a node that is the only home anyway.
+
+use super::catalog::{Catalog, Scan};
+use super::registers::RegistersOpenError;
+use super::rows;
+use super::version_floor;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tertulia_base::ids::Generation;
+use tertulia_protocol::layout::versions::Layout;
+use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
+use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Floor};
+use tertulia_store::{ReadError, Row, RowOp, Table};
+
+/// By how much versions rise. The homes that are gone may have decided later versions than this home knows,
+/// and what clients remember of those must match nothing new.
+const VERSION_JUMP: u64 = 1 << 32;
+/// The generation of the layout's record, which is created only once.
+const LAYOUT_GENERATION: Generation = Generation([0; 16]);
+
+/// Rows read at once.
+const BATCH_SIZE: usize = 1_000;
+
+/// What a home has stored of a name.
+#[derive(Default)]
+struct StoredRegister {
+    record: Option<Record>,
+    promised: Ballot,
+    /// One of its two rows cannot be read.
+    is_corrupt: bool,
+}
+
+impl StoredRegister {
+    /// Of two records the later one counts: it may have been decided.
+    fn merge(&mut self, record: Record) {
+        if self.record.as_ref().is_none_or(|current| current.version < record.version) {
+            self.record = Some(record);
+        }
+    }
+}
+
+/// The rows that this home has to write to become the only one, under that layout; and the names of which
+/// nothing can be read here any more. Sessions end: the homes that are gone may have revoked them.
+///
+/// # Errors
+/// [`RegistersOpenError`], when the tables cannot be read.
+pub fn recover_as_single_node(
+    scan: impl Scan,
+    layout: &Layout,
+) -> Result<(Vec<RowOp>, Vec<String>), RegistersOpenError> {
+    let mut names: BTreeMap<Vec<u8>, StoredRegister> = BTreeMap::new();
+    for_each_row(&scan, Table::Records, |key, row| {
+        let register = names.entry(key.clone()).or_default();
+        match row.and_then(|row| rows::decode(rows::record_key(&key).ok()?.kind, &row).ok()) {
+            Some(record) => register.merge(record),
+            None => register.is_corrupt = true,
+        }
+    })?;
+    for_each_row(&scan, Table::Acceptors, |key, row| {
+        let register = names.entry(key).or_default();
+        match row.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok()) {
+            Some(state) => {
+                register.promised = state.promised;
+                let accepted = state.accepted.map(|accepted| Arc::unwrap_or_clone(accepted.record));
+                accepted.into_iter().for_each(|record| register.merge(record));
+            }
+            None => register.is_corrupt = true,
+        }
+    })?;
+    let key = Bound::Included(version_floor::KEY);
+    let row = scan(Table::Node, key, key, 1)?.pop();
+    let floor = version_floor::read(row.and_then(|(_, row)| row.ok()))?;
+    let counter = names.values().map(|register| register.promised.counter).max().unwrap_or(0);
+    let counter = counter.max(floor.ballot.counter) + 1;
+    let ballot = Ballot { counter, proposer: 0 };
+    let mut ops =
+        vec![version_floor::put(&Floor { version: floor.version + VERSION_JUMP, ballot })];
+    let mut lost = BTreeSet::new();
+    let register = names.entry(rows::row_key(&RecordKey::layout())).or_default();
+    rows::read_layout(&scan).ok().flatten().into_iter().for_each(|record| register.merge(record));
+    for (row_key, register) in names {
+        // The key of a damaged row may be damaged, too.
+        let key = rows::record_key(&row_key).ok();
+        let record = match (key.as_ref().map(|key| key.kind), register.record) {
+            (Some(Kind::Layout), record) => Some(layout_record(record, layout)),
+            (None | Some(Kind::Session), _) => None,
+            (Some(_), record) => record.map(bump_version),
+        };
+        if record.is_none()
+            && register.is_corrupt
+            && let Some(key) = key.as_ref().filter(|key| key.kind != Kind::Session)
+        {
+            lost.insert(display_name(key));
+        }
+        let Some((key, record)) = key.zip(record.map(Arc::new)) else {
+            let delete = |table| RowOp::Delete { table, key: row_key.clone() };
+            ops.extend([Table::Records, Table::Acceptors].map(delete));
+            continue;
+        };
+        ops.push(rows::put(&key, &record));
+        let accepted = Some(Accepted { ballot, record });
+        ops.push(super::acceptor::put(row_key, &Acceptor { promised: ballot, accepted }));
+    }
+    Ok((ops, lost.into_iter().collect()))
+}
+
+/// Whether a record of another copy is later than the one here. Versions alone cannot tell: since this copy
+/// went on alone it has counted its own, for changes by users and for records taken from other copies. So the
+/// time of the last change must not be earlier either.
+#[must_use]
+pub fn is_newer(other: &Record, local: &Record) -> bool {
+    let times = updated_ms(other).zip(updated_ms(local));
+    other.version > local.version.checked_sub(VERSION_JUMP).unwrap_or(local.version)
+        && times.is_none_or(|(other, local)| other >= local)
+}
+
+/// The wall time of a record's last change, if its kind has one.
+fn updated_ms(record: &Record) -> Option<u64> {
+    match &record.value {
+        Value::User(user) => Some(user.updated_ms),
+        Value::Queue(queue) => Some(queue.updated_ms),
+        Value::Topic(topic) => Some(topic.updated_ms),
+        Value::Subscription(subscription) => Some(subscription.updated_ms),
+        _ => None,
+    }
+}
+
+/// The record with a later version. Subscriptions start anew: other nodes may have kept the topic.
+fn bump_version(Record { version, mut value, generation, state }: Record) -> Record {
+    match &mut value {
+        Value::Readers(set) => set.version += VERSION_JUMP,
+        Value::Subscription(subscription) => subscription.phase = Phase::Starting,
+        _ => {}
+    }
+    Record { version: version + VERSION_JUMP, value, generation, state }
+}
+
+/// A name as people read it; only the kind where the name is not readable.
+fn display_name(RecordKey { kind, name }: &RecordKey) -> String {
+    let name = match kind {
+        Kind::ApiKey | Kind::Readers | Kind::FirstAdmin => return format!("{kind:?}"),
+        _ => String::from_utf8_lossy(name),
+    };
+    format!("{kind:?} {name}")
+}
+
+/// The latest layout that a home has, decided or accepted.
+///
+/// # Errors
+/// [`RegistersOpenError`], when the tables cannot be read.
+pub fn latest_layout(scan: impl Scan) -> Result<Option<Layout>, RegistersOpenError> {
+    let key = rows::row_key(&RecordKey::layout());
+    let (mut register, bound) = (StoredRegister::default(), Bound::Included(&key[..]));
+    rows::read_layout(&scan).ok().flatten().into_iter().for_each(|record| register.merge(record));
+    let state = scan(Table::Acceptors, bound, bound, 1)?.pop().and_then(|(_, row)| row.ok());
+    let state = state.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok());
+    let accepted = state.and_then(|state| state.accepted);
+    accepted.into_iter().for_each(|it| register.merge(Arc::unwrap_or_clone(it.record)));
+    Ok(register.record.and_then(|record| match record.value {
+        Value::Layout(layout) => Some(layout),
+        _ => None,
+    }))
+}
+
+fn layout_record(previous: Option<Record>, layout: &Layout) -> Record {
+    let (generation, version) =
+        previous.map_or((LAYOUT_GENERATION, 0), |it| (it.generation, it.version));
+    let value = Value::Layout(layout.clone());
+    Record { generation, version: version + VERSION_JUMP, state: RecordState::Live, value }
+}
+
+impl Catalog {
+    /// Restores records whose rows are damaged, by what this node has accepted. Only for a node that is the
+    /// only home of all names: there each accepted record is decided. Returns the rows to write.
+    ///
+    /// # Errors
+    /// [`RegistersOpenError`] when the rows cannot be read.
+    pub fn restore(&self, scan: impl Scan) -> Result<Vec<RowOp>, RegistersOpenError> {
+        let (mut restored, mut is_partial) = (Vec::new(), false);
+        for_each_row(&scan, Table::Acceptors, |row_key, row| {
+            let state = row.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok());
+            let (Ok(key), Some(state)) = (rows::record_key(&row_key), state) else {
+                is_partial = true;
+                return;
+            };
+            let known_version = self.get(&key).map_or(0, |record| record.version);
+            if let Some(accepted) = state.accepted.filter(|it| it.record.version > known_version) {
+                restored.push(rows::put(&key, &accepted.record));
+                self.publish(&key, accepted.record);
+            }
+        })?;
+        self.is_partial.store(is_partial, Ordering::Relaxed);
+        Ok(restored)
+    }
+
+    /// Rewrites damaged votes from the decided records, and missing ones too if the store `has_lost_rows` rows. Only for a
+    /// node that is the only home of all names, at its start: no proposal is under way, and it learns each record in
+    /// the commit that accepts it. Later, once a join has begun, it could not repair them alone. Returns the rows to
+    /// write.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub fn restore_votes(
+        &self,
+        scan: impl Scan,
+        has_lost_rows: bool,
+    ) -> Result<Vec<RowOp>, ReadError> {
+        let mut names = BTreeSet::new();
+        if has_lost_rows {
+            names.insert(rows::row_key(&RecordKey::layout()));
+            for_each_row(&scan, Table::Records, |row_key, _| _ = names.insert(row_key))?;
+        }
+        let mut counter = 0;
+        for_each_row(&scan, Table::Acceptors, |row_key, row| {
+            match row.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok()) {
+                Some(state) => {
+                    counter = counter.max(state.promised.counter);
+                    names.remove(&row_key);
+                }
+                None => _ = names.insert(row_key),
+            }
+        })?;
+        let ballot = Ballot { counter: counter + 1, proposer: 0 };
+        let vote = |row_key: Vec<u8>| {
+            let key = rows::record_key(&row_key).ok()?;
+            let accepted = self.get(&key).map(|record| Accepted { ballot, record });
+            // If the record is damaged too, the name is unknown and not free.
+            (accepted.is_some() || !self.corrupt_keys().contains(&key))
+                .then(|| super::acceptor::put(row_key, &Acceptor { promised: ballot, accepted }))
+        };
+        Ok(names.into_iter().filter_map(vote).collect())
+    }
+
+    /// Notes that other nodes will send the records that are missing here.
+    pub fn clear_partial(&self) {
+        self.is_partial.store(false, Ordering::Relaxed);
+    }
+}
+
+/// Whether any row of a decided record or of an acceptor cannot be read.
+///
+/// # Errors
+/// [`ReadError`].
+pub fn has_corrupt_rows(scan: impl Scan) -> Result<bool, ReadError> {
+    let mut is_corrupt = rows::read_layout(&scan).is_err();
+    for table in [Table::Records, Table::Acceptors] {
+        for_each_row(&scan, table, |_, row| is_corrupt |= row.is_none())?;
+    }
+    Ok(is_corrupt)
+}
+
+/// Calls `visit` with each row of a table; `None`: that row cannot be read, and its key may be wrong.
+pub(super) fn for_each_row(
+    scan: &impl Scan,
+    table: Table,
+    mut visit: impl FnMut(Vec<u8>, Option<Row>),
+) -> Result<(), ReadError> {
+    let mut last: Option<Vec<u8>> = None;
+    loop {
+        let from = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let rows = scan(table, from, Bound::Unbounded, BATCH_SIZE)?;
+        let last_intact = rows.iter().rfind(|(_, row)| row.is_ok()).map(|(key, _)| key.clone());
+        let is_last_batch = rows.len() < BATCH_SIZE || last_intact.is_none();
+        rows.into_iter().for_each(|(key, row)| visit(key, row.ok()));
+        if is_last_batch {
+            return Ok(());
+        }
+        last = last_intact;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::Catalog;
+    use crate::rows::put as record_row;
+    use crate::testing::queue;
+    use tertulia_base::ids::{NodeId, SubscriptionId};
+    use tertulia_protocol::layout::members::InitialLayout;
+    use tertulia_protocol::record::Filter;
+    use tertulia_protocol::stream::SubscriptionSet;
+    use tertulia_store::{CorruptRow, Store, WriteClass};
+
+    fn record(version: u64, value: Value) -> Record {
+        Record { generation: Generation([7; 16]), version, state: RecordState::Live, value }
+    }
+
+    fn vote_row(key: &RecordKey, record: &Record) -> RowOp {
+        let ballot = Ballot { counter: 9, proposer: 3 };
+        let accepted = Some(Accepted { ballot, record: Arc::new(record.clone()) });
+        super::super::acceptor::put(rows::row_key(key), &Acceptor { promised: ballot, accepted })
+    }
+
+    async fn write(store: &Store, ops: Vec<RowOp>) {
+        let admission = store.admit(WriteClass::Reserve, 0).unwrap();
+        store.submit(admission, ops).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn f8_recovered_versions_exceed_all_possible_earlier_ones() {
+        let store = tertulia_store::scratch();
+        let (orders, draft) = queue("orders");
+        let (only_accepted, _) = queue("late");
+        let session = RecordKey::new(Kind::Session, [1; 32]);
+        let readers = RecordKey::new(Kind::Readers, [2; 16]);
+        let filters = BTreeMap::from([(SubscriptionId([3; 16]), Filter::default())]);
+        let set = SubscriptionSet { version: 5, filters, ..SubscriptionSet::default() };
+        let unreadable = RecordKey::new(Kind::User, "eva");
+        let corrupt_row = |table| {
+            let key = rows::row_key(&unreadable);
+            RowOp::Put { table, key, tag: rows::FORMAT, bytes: vec![0xff; 3] }
+        };
+        let rows = vec![
+            record_row(&orders, &record(4, draft.value.clone())),
+            vote_row(&orders, &record(6, draft.value.clone())),
+            vote_row(&only_accepted, &record(1, draft.value.clone())),
+            record_row(&session, &record(1, Value::Empty)),
+            vote_row(&session, &record(1, Value::Empty)),
+            record_row(&readers, &record(5, Value::Readers(set))),
+            corrupt_row(Table::Records),
+            corrupt_row(Table::Acceptors),
+        ];
+        write(&store, rows).await;
+        let scan =
+            |table, from: Bound<&[u8]>, to: Bound<&[u8]>, limit| store.scan(table, from, to, limit);
+        let single_node_layout = Layout::initial(&InitialLayout::single_node(NodeId(8)));
+        let (ops, lost) = recover_as_single_node(scan, &single_node_layout).unwrap();
+        assert_eq!(lost, ["User eva"]);
+        write(&store, ops).await;
+        let catalog = Catalog::open(scan).unwrap();
+        let version = |key| catalog.get(key).map(|record| record.version);
+        assert_eq!(
+            (version(&orders), version(&only_accepted)),
+            (Some(6 + VERSION_JUMP), Some(1 + VERSION_JUMP))
+        );
+        assert_eq!((version(&session), version(&unreadable)), (None, None));
+        let is_readers =
+            |value: &Value| matches!(value, Value::Readers(set) if set.version == 5 + VERSION_JUMP);
+        assert!(is_readers(&catalog.get(&readers).unwrap().value));
+        assert_eq!(latest_layout(scan).unwrap(), Some(single_node_layout));
+        // The node can vote on each of these names, and the versions of new names begin above the floor.
+        let row = store.get(Table::Acceptors, &rows::row_key(&readers)).unwrap().unwrap();
+        let state: Acceptor = postcard::from_bytes(&row.bytes).unwrap();
+        assert!(state.accepted.is_some() && state.promised.counter > 9);
+        let floor =
+            version_floor::read(store.get(Table::Node, version_floor::KEY).unwrap()).unwrap();
+        assert_eq!(floor.version, VERSION_JUMP);
+    }
+
+    /// Reads a store in which one record's row is damaged.
+    fn scan_with_corrupt_row(store: &Store, corrupt_key: Vec<u8>) -> impl Scan {
+        move |table, from: Bound<&[u8]>, to: Bound<&[u8]>, limit| {
+            let mut rows = store.scan(table, from, to, limit)?;
+            let corrupt =
+                rows.iter_mut().filter(|(key, _)| table != Table::Acceptors && *key == corrupt_key);
+            corrupt.for_each(|(key, row)| *row = Err(CorruptRow { table, key: key.clone() }));
+            Ok(rows)
+        }
+    }
+
+    /// A single node restores it from its acceptor; in a cluster the other members send it again.
+    #[tokio::test]
+    async fn r8_corrupt_record_is_skipped_and_restored_from_acceptor() {
+        let store = tertulia_store::scratch();
+        let (orders, draft) = queue("orders");
+        let (other, _) = queue("other");
+        let record = record(4, draft.value);
+        let rows = vec![
+            record_row(&orders, &record),
+            vote_row(&orders, &record),
+            record_row(&other, &record),
+        ];
+        write(&store, rows).await;
+        let scan = scan_with_corrupt_row(&store, rows::row_key(&orders));
+        let catalog = Catalog::open(&scan).unwrap();
+        assert_eq!(catalog.corrupt_keys(), std::slice::from_ref(&orders));
+        assert!(catalog.get(&orders).is_none() && catalog.get(&other).is_some());
+        assert_eq!(catalog.restore(&scan).unwrap(), [record_row(&orders, &record)]);
+        assert_eq!(catalog.get(&orders).as_deref(), Some(&record));
+        // The node must not go by an earlier layout when the row of the latest one is damaged.
+        let layout = RecordKey::layout();
+        write(&store, vec![record_row(&layout, &record)]).await;
+        assert!(Catalog::open(scan_with_corrupt_row(&store, b"layout".to_vec())).is_err());
+    }
+}

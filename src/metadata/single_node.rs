@@ -1,0 +1,91 @@
+//! Decides a record where this node is its only home: a majority of one. It promises, accepts and learns by
+//! the usual rules, and one commit makes all of it durable.
+
+use super::acceptor::{PendingResponse, Unavailable};
+use super::client::AcceptorClient;
+use super::proposer::{Outcome, Proposal, to_outcome};
+use super::registers::{ChangeError, write_class};
+use super::rows::put;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tertulia_protocol::record::{Record, RecordKey};
+use tertulia_protocol::register::{Ballot, Preempted};
+
+/// Why nothing was written.
+enum NoWrite {
+    Preempted(Preempted),
+    /// There is nothing to accept.
+    Decided(Outcome),
+    Unavailable(Unavailable),
+}
+
+impl AcceptorClient {
+    /// Has a record decided; `None`: this node is not its only home.
+    pub(super) async fn decide_locally(
+        self: &Arc<Self>,
+        key: &RecordKey,
+        proposal: Proposal<'_>,
+    ) -> Option<Result<Outcome, ChangeError>> {
+        let (layouts, self_id) = (&self.deps.layouts, self.deps.node);
+        loop {
+            // Held until all is durable: only then may a new home copy from this node.
+            let guard = layouts.start_request();
+            let (view, active) = (self.view_of(key), layouts.current());
+            let is_acceptor = view.id() == active.voting_view && active.can_vote_in(&view, self_id);
+            if view.replicas() != [self_id] || !is_acceptor {
+                return None;
+            }
+            let submitted = self.submit_locally(key, proposal);
+            let PendingResponse { response: (record, is_newer), ticket } = match submitted {
+                Ok(pending) => pending,
+                Err(NoWrite::Preempted(Preempted(promised))) => {
+                    self.ballot_counter.fetch_max(promised.counter, Ordering::SeqCst);
+                    continue;
+                }
+                Err(NoWrite::Decided(decided)) => return Some(Ok(decided)),
+                Err(NoWrite::Unavailable(Unavailable(reason))) => {
+                    return Some(Err(ChangeError::NotStored(reason)));
+                }
+            };
+            let (client, learned) = (Arc::clone(self), (key.clone(), Arc::clone(&record)));
+            let commit = async move {
+                ticket.await.ok()?;
+                client.acceptors.mark_durable(&learned.0);
+                let change = is_newer.then(|| (learned.0.clone(), learned.1.version));
+                client.learner.publish(vec![learned], change.into_iter().collect());
+                drop(guard);
+                Some(())
+            };
+            let is_durable = self.run_detached(commit).await.flatten().is_some();
+            let decided = is_durable.then(|| to_outcome(proposal, record, false));
+            return Some(decided.ok_or(ChangeError::Unknown));
+        }
+    }
+
+    /// Hands the promise, the acceptance and the record to the store in one commit; returns the record, and
+    /// whether it is newer than the one that this node had.
+    fn submit_locally(
+        &self,
+        key: &RecordKey,
+        proposal: Proposal<'_>,
+    ) -> Result<PendingResponse<(Arc<Record>, bool)>, NoWrite> {
+        let ballot = Ballot { counter: self.next_counter(), proposer: self.deps.node.0 };
+        let current = self.deps.catalog.get(key);
+        let class = write_class(current.as_deref(), proposal.record);
+        let floor = self.floor.get().version;
+        self.learner.decide(key, |latest_version| {
+            let pending = self.acceptors.submit(key, class, |acceptor| {
+                let accepted = acceptor.prepare(ballot).map_err(NoWrite::Preempted)?;
+                let floor = if accepted.is_none() { floor } else { 0 };
+                let record =
+                    proposal.choose_record(accepted, floor, false).map_err(NoWrite::Decided)?;
+                acceptor.accept(ballot, Arc::clone(&record)).map_err(NoWrite::Preempted)?;
+                let is_newer = record.version > latest_version;
+                let row = is_newer.then(|| put(key, &record));
+                Ok(((record, is_newer), row))
+            });
+            let pending = pending.map_err(NoWrite::Unavailable)??;
+            Ok((pending.response.0.version, pending))
+        })
+    }
+}

@@ -1,0 +1,366 @@
+//! Forgetting names that are free, so that queues made for an hour leave nothing behind [F28].
+//!
+//! A name is forgotten once every member knows that it is free, at the same version, and has dropped its
+//! data; until then it stays. All forgotten names together leave a floor: a new record under such a name
+//! gets a version above it, and no ballot at or below it counts. So a late request of an old change is
+//! refused as if the name were remembered.
+
+use super::catalog::Catalog;
+use super::client::AcceptorClient;
+use super::registers::{ChangeError, Registers};
+use super::rows;
+use super::wire::{FreeStatus, KeyVersion, NamedRecord, Request, Response};
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits::{CREDENTIAL_GC_BATCH_MAX, REGISTER_CALL_TIMEOUT};
+use tertulia_protocol::record::{Kind, RecordKey, RecordState};
+use tertulia_protocol::register::Accepted;
+use tertulia_store::{RowOp, ScannedKey, Store, Table, WriteClass};
+
+/// Registers that are decided again in one round because a home missed that they are free.
+const REPROPOSALS_MAX: usize = 16;
+/// Records that are confirmed at the same time: a new member may have very many.
+const CONFIRM_CONCURRENCY: usize = 64;
+/// One round in so many also looks at names that other nodes should have forgotten.
+const FULL_ROUND_INTERVAL: u64 = 8;
+
+/// Where the worker that forgets names stands.
+#[derive(Debug, Default)]
+pub struct TombstoneGcCursor {
+    rounds: u64,
+    after: Option<RecordKey>,
+}
+
+impl Registers {
+    /// Forgets up to 500 names that are free everywhere; answers how many. For a worker.
+    pub async fn collect_tombstones(&self, cursor: &mut TombstoneGcCursor) -> usize {
+        cursor.rounds += 1;
+        let free = self.catalog().free_names(cursor.after.as_ref(), CREDENTIAL_GC_BATCH_MAX);
+        cursor.after = free
+            .last()
+            .filter(|_| free.len() == CREDENTIAL_GC_BATCH_MAX)
+            .map(|(key, _)| key.clone());
+        let is_full_round = cursor.rounds.is_multiple_of(FULL_ROUND_INTERVAL);
+        let is_retry = |name: &KeyVersion| self.client.lock_gc_retries().remove(name);
+        let is_due =
+            |name: &KeyVersion| is_retry(name) || is_full_round || self.is_cleanup_owner(&name.0);
+        let free: Vec<_> = free.into_iter().filter(is_due).collect();
+        if free.is_empty() {
+            return 0;
+        }
+        let collected = self.client.collect_on_all_members(free).await;
+        metrics::counter!("tertulia_names_forgotten_total").increment(collected as u64);
+        collected
+    }
+
+    /// The greatest version of any name that was forgotten here.
+    #[must_use]
+    pub fn floor_version(&self) -> u64 {
+        self.client.floor.get().version
+    }
+
+    /// Forgets tombstones of sessions and API keys that expired long ago, without asking other members.
+    pub async fn collect_expired_credentials(&self, now_ms: u64) {
+        for key in self.catalog().old_credential_tombstones(now_ms) {
+            if self.remove_record(&key).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(super) async fn remove_record(&self, key: &RecordKey) -> Result<(), ChangeError> {
+        let ops = vec![delete(Table::Records, key), delete(Table::Acceptors, key)];
+        let bytes = ops.iter().map(RowOp::bytes).sum();
+        let overloaded = |_| ChangeError::NotStored("too many writes are waiting for the disk");
+        let store = &self.client.deps.store;
+        let admission = store.admit(WriteClass::Reserve, bytes).map_err(overloaded)?;
+        store.submit(admission, ops).await.map_err(|_| ChangeError::Unknown)?;
+        self.catalog().remove(key);
+        Ok(())
+    }
+}
+
+fn delete(table: Table, key: &RecordKey) -> RowOp {
+    RowOp::Delete { table, key: rows::row_key(key) }
+}
+
+/// Whether this node has dropped all data of a free name: it is found by the record, so it goes first.
+pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey) -> bool {
+    let Some(record) = catalog.get(key) else { return true };
+    match key.kind {
+        Kind::Queue | Kind::Topic => {
+            let first = record.generation.0.to_vec();
+            let last = [&first[..], &[0xff; 96]].concat();
+            let (first, last) = (Bound::Included(&first[..]), Bound::Included(&last[..]));
+            let rows = store.keys(Table::Streams, first, last, 1);
+            // A damaged row next to the range may be returned, too: it belongs to another stream.
+            let is_in_stream = |(key, _): &ScannedKey| key.starts_with(&record.generation.0);
+            rows.is_ok_and(|rows| !rows.iter().any(is_in_stream))
+        }
+        // A node that still knew the topic would make its set of subscriptions anew.
+        Kind::Readers => {
+            let topic = <[u8; 16]>::try_from(&key.name[..]).map(Generation);
+            topic.is_ok_and(|topic| catalog.stream_by_generation(topic).is_none())
+        }
+        _ => true,
+    }
+}
+
+impl AcceptorClient {
+    /// Forgets those of some names that are free at all members; returns how many this node forgot.
+    async fn collect_on_all_members(self: &Arc<Self>, mut names: Vec<KeyVersion>) -> usize {
+        let peers = self.peers();
+        if !self.is_member() || !peers.iter().all(|node| self.is_up(*node)) {
+            return 0;
+        }
+        let members: Vec<NodeId> = peers.into_iter().chain([self.deps.node]).collect();
+        let request = Request::CheckFree(names.clone());
+        let mut responses = self.call_all(&members, &request, REGISTER_CALL_TIMEOUT);
+        let (mut response_count, mut statuses) = (0, vec![FreeStatus::Free; names.len()]);
+        while let Some((_, response)) = responses.recv().await {
+            let Some(Response::FreeStatus(reported)) = response else { return 0 };
+            if reported.len() != statuses.len() {
+                return 0;
+            }
+            response_count += 1;
+            for (status, reported) in statuses.iter_mut().zip(reported) {
+                *status = (*status).max(reported);
+            }
+        }
+        if response_count < members.len() {
+            return 0;
+        }
+        let missed = names
+            .iter()
+            .zip(&statuses)
+            .filter(|(_, status)| **status == FreeStatus::AcceptorBehind);
+        for ((key, _), _) in missed.take(REPROPOSALS_MAX) {
+            // Each home that answers accepts the free record again: the next round can forget the name.
+            let _ = self.complete(key).await;
+        }
+        let mut statuses = statuses.into_iter();
+        names.retain(|_| statuses.next() == Some(FreeStatus::Free));
+        if names.is_empty() {
+            return 0;
+        }
+        let mut local_count = 0;
+        let mut responses =
+            self.call_all(&members, &Request::Collect(names), REGISTER_CALL_TIMEOUT);
+        while let Some((node, response)) = responses.recv().await {
+            if let (true, Some(Response::Collected(count))) = (node == self.deps.node, response) {
+                local_count = count;
+            }
+        }
+        local_count
+    }
+
+    fn lock_gc_retries(&self) -> MutexGuard<'_, BTreeSet<KeyVersion>> {
+        self.gc_retries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// While the layout changes nothing is forgotten: a new home may have copied the state of a name from
+    /// before it became free.
+    fn is_gc_paused(&self) -> bool {
+        self.deps.layouts.current().layout.change.is_some()
+    }
+
+    pub(super) async fn free_statuses(&self, names: &[KeyVersion]) -> Vec<FreeStatus> {
+        if self.is_gc_paused() {
+            return vec![FreeStatus::NotFree; names.len()];
+        }
+        let mut statuses = Vec::with_capacity(names.len());
+        for (key, version) in names {
+            statuses.push(self.free_status(key, *version).await);
+        }
+        statuses
+    }
+
+    async fn free_status(&self, key: &RecordKey, version: u64) -> FreeStatus {
+        if self.deps.catalog.get(key).is_none() {
+            // This node may not have heard of the name yet, and an old record of it may still arrive.
+            if self.floor.get().version < version {
+                return FreeStatus::NotFree;
+            }
+            if !self.view_of(key).replicas().contains(&self.deps.node) {
+                return FreeStatus::Free;
+            }
+            // If the record's row was damaged, the acceptor may have missed the deletion.
+            let is_tombstone = |vote: &Accepted| {
+                (vote.record.state, vote.record.version) == (RecordState::Free, version)
+            };
+            return match self.acceptors.read(key).await.map(|state| state.accepted) {
+                Ok(vote) if vote.as_ref().is_none_or(is_tombstone) => FreeStatus::Free,
+                Ok(_) => FreeStatus::AcceptorBehind,
+                Err(_) => FreeStatus::NotFree,
+            };
+        }
+        if !self.deps.catalog.is_free_at(key, version)
+            || !is_data_deleted(&self.deps.store, &self.deps.catalog, key)
+        {
+            return FreeStatus::NotFree;
+        }
+        if !self.view_of(key).replicas().contains(&self.deps.node) {
+            return FreeStatus::Free;
+        }
+        match self.acceptors.read(key).await.map(|state| state.accepted) {
+            Ok(Some(vote)) if vote.record.version == version => FreeStatus::Free,
+            Ok(_) => FreeStatus::AcceptorBehind,
+            Err(_) => FreeStatus::NotFree,
+        }
+    }
+
+    /// Forgets names that are still free; returns how many. `None`: the store takes no more writes.
+    pub(super) async fn collect_local(self: &Arc<Self>, names: Vec<KeyVersion>) -> Option<usize> {
+        if self.is_gc_paused() {
+            return Some(0);
+        }
+        let client = Arc::clone(self);
+        let removal = async move {
+            let remove = |names| client.acceptors.remove(names);
+            let (removed, durable) = client.learner.with_free_names(names.clone(), remove).ok()?;
+            durable.await.ok()?;
+            removed
+                .iter()
+                .for_each(|(key, version)| client.deps.catalog.remove_tombstone(key, *version));
+            let needs_retry =
+                |(key, version): &KeyVersion| client.deps.catalog.is_free_at(key, *version);
+            let mut retries = client.lock_gc_retries();
+            retries.retain(needs_retry);
+            retries.extend(names.into_iter().filter(needs_retry));
+            Some(removed.len())
+        };
+        self.run_detached(removal).await.flatten()
+    }
+
+    /// Takes over records that another node reports as decided. One that is not known here and not above
+    /// the floor may be of a name that was forgotten since: its homes are asked first. If most of them are
+    /// lost and given up, the report is the best evidence that is left.
+    ///
+    /// # Errors
+    /// As the store says; [`ChangeError::NoQuorum`] when the homes do not answer.
+    pub(super) async fn learn_reported(
+        self: &Arc<Self>,
+        records: Vec<NamedRecord>,
+    ) -> Result<(), ChangeError> {
+        let floor = self.floor.get().version;
+        let may_be_collected = |(key, record): &NamedRecord| {
+            record.version <= floor
+                && self.deps.catalog.get(key).is_none()
+                && self.has_surviving_quorum(key)
+        };
+        let (suspect, trusted): (Vec<_>, Vec<_>) = records.into_iter().partition(may_be_collected);
+        // Their homes are asked: a name may have ended since, and this node may have forgotten that.
+        let live = suspect.into_iter().filter(|(_, record)| record.state != RecordState::Free);
+        let confirmations = live.map(|(key, _)| {
+            let client = Arc::clone(self);
+            async move { client.confirm(&key).await }
+        });
+        stream::iter(confirmations)
+            .buffer_unordered(CONFIRM_CONCURRENCY)
+            .try_collect::<()>()
+            .await?;
+        if trusted.is_empty() { Ok(()) } else { self.learn(trusted).await }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::Draft;
+    use crate::testing::{MEMBERS, TestCluster, queue};
+    use futures_util::poll;
+    use tertulia_base::ids::{ApiKeyId, UserId};
+    use tertulia_protocol::record::{ApiKey, Value};
+    use tertulia_protocol::register::Floor;
+
+    /// On one thread: what is under way goes on only where this test waits.
+    #[tokio::test]
+    async fn f28_skipped_tombstone_is_collected_on_retry() {
+        let nodes = TestCluster::default();
+        let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
+        // A name that the other member has to clean up.
+        let belongs_to_node1 = |name: &String| node1.is_cleanup_owner(&queue(name).0);
+        let name = (0..).map(|n| format!("q{n}")).find(belongs_to_node1).unwrap();
+        let (key, draft) = queue(&name);
+        node1.change(key.clone(), 0, draft.clone()).await.unwrap();
+        let free = Draft { state: RecordState::Free, value: Value::Empty, ..draft };
+        node1.change(key.clone(), 1, free).await.unwrap();
+        let (client, names) = (node2.client.clone(), vec![(key.clone(), 2)]);
+        // While the disk is busy with this row, the acceptor's write for the name stays pending.
+        let bytes = vec![0; 4 << 20];
+        let admission = node2.client.deps.store.admit(WriteClass::Reserve, bytes.len()).unwrap();
+        let row = RowOp::Put { table: Table::Node, key: b"big".to_vec(), tag: 1, bytes };
+        let large_write = node2.client.deps.store.submit(admission, vec![row]);
+        let mut pending_vote =
+            Box::pin(client.acceptors.execute(&key, WriteClass::Reserve, |_| Ok::<_, ()>(())));
+        assert!(poll!(pending_vote.as_mut()).is_pending());
+        assert_eq!(client.collect_local(names.clone()).await, Some(0));
+        pending_vote.await.unwrap().unwrap();
+        large_write.await.unwrap();
+        assert_eq!(node1.client.collect_local(names).await, Some(1));
+        assert_eq!(node2.collect_tombstones(&mut TombstoneGcCursor::default()).await, 1);
+        assert!(node2.catalog().get(&key).is_none());
+    }
+
+    fn api_key(user: u8) -> (RecordKey, Draft) {
+        let id = [user; 16];
+        let api_key = ApiKey {
+            id: ApiKeyId(id),
+            user: UserId([user; 16]),
+            user_name: "ana".into(),
+            name: "ci".into(),
+            created_ms: 1,
+            expires_ms: None,
+            scopes: None,
+            epoch: 0,
+        };
+        let (generation, value) = (Generation([user; 16]), Value::ApiKey(api_key));
+        (RecordKey::new(Kind::ApiKey, id), Draft { generation, state: RecordState::Live, value })
+    }
+
+    fn tombstone(draft: &Draft) -> Draft {
+        Draft { generation: draft.generation, state: RecordState::Free, value: Value::Empty }
+    }
+
+    /// API keys that never expire were once remembered for ever.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn f28_deleted_api_key_is_collected_and_not_resurrected() {
+        let nodes = TestCluster::default();
+        let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
+        let (key, draft) = api_key(1);
+        let live = node1.change(key.clone(), 0, draft.clone()).await.unwrap();
+        node1.change(key.clone(), 1, tombstone(&draft)).await.unwrap();
+        let mut collected = 0;
+        for registers in [&node1, &node2] {
+            collected += registers.collect_tombstones(&mut TombstoneGcCursor::default()).await;
+        }
+        assert_eq!(collected, 1);
+        // One node receives an old report of the key; another one was no member when it was deleted.
+        node2.client.learn_reported(vec![(key.clone(), live.clone())]).await.unwrap();
+        let new_node = nodes.start(NodeId(3));
+        new_node.catalog().publish(&key, live);
+        new_node.confirm(&key).await.unwrap();
+        assert!([&node1, &node2].iter().all(|it| it.catalog().get(&key).is_none()));
+        assert_eq!(new_node.catalog().live(&key), None);
+    }
+
+    /// A node does not store the deletion of a name that it never knew if its floor is above that version.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn f3_stale_report_does_not_resurrect_deleted_record() {
+        let nodes = TestCluster::default();
+        let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
+        nodes.block_sync(MEMBERS[1]);
+        let (key, draft) = queue("q");
+        let live = node1.change(key.clone(), 0, draft.clone()).await.unwrap();
+        let free = node1.change(key.clone(), 1, tombstone(&draft)).await.unwrap();
+        let _ = node2.client.floor.raise(Floor { version: 9, ..Floor::default() });
+        for reported in [free, live] {
+            node2.client.learn_reported(vec![(key.clone(), reported)]).await.unwrap();
+        }
+        assert_eq!(node2.catalog().live(&key), None);
+    }
+}

@@ -1,0 +1,120 @@
+//! Repairs a home that cannot read what it has promised and accepted for a name.
+//!
+//! Such a home does not vote on that name: its answer might contradict an earlier one [R8]. To vote again
+//! it runs a ballot of its own, in which so many of the other homes promise that one of them is in every
+//! majority. After that nothing of a lower ballot can be decided any more, and what was decided is among
+//! what they have accepted: the home accepts that. It may also have promised greater ballots: it waits
+//! until their proposers have given up.
+
+use super::client::AcceptorClient;
+use super::proposer::RoundResult;
+use super::registers::Registers;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::limits::{PROPOSAL_TIMEOUT, REGISTER_CALL_TIMEOUT};
+use tertulia_protocol::quorum::is_read_quorum;
+use tertulia_protocol::record::RecordKey;
+use tertulia_protocol::register::{Accepted, Acceptor, Ballot};
+
+/// After so long each proposer has given up that had a promise of this home before the damage was noticed.
+const PROPOSAL_EXPIRY: Duration =
+    Duration::from_secs(PROPOSAL_TIMEOUT.as_secs() + REGISTER_CALL_TIMEOUT.as_secs() + 1);
+
+impl Registers {
+    /// Lets this node vote again on names for which it could not read its promises, as far as the other
+    /// homes answer. Called by a worker.
+    pub async fn repair_votes(&self) {
+        let record_exists = |key: &RecordKey| self.catalog().get(key).is_some();
+        for key in self.client.acceptors.corrupt_keys(PROPOSAL_EXPIRY, record_exists) {
+            if self.client.repair_vote(&key).await.is_some() {
+                tracing::info!(kind = ?key.kind, "a damaged vote on a record is made whole");
+            }
+        }
+    }
+}
+
+impl AcceptorClient {
+    async fn repair_vote(self: &Arc<Self>, key: &RecordKey) -> Option<()> {
+        let (view, self_id) = (self.view_of(key), self.deps.node);
+        if !view.contains(self_id) {
+            return None;
+        }
+        let ballot = Ballot { counter: self.next_counter(), proposer: self_id.0 };
+        let latest = if view.replicas() == [self_id] {
+            // The only home decides and learns a record in one commit, so the catalog has what it accepted.
+            let decided = self.deps.catalog.get(key);
+            if decided.is_none() && self.deps.catalog.is_partial() {
+                return None;
+            }
+            decided
+        } else {
+            let round = self.run_prepare_phase(&view, key, ballot, is_read_quorum).await;
+            let RoundResult::Done((latest, _)) = round else { return None };
+            latest.map(|accepted| accepted.record)
+        };
+        if self.view_of(key).id() != view.id() {
+            return None;
+        }
+        let accepted = latest.map(|record| Accepted { ballot, record });
+        self.acceptors.repair(key, &Acceptor { promised: ballot, accepted }).await.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::rows;
+    use crate::testing::{MEMBERS, TestCluster, queue, single_node_registers};
+    use tertulia_base::ids::NodeId;
+    use tertulia_store::{RowOp, Store, Table, WriteClass};
+
+    async fn corrupt_vote(store: &Store, key: &RecordKey) {
+        let (table, key, bytes) = (Table::Acceptors, rows::row_key(key), vec![0xff; 3]);
+        let admission = store.admit(WriteClass::Reserve, 0).unwrap();
+        store.submit(admission, vec![RowOp::Put { table, key, tag: 1, bytes }]).await.unwrap();
+    }
+
+    /// Both homes are needed: a majority of two is two.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn r8_acceptor_with_corrupt_promise_votes_again_at_higher_ballot() {
+        let nodes = TestCluster::default();
+        let node1 = nodes.start(MEMBERS[0]);
+        let (store, node2) = nodes.start_with_store(MEMBERS[1]);
+        let (key, draft) = queue("q");
+        let record = node1.change(key.clone(), 0, draft.clone()).await.unwrap();
+        corrupt_vote(&store, &key).await;
+        let acceptors = &node2.client.acceptors;
+        assert!(acceptors.read(&key).await.is_err());
+        assert_eq!(acceptors.corrupt_keys(Duration::ZERO, |_| false), std::slice::from_ref(&key));
+        assert!(
+            acceptors.corrupt_keys(PROPOSAL_EXPIRY, |_| true).is_empty(),
+            "somebody may have its promise"
+        );
+
+        // The damaged home gets the record from the other one, which promises the same ballot.
+        node2.client.repair_vote(&key).await.unwrap();
+        let (state, other) = (acceptors.read(&key).await, node1.client.acceptors.read(&key).await);
+        let (state, other) = (state.unwrap(), other.unwrap());
+        assert_eq!(state.accepted.unwrap().record, record);
+        assert_eq!((state.promised, state.promised.proposer), (other.promised, MEMBERS[1].0));
+        assert!(acceptors.corrupt_keys(Duration::ZERO, |_| true).is_empty());
+        // A state that can be read again is not replaced.
+        let repaired = acceptors.read(&key).await.unwrap();
+        acceptors.repair(&key, &Acceptor::default()).await.unwrap();
+        assert_eq!(acceptors.read(&key).await.unwrap(), repaired);
+        node1.change(key, 1, draft).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn r8_single_acceptor_repairs_vote_from_catalog() {
+        let store = tertulia_store::scratch();
+        let registers = single_node_registers(NodeId(1), store.clone());
+        let (key, draft) = queue("q");
+        registers.change(key.clone(), 0, draft.clone()).await.unwrap();
+        corrupt_vote(&store, &key).await;
+        assert!(registers.change(key.clone(), 1, draft.clone()).await.is_err());
+        registers.client.repair_vote(&key).await.unwrap();
+        assert_eq!(registers.change(key, 1, draft).await.unwrap().version, 2);
+    }
+}

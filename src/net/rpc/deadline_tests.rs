@@ -1,0 +1,147 @@
+//! Calls that lay in a buffer [R54].
+#![allow(clippy::unwrap_used)]
+
+use super::{CallRejection, Class, Handler, PeerClient, RpcError, serve};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tertulia_base::env::SystemSpawn;
+use tertulia_base::limits;
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use tokio::time::{Instant, sleep};
+
+/// Stops the bytes on a connection for a while.
+#[derive(Clone, Default)]
+struct Freezer {
+    is_frozen: Arc<AtomicBool>,
+    reader: Arc<Mutex<Option<Waker>>>,
+}
+
+impl Freezer {
+    fn freeze(&self) {
+        self.is_frozen.store(true, Ordering::SeqCst);
+    }
+
+    fn thaw(&self) {
+        self.is_frozen.store(false, Ordering::SeqCst);
+        if let Some(reader) = self.reader.lock().unwrap().take() {
+            reader.wake();
+        }
+    }
+}
+
+/// The answering end of a connection that can be frozen.
+struct FreezableStream(DuplexStream, Freezer);
+
+impl AsyncRead for FreezableStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.1.is_frozen.load(Ordering::SeqCst) {
+            *self.1.reader.lock().unwrap() = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        Pin::new(&mut self.0).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for FreezableStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
+/// A client, the switch that freezes its connection, and how many of its calls were begun.
+fn connect() -> (PeerClient, Freezer, Arc<AtomicUsize>) {
+    let (client_stream, server_stream) = tokio::io::duplex(1 << 16);
+    let (freezer, calls_started) = (Freezer::default(), Arc::new(AtomicUsize::new(0)));
+    let counter = calls_started.clone();
+    let echo: Handler = Arc::new(move |body, remaining| {
+        assert!(remaining <= limits::OPERATION_TIMEOUT + limits::CALL_DEADLINE_SLACK);
+        counter.fetch_add(1, Ordering::SeqCst);
+        Box::pin(async move { Some(body) })
+    });
+    let handlers = Arc::new(BTreeMap::from([(1, echo)]));
+    let server = Box::new(FreezableStream(server_stream, freezer.clone()));
+    tokio::spawn(serve(server, Class::Data, handlers, Arc::new(SystemSpawn)));
+    (PeerClient::new(Box::new(client_stream), Class::Data, &SystemSpawn), freezer, calls_started)
+}
+
+async fn call(client: &PeerClient, deadline: Duration) -> Result<Bytes, RpcError> {
+    client.call(1, Bytes::from_static(b"x"), deadline).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn r54_call_delayed_past_its_deadline_never_starts() {
+    let (client, freezer, calls_started) = connect();
+    // On an old, idle connection with heartbeats, a fresh call does not count as late.
+    sleep(Duration::from_secs(3_600)).await;
+    assert!(call(&client, Duration::from_secs(1)).await.is_ok());
+    freezer.freeze();
+    let second = Duration::from_secs(1);
+    assert_eq!(call(&client, second).await, Err(RpcError::Lost), "nobody answers");
+    sleep(second).await;
+    freezer.thaw();
+    // All that was sent before this call has been read.
+    assert!(call(&client, second).await.is_ok());
+    assert_eq!(calls_started.load(Ordering::SeqCst), 2, "the frozen one was not begun");
+}
+
+#[tokio::test(start_paused = true)]
+async fn r54_call_delayed_within_its_deadline_starts() {
+    let (client, freezer, calls_started) = connect();
+    sleep(Duration::from_secs(60)).await;
+    freezer.freeze();
+    let deadline = Duration::from_secs(2);
+    let delayed_call = async {
+        let stuck = client.call(1, Bytes::from_static(b"x"), deadline);
+        tokio::join!(stuck, async {
+            sleep(deadline / 2).await;
+            freezer.thaw();
+        })
+        .0
+    };
+    assert!(delayed_call.await.is_ok(), "half of its life was left");
+    assert_eq!(calls_started.load(Ordering::SeqCst), 1);
+    assert_eq!(RpcError::from(CallRejection::Late).to_string(), "the call came too late");
+}
+
+#[tokio::test(start_paused = true)]
+async fn r54_stalled_connection_closes_and_drops_its_calls() {
+    let (client, freezer, calls_started) = connect();
+    sleep(Duration::from_secs(60)).await;
+    freezer.freeze();
+    let started = Instant::now();
+    let stuck = call(&client, Duration::from_secs(3_600)).await;
+    assert_eq!(stuck, Err(RpcError::Lost));
+    assert!(started.elapsed() <= 2 * limits::PEER_IDLE_TIMEOUT, "{:?}", started.elapsed());
+    freezer.thaw();
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(calls_started.load(Ordering::SeqCst), 0, "however long it might have lived");
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connection_stays_open() {
+    let (client, _, _) = connect();
+    sleep(Duration::from_secs(86_400)).await;
+    assert!(client.is_open() && !client.is_silent());
+}

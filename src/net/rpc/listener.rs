@@ -1,0 +1,355 @@
+//! Serves connections from other nodes: accepts, shakes hands, greets, answers calls.
+
+use super::handshake::{Handshake, HandshakeError, LocalIdentity, NO_CLUSTER};
+use super::{Class, Handler, PeerAddress, serve};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tertulia_base::connections::{ConnectionPermit, Connections};
+use tertulia_base::env::{ByteStream, Listener, Spawn};
+use tertulia_base::ids::{Incarnation, NodeId};
+use tertulia_base::limits;
+use tertulia_security::{PeerTls, node_id_of};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// The server for connections from other nodes.
+pub struct PeerServer {
+    /// TLS; `None` in a simulation.
+    pub tls: Option<PeerTls>,
+    /// What this node says of itself.
+    pub local: LocalIdentity,
+    /// What answers calls, by kind.
+    pub handlers: Arc<BTreeMap<u16, Handler>>,
+    /// What answers calls of nodes that are in no cluster yet.
+    pub non_member_handlers: Arc<BTreeMap<u16, Handler>>,
+    /// Where the other nodes are known to be: connections from there do not compete with those of strangers.
+    pub addresses: watch::Receiver<BTreeMap<NodeId, PeerAddress>>,
+    /// Runs connections and calls; ends with the node.
+    pub spawn: Arc<dyn Spawn>,
+}
+
+/// Why a connection was not served.
+#[derive(Debug, thiserror::Error)]
+enum AcceptError {
+    #[error("the handshake failed: {0}")]
+    Tls(#[from] io::Error),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error("too many connections")]
+    Full,
+    #[error("a later start of the same node is connected")]
+    Outdated,
+}
+
+impl AcceptError {
+    fn reason(&self) -> &'static str {
+        match self {
+            Self::Tls(_) => "handshake",
+            Self::Handshake(_) => "greeting",
+            Self::Full => "full",
+            Self::Outdated => "outdated",
+        }
+    }
+}
+
+/// One connection per node and class: a newer one replaces the older, whose far end is gone even if its
+/// end was not noticed.
+type InboundConnections = BTreeMap<ConnectionKey, (Incarnation, CancellationToken)>;
+/// A node, its class of calls, and whether it is in the cluster: the questions that it asks before it
+/// joins must not replace its connection as a member.
+type ConnectionKey = (NodeId, Class, bool);
+
+struct ServerState {
+    server: PeerServer,
+    connections: Mutex<InboundConnections>,
+    log_limiter: LogLimiter,
+    /// Cancelled when this server ends: its clients connect again, and get the handlers of the next one.
+    closed: CancellationToken,
+}
+
+/// Refusals that were logged lately. A node that connects again and again, as members do at the address of
+/// one whose disk was lost, is logged once in a while.
+#[derive(Default)]
+struct LogLimiter(Mutex<BTreeMap<(IpAddr, String), Instant>>);
+
+impl LogLimiter {
+    fn should_log(&self, from: IpAddr, error: &AcceptError) -> bool {
+        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        logged.retain(|_, logged_at| logged_at.elapsed() < LOG_WINDOW);
+        let key = (from, error.to_string());
+        let should_log = logged.len() < LOGS_PER_WINDOW_MAX && !logged.contains_key(&key);
+        if should_log {
+            logged.insert(key, Instant::now());
+        }
+        should_log
+    }
+}
+
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// For how long the same refusal is not logged again.
+const LOG_WINDOW: Duration = Duration::from_secs(60);
+/// Refusals logged in that time, at most.
+const LOGS_PER_WINDOW_MAX: usize = 64;
+
+impl PeerServer {
+    /// Serves incoming connections for ever; when this is dropped, they are closed.
+    pub async fn run(self, listener: &dyn Listener) {
+        let (connections, log_limiter, closed) =
+            (Mutex::default(), LogLimiter::default(), CancellationToken::new());
+        let state = Arc::new(ServerState { server: self, connections, log_limiter, closed });
+        let _close_guard = state.closed.clone().drop_guard();
+        let [member_slots, non_member_slots] =
+            [(); 2].map(|()| Connections::new(limits::PEER_HANDSHAKES_MAX));
+        loop {
+            match listener.accept().await {
+                Ok((stream, from)) => {
+                    let handshakes =
+                        if state.is_known(from.ip()) { &member_slots } else { &non_member_slots };
+                    // A handshake is never busy, so the oldest one always makes room.
+                    let Some(slot) = handshakes.admit(from.ip(), false) else { continue };
+                    state
+                        .server
+                        .spawn
+                        .task(Box::pin(state.clone().handle_connection(stream, from, slot)));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "no connection of a node accepted");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+}
+
+impl ServerState {
+    /// Whether another node is known to be at an address.
+    fn is_known(&self, address: IpAddr) -> bool {
+        let has_address =
+            |node: &PeerAddress| node.addr.ip().to_canonical() == address.to_canonical();
+        self.server.addresses.borrow().values().any(has_address)
+    }
+
+    async fn handle_connection(
+        self: Arc<Self>,
+        stream: Box<dyn ByteStream>,
+        from: SocketAddr,
+        slot: ConnectionPermit,
+    ) {
+        let result = tokio::select! {
+            biased;
+            result = self.handshake(stream) => result,
+            () = slot.evicted() => Err(AcceptError::Full),
+        };
+        let result = result.and_then(|(stream, peer)| {
+            ConnectionGuard::register(&self, &peer).map(|guard| (stream, peer, guard))
+        });
+        drop(slot);
+        match result {
+            Ok((stream, peer, guard)) => {
+                let handlers = match peer.cluster {
+                    NO_CLUSTER => self.server.non_member_handlers.clone(),
+                    _ => self.server.handlers.clone(),
+                };
+                let connection = serve(stream, peer.class, handlers, self.server.spawn.clone());
+                tokio::select! {
+                    () = connection => {}
+                    () = guard.replaced.cancelled() => {}
+                    () = self.closed.cancelled() => {}
+                }
+            }
+            Err(error) => {
+                let reason = error.reason();
+                metrics::counter!("tertulia_peer_refused_total", "reason" => reason).increment(1);
+                if self.log_limiter.should_log(from.ip(), &error) {
+                    tracing::warn!(%from, error = %error, "a connection to this node is refused");
+                }
+            }
+        }
+    }
+
+    async fn handshake(
+        &self,
+        stream: Box<dyn ByteStream>,
+    ) -> Result<(Box<dyn ByteStream>, Handshake), AcceptError> {
+        let (mut stream, cert_node): (Box<dyn ByteStream>, _) = match &self.server.tls {
+            None => (stream, None),
+            Some(tls) => {
+                let acceptor = tokio_rustls::TlsAcceptor::from(tls.server_config());
+                let tls_handshake = acceptor.accept(stream);
+                let elapsed = |elapsed: tokio::time::error::Elapsed| io::Error::from(elapsed);
+                let tls = tokio::time::timeout(limits::PEER_CONNECT_TIMEOUT, tls_handshake)
+                    .await
+                    .map_err(elapsed)??;
+                let chain = tls.get_ref().1.peer_certificates();
+                let cert_node = chain.and_then(|chain| chain.first()).and_then(node_id_of);
+                let no_node_id = || io::Error::other("its certificate names no node");
+                let cert_node = cert_node.ok_or_else(no_node_id)?;
+                (Box::new(tls), Some(cert_node))
+            }
+        };
+        let peer = self.server.local.accept_handshake(&mut stream, cert_node).await?;
+        Ok((stream, peer))
+    }
+
+    fn connections(&self) -> std::sync::MutexGuard<'_, InboundConnections> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A connection that is being served: counted until it ends.
+struct ConnectionGuard {
+    state: Arc<ServerState>,
+    key: ConnectionKey,
+    /// A newer connection took its place.
+    replaced: CancellationToken,
+}
+
+impl ConnectionGuard {
+    fn register(state: &Arc<ServerState>, peer: &Handshake) -> Result<Self, AcceptError> {
+        let key = (peer.node, peer.class, peer.cluster != NO_CLUSTER);
+        let replaced = CancellationToken::new();
+        {
+            let mut connections = state.connections();
+            match connections.get(&key) {
+                // A connection of an earlier start of the node arrives late.
+                Some((incarnation, _)) if *incarnation > peer.incarnation => {
+                    return Err(AcceptError::Outdated);
+                }
+                Some((_, older)) => older.cancel(),
+                None if connections.len() >= limits::PEER_CONNECTIONS_MAX => {
+                    return Err(AcceptError::Full);
+                }
+                None => {}
+            }
+            connections.insert(key, (peer.incarnation, replaced.clone()));
+        }
+        metrics::gauge!("tertulia_peer_connections").increment(1.0);
+        Ok(Self { state: state.clone(), key, replaced })
+    }
+}
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        metrics::gauge!("tertulia_peer_connections").decrement(1.0);
+        let mut connections = self.state.connections();
+        // Checked under the lock: the entry of a newer connection stays.
+        if !self.replaced.is_cancelled() {
+            connections.remove(&self.key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::rpc::PeerClient;
+    use bytes::Bytes;
+    use futures_util::future::BoxFuture;
+    use tertulia_base::env::SystemSpawn;
+    use tokio::sync::mpsc;
+
+    /// Accepts what a test hands in.
+    struct TestListener(tokio::sync::Mutex<mpsc::Receiver<(Box<dyn ByteStream>, SocketAddr)>>);
+
+    impl Listener for TestListener {
+        fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>> {
+            Box::pin(async {
+                let next = self.0.lock().await.recv().await;
+                next.ok_or_else(|| io::Error::other("the test is over"))
+            })
+        }
+
+        fn local_addr(&self) -> SocketAddr {
+            SocketAddr::from(([127, 0, 0, 1], 1))
+        }
+    }
+
+    const MEMBER: [u8; 4] = [192, 0, 2, 1];
+
+    fn identity(node: u64) -> LocalIdentity {
+        LocalIdentity { cluster: [7; 32], node: NodeId(node), incarnation: Incarnation(1) }
+    }
+
+    /// Serves as node 1, which knows node 2 to be at `MEMBER`. Returns a way to connect from any address.
+    fn start_server() -> impl AsyncFn([u8; 4]) -> Box<dyn ByteStream> {
+        let echo: Handler = Arc::new(|body, _| Box::pin(async move { Some(body) }));
+        let (handlers, spawn) = (Arc::new(BTreeMap::from([(1, echo)])), Arc::new(SystemSpawn));
+        let member = PeerAddress { addr: (MEMBER, 7421).into(), incarnation: Incarnation(1) };
+        let addresses = watch::channel(BTreeMap::from([(NodeId(2), member)])).1;
+        let non_member_handlers = Arc::default();
+        let server = PeerServer {
+            tls: None,
+            local: identity(1),
+            handlers,
+            non_member_handlers,
+            addresses,
+            spawn,
+        };
+        let (connect, accepted) = mpsc::channel(1);
+        tokio::spawn(async move { server.run(&TestListener(accepted.into())).await });
+        async move |from| {
+            let (client_stream, server_stream) = tokio::io::duplex(1 << 16);
+            connect
+                .send((Box::new(server_stream) as Box<dyn ByteStream>, (from, 1).into()))
+                .await
+                .unwrap();
+            Box::new(client_stream) as Box<dyn ByteStream>
+        }
+    }
+
+    /// Time stands still, so no silent connection ends by itself.
+    #[tokio::test(start_paused = true)]
+    async fn idle_connections_do_not_block_other_nodes() {
+        let (connect, started) = (start_server(), Instant::now());
+        let mut slow_member = connect(MEMBER).await;
+        let mut silent = Vec::new();
+        for n in 0..4 * limits::PEER_HANDSHAKES_MAX {
+            silent.push(connect([10, 0, (n / 256) as u8, n as u8]).await);
+        }
+        let mut new_node = connect([10, 9, 9, 9]).await;
+        for (node, stream) in [(2, &mut slow_member), (3, &mut new_node)] {
+            identity(node).initiate_handshake(stream, Class::Data, Some(NodeId(1))).await.unwrap();
+        }
+        assert_eq!(started.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test]
+    async fn misdirected_connection_does_not_replace_existing_one() {
+        let connect = start_server();
+        let dial = async |target| {
+            let mut stream = connect(MEMBER).await;
+            let result = identity(2)
+                .initiate_handshake(&mut stream, Class::Data, Some(NodeId(target)))
+                .await;
+            result.map(|_| PeerClient::new(stream, Class::Data, &SystemSpawn))
+        };
+        let call = async |client: &PeerClient| {
+            client.call(1, Bytes::from_static(b"hello"), Duration::from_secs(5)).await.is_ok()
+        };
+        let first = dial(1).await.unwrap();
+        assert!(call(&first).await);
+        // The disk of node 9 was lost, and node 1 began at its address.
+        assert!(dial(9).await.is_err());
+        assert!(call(&first).await, "the good connection stays");
+        let second = dial(1).await.unwrap();
+        assert!(call(&second).await && !call(&first).await, "a newer one takes its place");
+    }
+
+    #[test]
+    fn rejection_logs_are_deduplicated_and_limited() {
+        let log_limiter = LogLimiter::default();
+        let from = |last: u8| IpAddr::from([127, 0, 0, last]);
+        assert!(log_limiter.should_log(from(1), &AcceptError::Full));
+        assert!(!log_limiter.should_log(from(1), &AcceptError::Full));
+        assert!(log_limiter.should_log(from(1), &AcceptError::Outdated));
+        let logged = (2..=255)
+            .filter(|last| log_limiter.should_log(from(*last), &AcceptError::Full))
+            .count();
+        assert_eq!(logged, LOGS_PER_WINDOW_MAX - 2);
+    }
+}

@@ -1,0 +1,37 @@
+//! Links to all other nodes, each made when it is first needed.
+
+use super::RpcClient;
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock};
+use tertulia_base::ids::NodeId;
+
+type ClientFactory = Box<dyn Fn(NodeId) -> Arc<dyn RpcClient> + Send + Sync>;
+
+/// Links to other nodes, shared by all callers.
+#[derive(Clone)]
+pub struct ClientPool(Arc<PoolInner>);
+
+struct PoolInner {
+    factory: ClientFactory,
+    clients: RwLock<BTreeMap<NodeId, Arc<dyn RpcClient>>>,
+}
+
+impl ClientPool {
+    /// No links yet; `factory` makes one when it is first needed.
+    #[must_use]
+    pub fn new(factory: impl Fn(NodeId) -> Arc<dyn RpcClient> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(PoolInner { factory: Box::new(factory), clients: RwLock::default() }))
+    }
+
+    /// The link to a node.
+    #[must_use]
+    pub fn get(&self, node: NodeId) -> Arc<dyn RpcClient> {
+        let clients = self.0.clients.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(client) = clients.get(&node) {
+            return client.clone();
+        }
+        drop(clients);
+        let mut clients = self.0.clients.write().unwrap_or_else(PoisonError::into_inner);
+        clients.entry(node).or_insert_with(|| (self.0.factory)(node)).clone()
+    }
+}

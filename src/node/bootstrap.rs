@@ -1,0 +1,169 @@
+//! The founding of the cluster, by the rules of `layout::bootstrap`: asks the seeds in rounds, makes each step
+//! durable before other nodes see it, and reports at `/readyz` what it waits for.
+
+use super::identity;
+use super::lifecycle::StartupState;
+use super::ports::PeerEndpoint;
+use super::seeds::Seeds;
+use super::start_error::StartError;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_api::Readiness;
+use tertulia_base::env::Rng;
+use tertulia_base::limits;
+use tertulia_net::rpc::{Handler, PeerServer};
+use tertulia_protocol::layout::bootstrap::{
+    Blocker, Bootstrap, BootstrapReport, BootstrapState, BootstrapStep, DiscoveredPeers,
+};
+use tertulia_protocol::layout::members::InitialLayout;
+use tertulia_store::{Store, WriteClass};
+use tokio::sync::watch;
+
+/// The kind of call by which a node asks another how far it has come. Kinds from 100 on are for nodes that
+/// are in no cluster yet.
+pub(super) const BOOTSTRAP_CALL: u16 = 100;
+/// What a node that votes on nothing says at `/readyz`.
+pub(super) const NOT_A_MEMBER: &str = "this node is no member of the cluster: it holds no messages and votes on nothing (its data \
+     folder is a new one, or an older copy of its own)";
+
+/// Obstacles named at once.
+const BLOCKERS_LISTED_MAX: usize = 8;
+
+/// What other nodes are told while this node asks its seeds: only what is durable.
+pub(super) type ReportSender = watch::Sender<BootstrapReport>;
+
+/// Does some work, and answers the calls of other nodes meanwhile.
+pub(super) async fn serve_during<T>(
+    server: PeerServer,
+    endpoint: &PeerEndpoint,
+    work: impl Future<Output = T>,
+) -> T {
+    let Some(listener) = endpoint.listener() else { return work.await };
+    tokio::select! {
+        () = server.run(listener) => unreachable!("doors are open for ever"),
+        output = work => output,
+    }
+}
+
+/// Waits until a layout is in force: one that the seeds have already, or one that is voted for now. Answers
+/// it, and whether the node is a member.
+///
+/// # Errors
+/// [`StartError`].
+pub(super) async fn run(
+    (startup, advertised, server): (&StartupState, ReportSender, PeerServer),
+    endpoint: &PeerEndpoint,
+    seeds: &mut Seeds,
+    (ready, rng): (&watch::Sender<Readiness>, &dyn Rng),
+) -> Result<(InitialLayout, bool), StartError> {
+    let bootstrap =
+        Bootstrap::new(advertised.borrow().clone()).with_replaced_member(startup.replaces);
+    let bootstrapper = Bootstrapper { bootstrap, advertised, store: &startup.store, ready };
+    serve_during(server, endpoint, bootstrapper.run(seeds, rng)).await
+}
+
+/// Checks, for a node that is a cluster of its own, whether it has to give way to a cluster at its seeds.
+///
+/// # Errors
+/// [`StartError::StaleData`], [`StartError::Unused`].
+pub(super) async fn check_seeds(
+    (advertised, server): (&ReportSender, PeerServer),
+    endpoint: &PeerEndpoint,
+    seeds: &mut Seeds,
+) -> Result<(), StartError> {
+    let bootstrap = Bootstrap::new(advertised.borrow().clone());
+    let round = serve_during(server, endpoint, seeds.query_all()).await;
+    match bootstrap.classify_peers(&round) {
+        DiscoveredPeers::None => Ok(()),
+        DiscoveredPeers::NewerLayout => {
+            Err(StartError::StaleData { node: bootstrap.report().node })
+        }
+        DiscoveredPeers::PreferredCluster => {
+            Err(StartError::Unused { reason: "the nodes at cluster.seeds have a cluster" })
+        }
+    }
+}
+
+/// Answers how far this node has come.
+pub(super) fn handler(report: impl Fn() -> BootstrapReport + Send + Sync + 'static) -> Handler {
+    Arc::new(move |_body, _timeout| {
+        let response = postcard::to_stdvec(&report()).ok().map(Bytes::from);
+        Box::pin(async move { response })
+    })
+}
+
+struct Bootstrapper<'a> {
+    bootstrap: Bootstrap,
+    /// What other nodes are told: only what is durable.
+    advertised: watch::Sender<BootstrapReport>,
+    store: &'a Store,
+    ready: &'a watch::Sender<Readiness>,
+}
+
+impl Bootstrapper<'_> {
+    /// Asks until a layout is in force; answers it, and whether this node is a member.
+    async fn run(
+        mut self,
+        seeds: &mut Seeds,
+        rng: &dyn Rng,
+    ) -> Result<(InitialLayout, bool), StartError> {
+        let mut backoff = limits::BOOTSTRAP_BACKOFF_MIN;
+        loop {
+            if let BootstrapState::Active { layout, is_member } = self.bootstrap.state() {
+                return Ok((layout.clone(), *is_member));
+            }
+            match self.bootstrap.process_round(&seeds.query_all().await) {
+                BootstrapStep::Vote(layout) => {
+                    tracing::info!(members = layout.members.len(), "votes for the first layout");
+                    self.persist_state(BootstrapState::Voted(layout)).await?;
+                    backoff = limits::BOOTSTRAP_BACKOFF_MIN;
+                }
+                BootstrapStep::Activate { layout, is_member } => {
+                    self.persist_state(BootstrapState::Active { layout, is_member }).await?;
+                }
+                BootstrapStep::Wait(blockers) => {
+                    if self.report_blockers(&blockers) {
+                        backoff = limits::BOOTSTRAP_BACKOFF_MIN;
+                    }
+                    tokio::time::sleep(jittered(backoff, rng)).await;
+                    backoff = (backoff * 2).min(limits::BOOTSTRAP_BACKOFF_MAX);
+                }
+            }
+        }
+    }
+
+    /// Makes a step of the founding durable, and then shows it to other nodes.
+    async fn persist_state(&mut self, state: BootstrapState) -> Result<(), StartError> {
+        let unusable = |error: &dyn std::fmt::Display| StartError::Unusable(error.to_string());
+        let row = identity::put_bootstrap_state(&state);
+        let admission =
+            self.store.admit(WriteClass::Reserve, row.bytes()).map_err(|e| unusable(&e))?;
+        self.store.submit(admission, vec![row]).await.map_err(|e| unusable(&e))?;
+        self.bootstrap.set_state(state);
+        self.advertised.send_replace(self.bootstrap.report());
+        Ok(())
+    }
+
+    /// Reports at `/readyz` what is waited for; answers whether that has changed.
+    fn report_blockers(&self, blockers: &[Blocker]) -> bool {
+        let listed = blockers.iter().take(BLOCKERS_LISTED_MAX);
+        let mut reason = listed.map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        if let Some(omitted) = blockers.len().checked_sub(BLOCKERS_LISTED_MAX).filter(|n| *n > 0) {
+            reason += &format!("; and {omitted} more");
+        }
+        let next = Readiness::Starting(format!("the cluster is not born yet: {reason}"));
+        let has_changed = *self.ready.borrow() != next;
+        if has_changed {
+            tracing::warn!(reason, "the cluster is not born yet");
+            self.ready.send_replace(next);
+        }
+        has_changed
+    }
+}
+
+/// Up to half shorter by chance, so that nodes do not ask in step.
+pub(super) fn jittered(backoff: Duration, rng: &dyn Rng) -> Duration {
+    let half = backoff / 2;
+    half + Duration::from_millis(rng.below(u64::try_from(half.as_millis()).unwrap_or(1)))
+}

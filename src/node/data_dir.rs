@@ -1,0 +1,265 @@
+//! The data folder: made with care, accepted if empty or ours, never tidied.
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use tertulia_base::rng::Rng;
+use tertulia_security::ClusterSecret;
+use tertulia_store::{FileDisk, is_out_of_space};
+use zeroize::Zeroizing;
+
+/// The store's own folder within the data folder.
+pub const STORE: &str = "store";
+/// The store of earlier versions, which is not read.
+const OLD_STORE: &str = "tertulia.redb";
+/// What clients trust.
+pub const CA: &str = "ca.pem";
+/// The cluster secret, where none is configured.
+pub const SECRET: &str = "secret";
+/// The token with which the first administrator registers; it is there only until then.
+pub const SETUP_TOKEN: &str = "setup-token";
+/// The decimal id of the serving process.
+pub const PID: &str = "pid";
+
+/// Why a data folder cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum DataDirError {
+    /// The operating system says no.
+    #[error("{path}: {error}; check that the path is right and may be written")]
+    Io {
+        /// Where.
+        path: PathBuf,
+        /// What it said.
+        error: io::Error,
+    },
+    /// It holds other things.
+    #[error("{0} is not empty and holds no Tertulia data; choose another data_dir or empty it")]
+    Foreign(PathBuf),
+    /// It is of an earlier version.
+    #[error(
+        "{0} is a store of a format that was never released; choose another data_dir or empty it"
+    )]
+    OldFormat(PathBuf),
+    /// The secret cannot be used.
+    #[error("{path}: {reason}")]
+    Secret {
+        /// Where.
+        path: PathBuf,
+        /// Why.
+        reason: String,
+    },
+}
+
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+    let path = path.to_owned();
+    move |error| DataDirError::Io { path, error }
+}
+
+/// Makes the folder (mode 0700) or accepts one that is empty or ours.
+///
+/// # Errors
+/// [`DataDirError`].
+pub fn prepare(dir: &Path) -> Result<(), DataDirError> {
+    match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_error(dir))
+        }
+        Err(error) => Err(io_error(dir)(error)),
+        Ok(entries) => {
+            let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
+            if names.iter().any(|name| name == OLD_STORE) {
+                return Err(DataDirError::OldFormat(dir.join(OLD_STORE)));
+            }
+            // A folder in which a start was cut short, or that was prepared with settings or a
+            // secret, is ours too.
+            let known_files = [CA, SECRET, SETUP_TOKEN, PID, "tertulia.toml"];
+            let has_tertulia_data =
+                names.iter().any(|name| known_files.iter().any(|k| *name == **k))
+                    || is_store(&dir.join(STORE));
+            // A disk of its own has this in its root.
+            let is_empty = names.iter().all(|name| name == "lost+found");
+            if is_empty || has_tertulia_data {
+                return make_private(dir).map_err(io_error(dir));
+            }
+            Err(DataDirError::Foreign(dir.to_owned()))
+        }
+    }
+}
+
+/// Closes a folder to other users. One that belongs to another user, like a volume that is shared by a group, stays as
+/// it is: the secrets and the store in it are private by themselves.
+fn make_private(dir: &Path) -> io::Result<()> {
+    let metadata = fs::metadata(dir)?;
+    if metadata.uid() != rustix::process::geteuid().as_raw() || metadata.mode() & 0o777 == 0o700 {
+        return Ok(());
+    }
+    fs::set_permissions(dir, Permissions::from_mode(0o700))
+}
+
+/// Whether a folder holds a store's files and nothing else: other programs have folders of that name too.
+fn is_store(path: &Path) -> bool {
+    let names = || FileDisk::FILES.into_iter().chain([FileDisk::BALLAST]);
+    let is_store_file = |entry: fs::DirEntry| names().any(|name| entry.file_name() == name);
+    fs::read_dir(path).is_ok_and(|entries| entries.flatten().all(is_store_file))
+}
+
+/// Writes a file so that a reader sees the old one or the whole new one, and a crash leaves one
+/// of the two.
+///
+/// # Errors
+/// [`DataDirError`].
+pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), DataDirError> {
+    write_and_rename(path, bytes, mode, File::sync_all)
+}
+
+/// Writes a file beside `path` and renames it. `sync` gets the file, and then its directory.
+fn write_and_rename(
+    path: &Path,
+    bytes: &[u8],
+    mode: u32,
+    sync: fn(&File) -> io::Result<()>,
+) -> Result<(), DataDirError> {
+    let temp_path = path.with_extension("new");
+    let result = (|| {
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(mode)
+            .open(&temp_path)?;
+        file.write_all(bytes)?;
+        sync(&file)?;
+        fs::rename(&temp_path, path)?;
+        sync(&File::open(path.parent().unwrap_or(Path::new(".")))?)
+    })();
+    result.inspect_err(|_| drop(fs::remove_file(&temp_path))).map_err(io_error(path))
+}
+
+/// Writes a small file that tells people and programs about the node, if it does not say that already. A full disk
+/// is no reason not to start: then the old file is overwritten in place, or the lack is logged.
+///
+/// # Errors
+/// [`DataDirError`].
+pub fn publish(path: &Path, text: &str, mode: u32) -> Result<(), DataDirError> {
+    if fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
+        return Ok(());
+    }
+    // Not synced: each start writes the file again, and a slow disk must not delay the listener.
+    match write_and_rename(path, text.as_bytes(), mode, |_| Ok(())) {
+        Err(DataDirError::Io { error, .. }) if is_out_of_space(&error) => {
+            let overwrite_result =
+                OpenOptions::new().write(true).open(path).and_then(|mut file| {
+                    file.write_all(text.as_bytes())?;
+                    file.set_len(text.len() as u64)
+                });
+            if overwrite_result.is_err() {
+                tracing::warn!(file = %path.display(), %error, "a file is missing or old until the next start");
+            }
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+/// Whether the folder has a store that is not empty.
+fn has_data(dir: &Path) -> bool {
+    let has_bytes = |name| dir.join(STORE).join(name).metadata().is_ok_and(|file| file.len() > 0);
+    FileDisk::FILES.into_iter().any(has_bytes)
+}
+
+/// Renames the store, so that the next start creates a new one.
+///
+/// # Errors
+/// [`DataDirError`].
+pub fn set_aside(dir: &Path, target: &Path) -> Result<(), DataDirError> {
+    let store = dir.join(STORE);
+    let result = fs::rename(&store, target).and_then(|()| File::open(dir)?.sync_all());
+    result.map_err(io_error(&store))?;
+    // The next store needs the room more.
+    let _ = fs::remove_file(target.join(FileDisk::BALLAST));
+    Ok(())
+}
+
+/// The cluster secret: from `configured` text (`TERTULIA_SECRET`), else from `file`, else from
+/// the folder, where one is made if there is none.
+///
+/// # Errors
+/// [`DataDirError::Secret`] says what is wrong with it and never shows it.
+pub fn load_secret(
+    dir: &Path,
+    configured: Option<Zeroizing<String>>,
+    file: Option<&Path>,
+    rng: &dyn Rng,
+) -> Result<ClusterSecret, DataDirError> {
+    if let Some(text) = configured {
+        return parse(&text, Path::new("TERTULIA_SECRET"));
+    }
+    let path = file.map_or_else(|| dir.join(SECRET), Path::to_owned);
+    match fs::read_to_string(&path) {
+        Ok(text) => parse(&Zeroizing::new(text), &path),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
+            if has_data(dir) {
+                let reason = "it is missing, and the data beside it cannot be read without it; \
+                              put it back";
+                return Err(DataDirError::Secret { path, reason: reason.to_owned() });
+            }
+            let secret = ClusterSecret::generate(rng);
+            let mut text = secret.to_base64();
+            text.push('\n');
+            replace(&path, text.as_bytes(), 0o600)?;
+            Ok(secret)
+        }
+        Err(error) => Err(io_error(&path)(error)),
+    }
+}
+
+fn parse(text: &str, origin: &Path) -> Result<ClusterSecret, DataDirError> {
+    ClusterSecret::parse(text.trim()).map_err(|error| DataDirError::Secret {
+        path: origin.to_owned(),
+        reason: error.to_string(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use tertulia_base::rng::SystemRng;
+
+    #[test]
+    fn prepare_accepts_empty_dir_and_rejects_foreign_dir() {
+        let dir = tempfile::tempdir().unwrap();
+        let missing = dir.path().join("a/b");
+        prepare(&missing).unwrap();
+        assert_eq!(fs::metadata(&missing).unwrap().permissions().mode() & 0o777, 0o700);
+        prepare(&missing).unwrap();
+        // The root of a disk that was made for it.
+        fs::create_dir(missing.join("lost+found")).unwrap();
+        prepare(&missing).unwrap();
+        fs::write(missing.join("notes.txt"), "mine").unwrap();
+        assert!(matches!(prepare(&missing), Err(DataDirError::Foreign(_))));
+        drop(FileDisk::open(missing.join(STORE)).unwrap());
+        prepare(&missing).unwrap();
+        fs::write(missing.join(STORE).join("index.js"), "mine").unwrap();
+        assert!(matches!(prepare(&missing), Err(DataDirError::Foreign(_))));
+        fs::write(missing.join(OLD_STORE), "").unwrap();
+        assert!(matches!(prepare(&missing), Err(DataDirError::OldFormat(_))));
+        assert_eq!(fs::read_to_string(missing.join("notes.txt")).unwrap(), "mine");
+    }
+
+    #[test]
+    fn secret_is_generated_once_with_private_mode() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = load_secret(dir.path(), None, None, &SystemRng).unwrap();
+        let second = load_secret(dir.path(), None, None, &SystemRng).unwrap();
+        assert_eq!(*first.to_base64(), *second.to_base64());
+        let mode = fs::metadata(dir.path().join(SECRET)).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+        let missing = dir.path().join("elsewhere");
+        assert!(load_secret(dir.path(), None, Some(&missing), &SystemRng).is_err());
+        let short = Zeroizing::new("c2hvcnQ=".to_owned());
+        let error = load_secret(dir.path(), Some(short), None, &SystemRng).err().unwrap();
+        assert!(!error.to_string().contains("c2hvcnQ"), "{error}");
+    }
+}

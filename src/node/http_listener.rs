@@ -1,0 +1,134 @@
+//! The HTTP listener for clients. It opens first of all: a node that reads its store, or waits for other nodes,
+//! has to answer probes and say what it does.
+
+use super::certificate::CertReloader;
+use super::deps::NodeDeps;
+use super::peers::TaskSpawner;
+use super::start_error::StartError;
+use super::wiring::{self, spawn_background};
+use crate::config::Settings;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use tertulia_api::httpd::{Httpd, Options};
+use tertulia_api::{Readiness, StartupEndpoint};
+use tertulia_base::env::Spawn;
+use tertulia_base::memory::Memory;
+use tertulia_base::tasks::TaskRegistry;
+use tertulia_security::Keys;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
+
+/// The open HTTP listener, and all that ends with the node.
+pub(super) struct HttpListener {
+    /// Where clients connect.
+    pub local_addr: SocketAddr,
+    /// Whether the node takes requests.
+    pub ready: watch::Sender<Readiness>,
+    /// Answers clients before the API is there.
+    pub starting: Arc<StartupEndpoint>,
+    /// Cancelled to end the work for clients.
+    pub stopping: CancellationToken,
+    /// Cancelled to end the workers.
+    pub stop_tasks: CancellationToken,
+    /// The workers.
+    pub tasks: TaskTracker,
+    /// The server.
+    pub server: TaskTracker,
+    /// Spawns tasks that end with the workers.
+    pub spawn: Arc<dyn Spawn>,
+    /// The memory that clients make this node hold.
+    pub memory: Memory,
+    /// The state of each worker.
+    pub task_registry: Arc<TaskRegistry>,
+    /// Asks the worker of the certificate to look now; empty where there is none.
+    pub cert_reload: Option<mpsc::Sender<oneshot::Sender<()>>>,
+}
+
+impl HttpListener {
+    /// Listens and answers that the node is starting.
+    ///
+    /// # Errors
+    /// [`StartError::Certificate`], [`StartError::Listen`].
+    pub(super) async fn open(
+        deps: &NodeDeps,
+        settings: &Settings,
+        keys: &Keys,
+    ) -> Result<Self, StartError> {
+        let reloader = if settings.http.tls {
+            wiring::certificate_warning(settings)
+                .into_iter()
+                .for_each(|warning| tracing::warn!("{warning}"));
+            Some(
+                CertReloader::new(deps, settings, keys, wiring::certificate_hosts(settings))
+                    .await?,
+            )
+        } else {
+            None
+        };
+        let addr = settings.http.listen;
+        let listener =
+            deps.net.bind(addr).await.map_err(|error| StartError::Listen { addr, error })?;
+        let (tasks, stop_tasks) = (TaskTracker::new(), CancellationToken::new());
+        let task_registry = TaskRegistry::new(deps.clock.clone());
+        let spawner = TaskSpawner {
+            spawn: deps.spawn.clone(),
+            tasks: tasks.clone(),
+            stop: stop_tasks.clone(),
+        };
+        let ready = deps.readiness.clone();
+        let starting = Arc::new(StartupEndpoint {
+            node: OnceLock::new(),
+            ready: ready.subscribe(),
+            metrics: deps.metrics.clone(),
+            metrics_access: settings.http.metrics_access,
+            rng: deps.rng.clone(),
+            api: OnceLock::new(),
+        });
+        let tls = reloader.as_ref().map(CertReloader::config);
+        let cert_reload = reloader.map(|reloader| {
+            let (cert_reload, requests) = mpsc::channel(1);
+            let task = task_registry.register("certificate");
+            spawn_background(deps, &tasks, &stop_tasks, Box::pin(reloader.run(requests, task)));
+            cert_reload
+        });
+        let (local_addr, stopping) = (listener.local_addr(), CancellationToken::new());
+        let server = TaskTracker::new();
+        let options = Options {
+            proxies: settings.http.trusted_proxies.clone(),
+            idle_timeout: settings.http.idle_timeout,
+            memory: Memory::with_plan(deps.memory),
+            ..Options::default()
+        };
+        let memory = options.memory.clone();
+        let serve_future = Httpd::serve(
+            listener,
+            tls,
+            starting.app(),
+            options,
+            deps.spawn.clone(),
+            stopping.clone(),
+            settings.shutdown.grace,
+        );
+        deps.spawn.task(Box::pin(server.track_future(serve_future)));
+        let spawn = Arc::new(spawner);
+        Ok(Self {
+            local_addr,
+            ready,
+            starting,
+            stopping,
+            stop_tasks,
+            tasks,
+            server,
+            spawn,
+            cert_reload,
+            task_registry,
+            memory,
+        })
+    }
+
+    /// Guards that end all that runs when they are dropped.
+    pub(super) fn drop_guards(&self) -> [DropGuard; 2] {
+        [self.stopping.clone().drop_guard(), self.stop_tasks.clone().drop_guard()]
+    }
+}

@@ -1,0 +1,499 @@
+//! A node from its start to its end.
+
+use super::deps::NodeDeps;
+use super::http_listener::HttpListener;
+use super::identity::{self, NodeIdentity, Stamp};
+use super::member_file::MemberFile;
+use super::peers::PeerNetwork;
+use super::seeds::Addresses;
+use super::start_error::StartError;
+use super::store_init::{check_keys, handle_corruption, initial_state, open_store};
+use super::{starts, wiring};
+use crate::config::Settings;
+use futures_util::future::BoxFuture;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_api::Readiness;
+use tertulia_base::clock::ServiceClock;
+use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::env::Clock;
+use tertulia_base::hlc::HlcClock;
+use tertulia_base::ids::{Incarnation, NodeId};
+use tertulia_base::limits;
+use tertulia_broker::Broker;
+use tertulia_metadata::{Catalog, Registers};
+use tertulia_net::membership::{Members, Membership};
+use tertulia_protocol::layout::bootstrap::BootstrapState;
+use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
+use tertulia_replication::Replication;
+use tertulia_replication::replica::corruption::CorruptionTracker;
+use tertulia_security::Keys;
+use tertulia_store::{OpenStore, RowOp, Store, StoreOptions, Table, WriteClass};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// Waits for a part of the start, unless the store fails: a failed store keeps nothing any more, neither
+/// for this node nor for the others, so the start would wait for ever [R7].
+async fn abort_on_store_failure<T>(
+    mut failed: watch::Receiver<bool>,
+    start: impl Future<Output = Result<T, StartError>>,
+) -> Result<T, StartError> {
+    tokio::select! {
+        result = start => result,
+        Ok(_) = failed.wait_for(|failed| *failed) => {
+            Err(StartError::Unusable("the store has failed; see the log".to_owned()))
+        }
+    }
+}
+
+/// A running node.
+pub struct Node {
+    pub(super) id: NodeId,
+    pub(super) incarnation: Incarnation,
+    pub(super) local_addr: SocketAddr,
+    pub(super) store: Store,
+    pub(super) broker: Arc<Broker>,
+    pub(super) registers: Arc<Registers>,
+    pub(super) replication: Replication,
+    /// Where other nodes connect, if that port was free.
+    pub(super) peers_addr: Option<SocketAddr>,
+    /// See [`Parts::replaces`].
+    pub(super) replaces: Option<NodeId>,
+    /// Where other nodes were last seen.
+    pub(super) addresses: watch::Receiver<Addresses>,
+    /// The members that seem alive.
+    pub(super) gossip: Membership,
+    /// Cancelled when another process has started as this node.
+    pub(super) superseded: CancellationToken,
+    pub(super) ready: watch::Sender<Readiness>,
+    /// Cancelled to end the work for clients: long polls answer, connections end.
+    pub(super) stopping: CancellationToken,
+    /// Cancelled to end the workers, after the last client.
+    pub(super) stop_tasks: CancellationToken,
+    /// Asks the worker of the certificate to look now; empty where there is none.
+    pub(super) cert_reload: Option<mpsc::Sender<oneshot::Sender<()>>>,
+    pub(super) tasks: TaskTracker,
+    pub(super) server: TaskTracker,
+}
+
+/// Whether a node could rejoin its cluster with a new store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberState {
+    /// It is one of several members.
+    Clustered(MemberFile),
+    /// It is the only member, or has left.
+    Standalone,
+    /// It is not a member yet, or has no peer addresses.
+    Pending,
+}
+
+/// What is known of the node once its store is open.
+pub(super) struct StartupState {
+    pub identity: NodeIdentity,
+    /// Its folder was made just now.
+    pub is_fresh: bool,
+    /// See [`Parts::replaces`].
+    pub replaces: Option<NodeId>,
+    /// Something is missing that was durable once, and that others may count on.
+    pub has_data_loss: bool,
+    /// This start.
+    pub start: NodeStart,
+    /// The starts that the others may know of.
+    pub starts: StartHistory,
+    /// How far it has come with its cluster.
+    pub bootstrap_state: BootstrapState,
+    pub incarnation: Incarnation,
+    pub store: Store,
+    /// The decided records, as the store has them.
+    pub catalog: Arc<Catalog>,
+    pub service_clock: Arc<ServiceClock>,
+    /// The wall time that the members agree on.
+    pub clock: Arc<ClusterClock>,
+    pub hlc: Arc<HlcClock>,
+    /// The streams whose rows are damaged on its disk.
+    pub corruption: Arc<CorruptionTracker>,
+}
+
+impl StartupState {
+    /// Reads the node's own rows, counts the boot, and starts the store. Also returns the rows that record the boot.
+    fn new(
+        (open, catalog): (OpenStore, Arc<Catalog>),
+        (deps, system_clock, clock): (&NodeDeps, Arc<dyn Clock>, Arc<ClusterClock>),
+        settings: &Settings,
+        keys: &Keys,
+    ) -> Result<(Self, Vec<RowOp>), StartError> {
+        let identity = match open.get(Table::Node, NodeIdentity::KEY)? {
+            Some(row) => NodeIdentity::read(&row)?,
+            None => NodeIdentity {
+                node: NodeId((*deps.rng).u64()),
+                secret_id: keys.id(),
+                cluster_name: settings.cluster.name.clone(),
+            },
+        };
+        let bootstrap_state = match open.get(Table::Node, identity::BOOTSTRAP_STATE_KEY)? {
+            Some(row) => identity::read_bootstrap_state(&row)?,
+            None => BootstrapState::Waiting,
+        };
+        check_keys(&identity, settings, keys, &bootstrap_state, &catalog)?;
+        let bootstrap_state =
+            initial_state(bootstrap_state, identity.node, settings, deps.replaces.is_some())?;
+        let mut rows = vec![identity.put(), identity::put_bootstrap_state(&bootstrap_state)];
+        let data_loss =
+            handle_corruption(identity.node, &open, &catalog, &bootstrap_state, &mut rows)?;
+        let last = match open.get(Table::Node, Stamp::KEY)? {
+            Some(row) => Some(Stamp::read(&row)?),
+            None => None,
+        };
+        // Not only the next number: a folder restored from a copy has forgotten some boots, and receipts
+        // and ids from then would fit new messages.
+        let next = last.map_or(0, |stamp| stamp.incarnation.0) + 1;
+        let incarnation = Incarnation(next.max(system_clock.wall_ms() / 1_000));
+        let start = NodeStart { incarnation, nonce: (*deps.rng).u64(), commit: 0 };
+        let starts = identity::read_starts(open.get(Table::Node, identity::STARTS_KEY)?)?;
+        let starts =
+            starts.after_restart(last.as_ref().map(|last| (last.incarnation, last.commit)), start);
+        rows.push(identity::put_starts(&starts));
+        let service_clock =
+            Arc::new(ServiceClock::resume(system_clock, last.map(|stamp| stamp.service)));
+        let hlc = Arc::new(HlcClock::new(clock.clone(), identity.node, last.map(|it| it.hlc)));
+        let stamp = {
+            let (service_clock, hlc) = (service_clock.clone(), hlc.clone());
+            Arc::new(move |commit| {
+                Stamp { incarnation, commit, service: service_clock.stamp(), hlc: hlc.last() }.put()
+            })
+        };
+        let options = StoreOptions { reserve_bytes: settings.store.reserve_bytes, stamp };
+        let store = open.start(&*deps.spawn, options, last.map_or(0, |stamp| stamp.commit));
+        let (is_fresh, corruption) = (last.is_none(), CorruptionTracker::open(&store)?);
+        rows.extend(corruption.record_lost(&data_loss.streams));
+        let startup = Self {
+            identity,
+            is_fresh,
+            replaces: deps.replaces,
+            has_data_loss: data_loss.has_data_loss,
+            start,
+            starts,
+            bootstrap_state,
+            incarnation,
+            store,
+            catalog,
+            service_clock,
+            clock,
+            hlc,
+            corruption,
+        };
+        Ok((startup, rows))
+    }
+
+    /// Makes rows durable.
+    ///
+    /// # Errors
+    /// [`StartError::Unusable`].
+    pub(super) async fn put(&self, rows: Vec<RowOp>) -> Result<(), StartError> {
+        let unusable = |error: &dyn std::fmt::Display| StartError::Unusable(error.to_string());
+        let bytes = rows.iter().map(RowOp::bytes).sum();
+        let admission = self.store.admit(WriteClass::Reserve, bytes).map_err(|e| unusable(&e))?;
+        self.store.submit(admission, rows).await.map_err(|e| unusable(&e))?;
+        Ok(())
+    }
+}
+
+impl Node {
+    /// Starts a node: listens, opens the store, makes its boot durable, serves.
+    ///
+    /// # Errors
+    /// [`StartError`]; nothing is served then.
+    pub fn start(
+        deps: NodeDeps,
+        settings: Settings,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        // Boxed, or each test program would compile the whole start of a node again.
+        Box::pin(Self::start_with_cancel(std::future::pending(), deps, settings))
+    }
+
+    /// Starts a node like [`Node::start`], but gives up once `cancel` is done: a start may wait for other
+    /// nodes for as long as it takes. If it fails, the store is closed when this returns, and its
+    /// file can be opened again. Only a store that is still being opened is not waited for: ending the process
+    /// then is as safe as a kill.
+    ///
+    /// # Errors
+    /// [`StartError`]; nothing is served then.
+    pub async fn start_with_cancel(
+        cancel: impl Future<Output = ()>,
+        mut deps: NodeDeps,
+        settings: Settings,
+    ) -> Result<Self, StartError> {
+        let keys = Arc::new(Keys::derive(&deps.secret, &settings.cluster.name));
+        let clock = ClusterClock::new(deps.clock.clone());
+        let system_clock = std::mem::replace(&mut deps.clock, clock.clone());
+        let mut store = None;
+        let start = async {
+            let listener = HttpListener::open(&deps, &settings, &keys).await?;
+            // Ends all that runs if the start fails from here on, or is dropped.
+            let guards = listener.drop_guards();
+            let store_and_catalog = open_store(&deps, &settings).await?;
+            let (startup, rows) = StartupState::new(
+                store_and_catalog,
+                (&deps, system_clock, clock),
+                &settings,
+                &keys,
+            )?;
+            store = Some(startup.store.clone());
+            // The boot is fsynced before the node does anything else [R10].
+            startup.put(rows).await?;
+            tracing::info!(node = %startup.identity.node, boot = startup.incarnation.0, "the store is open");
+            let node = Self::finish_startup(deps, settings, keys, (startup, listener)).await?;
+            guards.into_iter().for_each(|guard| drop(guard.disarm()));
+            Ok(node)
+        };
+        let result = tokio::select! {
+            // A start that is given up at the moment it succeeds counts as given up.
+            biased;
+            () = cancel => Err(StartError::Cancelled),
+            result = start => result,
+        };
+        if let Some(store) = store.filter(|_| result.is_err()) {
+            store.close().await;
+        }
+        result
+    }
+
+    /// All of the start that comes after the store is open.
+    async fn finish_startup(
+        mut deps: NodeDeps,
+        settings: Settings,
+        keys: Arc<Keys>,
+        (mut startup, listener): (StartupState, HttpListener),
+    ) -> Result<Self, StartError> {
+        let _ = listener.starting.node.set(startup.identity.node);
+        listener.ready.send_replace(Readiness::default());
+        if let Some(hook) = deps.before_serving.take() {
+            let lacks_admin =
+                startup.catalog.count_admins() == 0 && settings.auth.first_admin.is_none();
+            hook(lacks_admin).map_err(StartError::Unusable)?;
+        }
+        let failed = startup.store.failed();
+        let peers = PeerNetwork::connect(&deps, &settings, &keys, &startup, &listener);
+        let peers = abort_on_store_failure(failed.clone(), peers).await?;
+        let id = peers.local.node;
+        if peers.layouts.current().layout.former_members.contains(&id) {
+            return Err(StartError::Replaced { node: id });
+        }
+        abort_on_store_failure(
+            failed,
+            starts::verify_start(&deps, &mut startup, &listener, &peers),
+        )
+        .await?;
+        // A node that is alone can make its first administrator now: no other node has to agree.
+        let is_single_node = peers.layouts.is_single_node();
+        let starting = listener.starting.clone();
+        let node = wiring::assemble(&deps, &settings, keys, startup, listener, peers)?;
+        if let (Some(admin), Some(password)) = (&settings.auth.first_admin, &deps.admin_password) {
+            if is_single_node {
+                let result =
+                    node.broker.access.ensure_admin(admin.username.as_str(), password).await;
+                result.map_err(StartError::Admin)?;
+            } else {
+                wiring::spawn_ensure_admin(
+                    &node,
+                    &deps,
+                    admin.username.to_string(),
+                    password.clone(),
+                );
+            }
+        }
+        starting.serve(wiring::build_api(&node, &deps, &settings));
+        node.ready.send_replace(wiring::readiness(&node));
+        wiring::watch_readiness(&node, &deps);
+        Ok(node)
+    }
+
+    /// This node.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.id
+    }
+
+    /// How often it was started.
+    #[must_use]
+    pub fn incarnation(&self) -> Incarnation {
+        self.incarnation
+    }
+
+    /// Where clients connect.
+    #[must_use]
+    pub fn local_addr(&self) -> SocketAddr {
+        self.local_addr
+    }
+
+    /// Whether it takes requests, and if not, why.
+    #[must_use]
+    pub fn readiness(&self) -> Readiness {
+        self.ready.borrow().clone()
+    }
+
+    /// Returns when it takes requests, or is known never to, or this time has passed.
+    pub async fn wait_until_ready(&self, timeout: Duration) {
+        let mut ready = self.ready.subscribe();
+        let is_known = |readiness: &Readiness| {
+            matches!(readiness, Readiness::Ready | Readiness::NotAMember(_))
+        };
+        // After a timeout, `readiness` says why it takes no requests.
+        let _ = tokio::time::timeout(timeout, ready.wait_for(is_known)).await;
+    }
+
+    /// Whether the cluster still waits for its first administrator, as far as this node knows.
+    #[must_use]
+    pub fn needs_first_admin(&self) -> bool {
+        self.broker.access.needs_first_admin()
+    }
+
+    /// Checks now, and not only at the next interval, whether clients are to see another certificate.
+    /// Returns when new connections see it.
+    pub async fn reload_certificate(&self) {
+        let (reply, response) = oneshot::channel();
+        if let Some(requests) = &self.cert_reload
+            && requests.send(reply).await.is_ok()
+        {
+            let _ = response.await;
+        }
+    }
+
+    /// Turns true when the store has failed: the process must end [R7].
+    #[must_use]
+    pub fn failed(&self) -> watch::Receiver<bool> {
+        self.store.failed()
+    }
+
+    /// Returns why the process must end, when it must.
+    pub async fn wait_for_fatal_error(&self) -> &'static str {
+        let mut failed = self.store.failed();
+        let gossip_failed = self.gossip.failed();
+        tokio::select! {
+            // Nothing that was written since the last fsync may be believed: end at once [R7].
+            _ = failed.wait_for(|failed| *failed) => "the store has failed; see the log",
+            () = self.replication.coordinator.replica().corruption().restart_requested() => {
+                "the tables have damage that only a start repairs"
+            }
+            // The other members take this node for dead.
+            () = gossip_failed.cancelled() => "gossip has ended; see the log",
+            () = self.superseded.cancelled() => {
+                "another process has started with a copy of this node's data folder, or this is an older one"
+            }
+        }
+    }
+
+    /// Whether the tables have damaged pages, which the next start repairs.
+    #[must_use]
+    pub fn has_corrupt_pages(&self) -> bool {
+        self.store.pending_corruption().is_some()
+    }
+
+    /// What the file `member` has to say.
+    #[must_use]
+    pub fn member_state(&self) -> MemberState {
+        let current = self.replication.coordinator.layouts().current();
+        let (layout, addresses) = (&current.layout, self.addresses.borrow());
+        if layout.former_members.contains(&self.id)
+            || (layout.is_member(self.id) && layout.len() == 1)
+        {
+            return MemberState::Standalone;
+        }
+        let peers = current.peers.iter().filter_map(|node| Some(addresses.get(node)?.addr));
+        let member = MemberFile { node: self.id, peers: peers.collect() };
+        match layout.is_member(self.id) && !member.peers.is_empty() {
+            true => MemberState::Clustered(member),
+            false => MemberState::Pending,
+        }
+    }
+
+    /// The nodes that gossip knows of.
+    #[must_use]
+    pub fn members(&self) -> watch::Receiver<Members> {
+        self.gossip.members()
+    }
+
+    /// The product's rules, for code that uses a node without HTTP.
+    #[must_use]
+    pub fn broker(&self) -> &Arc<Broker> {
+        &self.broker
+    }
+
+    /// The records, for code that uses a node without HTTP.
+    #[must_use]
+    pub fn registers(&self) -> &Arc<Registers> {
+        &self.registers
+    }
+
+    /// Its part in the replication of streams, for code that uses a node without HTTP.
+    #[must_use]
+    pub fn replication(&self) -> &Replication {
+        &self.replication
+    }
+
+    /// Where other nodes connect; `None`: its port is not open yet.
+    #[must_use]
+    pub fn peers_addr(&self) -> Option<SocketAddr> {
+        self.peers_addr
+    }
+
+    /// Stops at once and writes nothing more, like a process that crashes.
+    pub fn abort(self) {
+        self.stopping.cancel();
+        self.stop_tasks.cancel();
+    }
+
+    /// Says that the node is not ready, and goes on answering for so long; `None`: for [`limits::SHUTDOWN_DELAY`] if
+    /// there are other members. A load balancer turns to the other nodes meanwhile.
+    pub async fn announce_shutdown(&self, delay: Option<Duration>) {
+        let is_single_node = self.replication.coordinator.layouts().is_single_node();
+        let delay =
+            delay.unwrap_or(if is_single_node { Duration::ZERO } else { limits::SHUTDOWN_DELAY });
+        self.ready.send_replace(Readiness::Stopping);
+        if !delay.is_zero() {
+            tracing::info!(
+                seconds = delay.as_secs(),
+                "not ready any more; requests are answered until the port closes"
+            );
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// Drains: not ready, no new connections, long polls answer with what they have, running
+    /// requests get the grace period; then the last commit.
+    pub async fn stop(self) {
+        self.ready.send_replace(Readiness::Stopping);
+        self.stopping.cancel();
+        self.server.close();
+        self.server.wait().await;
+        self.stop_tasks.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+        self.store.clone().close().await;
+        tracing::info!("stopped");
+    }
+
+    /// Persists the service clock when nothing else is written [F11].
+    pub(super) async fn persist_service_clock(
+        store: Store,
+        identity: NodeIdentity,
+        stop: CancellationToken,
+    ) {
+        let mut last = store.commit_number();
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(limits::SERVICE_CLOCK_PERSIST_INTERVAL) => {}
+                () = stop.cancelled() => return,
+            }
+            if store.commit_number() == last
+                && let Ok(admission) = store.admit(WriteClass::Reserve, 256)
+                && store.submit_internal(admission, vec![identity.put()]).await.is_err()
+            {
+                return;
+            }
+            last = store.commit_number();
+        }
+    }
+}

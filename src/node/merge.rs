@@ -1,0 +1,527 @@
+//! Merges the stores of other members into a recovered cluster [G17]. When a majority is lost, each copy
+//! that is left may lack something that another one has; so the copy that was made a cluster of its own
+//! takes in the others.
+//!
+//! Each of the other stores counts as one more replica that was away for a while: repair compares with it.
+//!
+//! A node that runs alone soon forgets deleted names and the keys of settled messages. A store that is merged
+//! after that brings them back: nothing tells them from names and messages that this copy has missed.
+
+use super::deps::NodeDeps;
+use super::identity::{NodeIdentity, Stamp};
+use super::lifecycle::Node;
+use super::start_error::StartError;
+use crate::config::Settings;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::clock::ServiceClock;
+use tertulia_base::env::{Clock, Disk, Spawn};
+use tertulia_base::hlc::HlcClock;
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits;
+use tertulia_broker::RegistrationPolicy;
+use tertulia_metadata::{Catalog, Draft, Layouts, Registers, recovery};
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::layout::members::InitialLayout;
+use tertulia_protocol::op::{Request, VoterResponse};
+use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
+use tertulia_replication::Replication;
+use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_replication::quorum::peers::{CallError, Peer, REPAIR_CALL};
+use tertulia_replication::repair::{RepairError, RepairResponse, Repairer};
+use tertulia_replication::replica::corruption::CorruptionTracker;
+use tertulia_replication::replica::timers::Timers;
+use tertulia_replication::replica::{Replica, ReplicaDeps};
+use tertulia_security::Keys;
+use tertulia_store::StoreSettings;
+use tertulia_store::{OpenStore, Store, StoreOptions, Table};
+use tokio::time::Instant;
+
+/// How long subscriptions have to begin, and how often that is looked at.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(30);
+const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why a store is not taken in.
+pub const WRONG_CLUSTER: &str = "it belongs to another cluster";
+
+/// What was taken in.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MergeReport {
+    /// Users, API keys, queues, topics and subscriptions of which this copy knew nothing, or something older.
+    pub names: usize,
+    /// Messages that its queues and topics have more than before.
+    pub messages: u64,
+    /// What could not be taken in, and why: that copy is still needed.
+    pub skipped: Vec<String>,
+    /// What has ended according to another copy, and is still here: the operator decides.
+    pub deleted_elsewhere: Vec<String>,
+}
+
+/// Another member's store, and what people call it.
+pub type NamedStore = (String, Arc<dyn Disk>);
+
+/// Records as a store has them.
+type StoredRecords = [(RecordKey, Arc<Record>)];
+
+/// Deleted names, each with the generation that was deleted.
+type Tombstones = BTreeSet<(RecordKey, Generation)>;
+
+/// Another member's store, opened for this merge only.
+struct SourceStore {
+    node: NodeId,
+    store: Store,
+    records: Arc<Catalog>,
+    source: RepairSource,
+}
+
+/// A replica that answers repair requests only.
+#[derive(Clone)]
+struct RepairSource {
+    replica: Arc<Replica>,
+    /// The store has lost a write: a message that is missing there need not be settled [R13].
+    has_data_loss: bool,
+}
+
+impl Peer for RepairSource {
+    fn call(
+        &self,
+        _: Arc<Request>,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
+        Box::pin(async { Err(CallError::NotSent) })
+    }
+
+    fn call_raw(
+        &self,
+        kind: u16,
+        body: Bytes,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, CallError>> {
+        let Self { replica, has_data_loss } = self.clone();
+        Box::pin(async move {
+            let request = postcard::from_bytes(&body).ok().filter(|_| kind == REPAIR_CALL);
+            let mut response = replica.handle_repair(request.ok_or(CallError::NotSent)?).await;
+            match &mut response {
+                RepairResponse::Summary(summary) if has_data_loss => {
+                    summary.context = DotSet::new()
+                }
+                RepairResponse::Keyed(_, facts) if has_data_loss => {
+                    facts.retain(|fact| !fact.pending.is_empty());
+                }
+                _ => {}
+            }
+            postcard::to_stdvec(&response).map(Bytes::from).map_err(|_| CallError::Lost)
+        })
+    }
+}
+
+/// What is needed to open another member's store.
+struct StoreOpener<'a> {
+    keys: Keys,
+    settings: &'a Settings,
+    clock: Arc<dyn Clock>,
+    spawn: Arc<dyn Spawn>,
+}
+
+fn read_identity(
+    open: &OpenStore,
+    keys: &Keys,
+    settings: &Settings,
+) -> Result<(NodeIdentity, Stamp), StartError> {
+    let row = |key| open.get(Table::Node, key).map_err(StartError::from);
+    let (Some(identity), Some(stamp)) = (row(NodeIdentity::KEY)?, row(Stamp::KEY)?) else {
+        return Err(StartError::Unusable("it is empty".to_owned()));
+    };
+    let (identity, stamp) = (NodeIdentity::read(&identity)?, Stamp::read(&stamp)?);
+    if identity.secret_id != keys.id() || identity.cluster_name != settings.cluster.name {
+        return Err(StartError::WrongSecret { setting: "secret or cluster.name" });
+    }
+    Ok((identity, stamp))
+}
+
+/// The node that a store belongs to, if this node could take it in.
+///
+/// # Errors
+/// What is wrong with it, for people.
+pub fn store_owner(
+    deps: &NodeDeps,
+    settings: &Settings,
+    disk: Arc<dyn Disk>,
+) -> Result<NodeId, String> {
+    let keys = Keys::derive(&deps.secret, &settings.cluster.name);
+    let open = Store::open(disk, &settings.store).map_err(StartError::from);
+    let result = open.and_then(|open| read_identity(&open, &keys, settings));
+    result.map(|(identity, _)| identity.node).map_err(|error| error.cause())
+}
+
+impl StoreOpener<'_> {
+    /// Opens the store of another member. `known`: the records of the node that takes it in.
+    fn open(
+        &self,
+        disk: Arc<dyn Disk>,
+        target_catalog: Arc<Catalog>,
+    ) -> Result<SourceStore, StartError> {
+        let Self { keys, settings, clock, spawn } = self;
+        Store::open(disk.clone(), &settings.store)?.find_corrupt_pages();
+        let open = Store::open(disk, &settings.store)?;
+        let (identity, stamp) = read_identity(&open, keys, settings)?;
+        let records = Catalog::open(|table, from, to, limit| open.scan(table, from, to, limit));
+        let records = records.map_err(|error| StartError::Records(error.to_string()))?;
+        let (node, has_data_loss) = (identity.node, open.has_data_loss()?);
+        let options = StoreOptions {
+            reserve_bytes: 0,
+            stamp: Arc::new(move |commit| Stamp { commit, ..stamp }.put()),
+        };
+        let store = open.start(&**spawn, options, stamp.commit);
+        let service_clock = Arc::new(ServiceClock::resume(clock.clone(), Some(stamp.service)));
+        let replica = Replica::new(ReplicaDeps {
+            node,
+            incarnation: stamp.incarnation,
+            store: store.clone(),
+            catalog: target_catalog,
+            service_clock: service_clock.clone(),
+            hlc: Arc::new(HlcClock::new(clock.clone(), node, Some(stamp.hlc))),
+            spawn: spawn.clone(),
+            timers: Timers::new(service_clock),
+            // All that the store has is evidence.
+            layouts: Layouts::initial(node, &InitialLayout::single_node(node), true),
+            streams_max: limits::STREAMS_LOADED_MAX,
+            corruption: CorruptionTracker::open(&store)?,
+        });
+        Ok(SourceStore { node, store, records, source: RepairSource { replica, has_data_loss } })
+    }
+}
+
+/// Has a node that is alone, and is not running, take in what other members' stores have. Doing it again takes
+/// nothing twice, except what this node has forgotten in between.
+///
+/// # Errors
+/// [`StartError`] when the node does not start. What is wrong with another store is told as left out.
+pub async fn merge_stores(
+    deps: NodeDeps,
+    settings: &Settings,
+    sources: Vec<NamedStore>,
+) -> Result<MergeReport, StartError> {
+    let keys = Keys::derive(&deps.secret, &settings.cluster.name);
+    let (clock, spawn) = (deps.clock.clone(), deps.spawn.clone());
+    let opener = StoreOpener { keys, settings, clock, spawn };
+    Store::open(deps.disk.clone(), &settings.store)?.find_corrupt_pages();
+    // Read before the node starts, because it forgets them then.
+    let deleted = read_tombstones(deps.disk.clone(), &settings.store)?;
+    let node = Node::start(deps, isolated_settings(settings)).await?;
+    let (mut report, mut deletions) = (MergeReport::default(), Vec::new());
+    for (name, disk) in sources {
+        let catalog = node.registers().catalog().clone();
+        match opener.open(disk, catalog) {
+            Ok(other)
+                if node
+                    .replication()
+                    .coordinator
+                    .layouts()
+                    .current()
+                    .layout
+                    .former_members
+                    .contains(&other.node) =>
+            {
+                let records = other.records.all_records();
+                merge_records(node.registers(), &records, &deleted, &mut report).await;
+                deletions.extend(
+                    records.into_iter().filter(|(_, record)| record.state != RecordState::Live),
+                );
+                wait_for_subscriptions(&node, &mut report).await;
+                merge_messages(node.replication(), &other, &mut report).await;
+                other.store.close().await;
+            }
+            Ok(_) => report.skipped.push(format!("{name}: {WRONG_CLUSTER}")),
+            Err(error) => report.skipped.push(format!("{name}: {}", error.cause())),
+        }
+    }
+    // Last, because one store may have brought a name that an earlier one knows to be deleted.
+    merge_deletions(node.registers(), &deletions, &mut report).await;
+    node.stop().await;
+    Ok(report)
+}
+
+/// The deletions that a store remembers.
+fn read_tombstones(
+    disk: Arc<dyn Disk>,
+    settings: &StoreSettings,
+) -> Result<Tombstones, StartError> {
+    let open = Store::open(disk, settings)?;
+    let records = Catalog::open(|table, from, to, limit| open.scan(table, from, to, limit));
+    let records = records.map_err(|error| StartError::Records(error.to_string()))?;
+    let free =
+        records.all_records().into_iter().filter(|(_, record)| record.state == RecordState::Free);
+    Ok(free.map(|(key, record)| (key, record.generation)).collect())
+}
+
+/// The settings of a node that neither clients nor other nodes find.
+fn isolated_settings(settings: &Settings) -> Settings {
+    let mut settings = settings.clone();
+    let ephemeral = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    (settings.http.listen, settings.http.advertise) = (ephemeral, None);
+    (settings.cluster.listen, settings.cluster.advertise) = (Some(ephemeral), None);
+    settings.cluster.seeds.clear();
+    settings.cluster.bootstrap_expect = None;
+    (settings.auth.first_admin, settings.auth.registration) = (None, RegistrationPolicy::Closed);
+    settings
+}
+
+/// Creates the names that this node does not know, and updates those of which the other copy has a later
+/// version. `deleted`: the names that were deleted here.
+async fn merge_records(
+    registers: &Registers,
+    records: &StoredRecords,
+    deleted: &Tombstones,
+    report: &mut MergeReport,
+) {
+    for (key, record) in records {
+        if matches!(key.kind, Kind::Layout | Kind::FirstAdmin | Kind::Session)
+            || record.state != RecordState::Live
+            || deleted.contains(&(key.clone(), record.generation))
+        {
+            continue;
+        }
+        match registers.catalog().get(key) {
+            None => import_record(registers, key, 0, record, report).await,
+            // Versions of a name never start again, so a later one was made after the deletion [F8].
+            Some(existing) if existing.state == RecordState::Free => {
+                if existing.generation != record.generation && recovery::is_newer(record, &existing)
+                {
+                    import_record(registers, key, existing.version, record, report).await;
+                }
+            }
+            Some(existing) if existing.generation != record.generation => {
+                report
+                    .skipped
+                    .push(format!("{}: another one of that name is here", display_key(key)));
+            }
+            Some(existing) if existing.state != RecordState::Live => {}
+            // Topics and subscriptions are put into force anew.
+            Some(_) if matches!(key.kind, Kind::Readers | Kind::Subscription) => {}
+            Some(existing)
+                if existing.value != record.value && recovery::is_newer(record, &existing) =>
+            {
+                import_record(registers, key, existing.version, record, report).await;
+            }
+            Some(_) => {}
+        }
+    }
+}
+
+/// Revokes the API keys that other copies know to be revoked, and reports the users, queues and topics that
+/// they know to be deleted. `ended`: the records of those copies that are sealed or free.
+async fn merge_deletions(
+    registers: &Registers,
+    deletions: &StoredRecords,
+    report: &mut MergeReport,
+) {
+    for (key, record) in deletions {
+        let Some(existing) = registers.catalog().get(key) else { continue };
+        // A seal may have been lifted since; a deletion is final, whatever the versions say.
+        let is_newer = record.state == RecordState::Free || recovery::is_newer(record, &existing);
+        if !is_newer
+            || existing.state != RecordState::Live
+            || existing.generation != record.generation
+        {
+            continue;
+        }
+        match key.kind {
+            Kind::ApiKey => import_record(registers, key, existing.version, record, report).await,
+            Kind::User | Kind::Queue | Kind::Topic => {
+                report.deleted_elsewhere.push(display_key(key))
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Replaces that version of a name by another copy's record.
+async fn import_record(
+    registers: &Registers,
+    key: &RecordKey,
+    version: u64,
+    record: &Record,
+    report: &mut MergeReport,
+) {
+    let Record { generation, state, mut value, .. } = record.clone();
+    if let Value::Subscription(subscription) = &mut value {
+        subscription.phase = Phase::Starting;
+    }
+    match registers.change(key.clone(), version, Draft { generation, state, value }).await {
+        Ok(_) => report.names += 1,
+        Err(error) => report.skipped.push(format!("{}: {error}", display_key(key))),
+    }
+}
+
+/// A name for people.
+fn display_key(RecordKey { kind, name }: &RecordKey) -> String {
+    match std::str::from_utf8(name) {
+        Ok(name) => format!("{kind:?} {name}"),
+        Err(_) => format!("{kind:?}"),
+    }
+}
+
+/// Waits until the new subscriptions are in force: before that, a topic keeps nothing for them.
+async fn wait_for_subscriptions(node: &Node, report: &mut MergeReport) {
+    let deadline = Instant::now() + ACTIVATION_TIMEOUT;
+    while let [(key, _), ..] = &node.registers().catalog().starting_subscriptions()[..] {
+        if Instant::now() > deadline {
+            report.skipped.push(format!("{}: it does not begin", display_key(key)));
+            return;
+        }
+        tokio::time::sleep(ACTIVATION_POLL_INTERVAL).await;
+    }
+}
+
+/// Either copy of a stream may be damaged, and still have the only intact copy of a message.
+async fn salvage_both(
+    repairer: &Repairer,
+    stream: &StreamRef,
+    other: &SourceStore,
+) -> Result<(), &'static str> {
+    let RepairSource { replica, has_data_loss } = &other.source;
+    if *has_data_loss || replica.cell(stream.generation).await.is_err() {
+        repairer.salvage_source(stream, replica).await?;
+    }
+    repairer.salvage_target(stream, other.node).await
+}
+
+/// Compares every queue and topic with the other copy, and takes in what this one lacks.
+async fn merge_messages(replication: &Replication, other: &SourceStore, report: &mut MergeReport) {
+    let Replication { coordinator, repairer, .. } = replication;
+    coordinator.peers().clone().insert(other.node, Arc::new(other.source.clone()));
+    let replica = coordinator.replica();
+    let count = async |stream: Generation| match replica.cell(stream).await {
+        Ok(cell) => cell.decide(|state| state.count()),
+        Err(_) => 0,
+    };
+    for stream in replica.catalog().streams() {
+        let Some(stream_ref) = coordinator.find_stream(stream) else { continue };
+        let Some((key, _)) = replica.catalog().stream_by_generation(stream) else { continue };
+        let count_before = count(stream).await;
+        if let Err(reason) = salvage_both(repairer, &stream_ref, other).await {
+            report.skipped.push(format!("{}: {reason}", display_key(&key)));
+            continue;
+        }
+        let scrub_result = repairer.scrub(stream).await;
+        let repair_result = repairer.catch_up(&stream_ref, other.node).await;
+        let missing = match (scrub_result, repair_result) {
+            (Err(reason), _) | (_, Err(RepairError::Rejected(reason))) => {
+                report.skipped.push(format!("{}: {reason}", display_key(&key)));
+                continue;
+            }
+            (_, Err(RepairError::NoResponse)) => None,
+            _ => repairer.count_missing(stream, other.node).await.ok(),
+        };
+        let corrupt = match replica.cell(stream).await {
+            Ok(cell) => cell.decide(|state| state.corrupt_count()),
+            Err(_) => 0,
+        };
+        report.messages += count(stream).await.saturating_sub(count_before);
+        let problem = match missing {
+            None => "it is damaged in the other copy".to_owned(),
+            Some(0) if corrupt == 0 => continue,
+            Some(0) => format!("{corrupt} messages are damaged in this copy"),
+            Some(missing) => format!("{missing} messages are damaged in the other copy"),
+        };
+        report.skipped.push(format!("{}: {problem}", display_key(&key)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use tertulia_metadata::testing::{queue, single_node_registers};
+    use tertulia_store::{FileDisk, scratch, scratch_at, small_settings};
+
+    /// The records of a copy that has one queue.
+    fn copy_with_queue(version: u64, updated_ms: u64) -> [(RecordKey, Arc<Record>); 1] {
+        let (key, Draft { generation, state, mut value }) = queue("q");
+        if let Value::Queue(queue) = &mut value {
+            queue.updated_ms = updated_ms;
+        }
+        [(key, Arc::new(Record { generation, version, state, value }))]
+    }
+
+    #[tokio::test]
+    async fn g17_older_record_does_not_replace_newer_one() {
+        let (registers, mut report) =
+            (single_node_registers(NodeId(1), scratch()), MergeReport::default());
+        for (version, updated_ms, expected_ms) in [(4, 400, 400), (9, 900, 900), (7, 700, 900)] {
+            let copy = copy_with_queue(version, updated_ms);
+            merge_records(&registers, &copy, &Tombstones::new(), &mut report).await;
+            let stored = registers.catalog().get(&copy[0].0).unwrap();
+            assert_eq!(stored.queue().unwrap().updated_ms, expected_ms);
+        }
+    }
+
+    #[tokio::test]
+    async fn g17_tombstone_collected_during_merge_still_applies() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, (key, draft)) = (scratch_at(dir.path()), queue("q"));
+        let registers = single_node_registers(NodeId(1), store.clone());
+        registers.change(key.clone(), 0, draft.clone()).await.unwrap();
+        let free = Draft { state: RecordState::Free, value: Value::Empty, ..draft };
+        registers.change(key.clone(), 1, free).await.unwrap();
+        store.close().await;
+        // The registers keep their files locked.
+        let unlocked_dir = tempfile::tempdir().unwrap();
+        for name in FileDisk::FILES {
+            std::fs::copy(dir.path().join(name), unlocked_dir.path().join(name)).unwrap();
+        }
+        let deleted = read_tombstones(
+            Arc::new(FileDisk::open(unlocked_dir.path()).unwrap()),
+            &small_settings(),
+        )
+        .unwrap();
+
+        let without_tombstones = single_node_registers(NodeId(1), scratch());
+        merge_records(
+            &without_tombstones,
+            &copy_with_queue(1, 100),
+            &deleted,
+            &mut MergeReport::default(),
+        )
+        .await;
+        assert_eq!(without_tombstones.catalog().get(&key), None);
+    }
+
+    #[tokio::test]
+    async fn g17_deletion_is_reported_regardless_of_version() {
+        let (registers, mut report) =
+            (single_node_registers(NodeId(1), scratch()), MergeReport::default());
+        let (key, draft) = queue("q");
+        registers.change(key.clone(), 0, draft.clone()).await.unwrap();
+        let record = registers.change(key.clone(), 1, draft).await.unwrap();
+        let in_state = |state| [(key.clone(), Arc::new(Record { state, ..(*record).clone() }))];
+        merge_deletions(&registers, &in_state(RecordState::Sealed), &mut report).await;
+        assert!(
+            report.deleted_elsewhere.is_empty(),
+            "a seal that is not later may have been lifted"
+        );
+        merge_deletions(&registers, &in_state(RecordState::Free), &mut report).await;
+        assert_eq!(report.deleted_elsewhere, ["Queue q"]);
+    }
+
+    #[tokio::test]
+    async fn g17_name_recreated_in_another_copy_is_merged() {
+        let (registers, mut report) =
+            (single_node_registers(NodeId(1), scratch()), MergeReport::default());
+        let (key, draft) = queue("q");
+        let old_draft = Draft { generation: Generation([9; 16]), ..draft };
+        registers.change(key.clone(), 0, old_draft.clone()).await.unwrap();
+        let free = Draft { state: RecordState::Free, value: Value::Empty, ..old_draft };
+        registers.change(key.clone(), 1, free).await.unwrap();
+        for (version, is_merged) in [(1, false), (3, true)] {
+            let copy = copy_with_queue(version, 100);
+            merge_records(&registers, &copy, &Tombstones::new(), &mut report).await;
+            assert_eq!(registers.catalog().live(&key).is_some(), is_merged, "version {version}");
+        }
+    }
+}

@@ -1,0 +1,397 @@
+//! A node's connections to the others: where it finds them, where they find it, and what layout is in
+//! force.
+
+use super::bootstrap::{self, BOOTSTRAP_CALL, NOT_A_MEMBER};
+use super::deps::NodeDeps;
+use super::http_listener::HttpListener;
+use super::identity::{self, ADDRESSES_KEY};
+use super::lifecycle::StartupState;
+use super::ports::{GossipFactory, PeerEndpoint};
+use super::seeds::{Addresses, Seeds};
+use super::start_error::StartError;
+use super::starts::{PeerStarts, STARTS_CALL};
+use super::wiring;
+use crate::config::Settings;
+use futures_util::future::BoxFuture;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tertulia_api::Readiness;
+use tertulia_base::env::{Rng, Spawn};
+use tertulia_base::ids::{Incarnation, NodeId};
+use tertulia_base::tasks::TaskRegistry;
+use tertulia_metadata::{Catalog, Layouts, RECORDS_CALL};
+use tertulia_net::membership::{Health, Member, MembershipDeps};
+use tertulia_net::rpc::{
+    ClientPool, Dialer, Handler, LinkDeps, LocalIdentity, NO_CLUSTER, PeerAddress, PeerLink,
+    PeerServer,
+};
+use tertulia_protocol::layout::bootstrap::{BootstrapReport, BootstrapState};
+use tertulia_protocol::layout::members::InitialLayout;
+use tertulia_replication::Replication;
+use tertulia_replication::operations::wire::FORWARD_CALL;
+use tertulia_replication::quorum::peers::REPAIR_CALL;
+use tertulia_replication::server::{forward_handler, repair_handler, replica_handlers};
+use tertulia_security::{DatagramCipher, Keys, PeerTls};
+use tertulia_store::{Store, Table, WriteClass};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// What answers calls, by kind.
+type Handlers = BTreeMap<u16, Handler>;
+
+/// What a node knows of its cluster before its other parts are built.
+pub(super) struct PeerNetwork {
+    /// The layout that the cluster was born with.
+    pub(super) initial: InitialLayout,
+    /// The layout in force, and whether the node votes.
+    pub(super) layouts: Arc<Layouts>,
+    pub(super) local: LocalIdentity,
+    pub(super) endpoint: PeerEndpoint,
+    pub(super) tls: Option<PeerTls>,
+    /// Where nodes are reached, as far as that is known.
+    pub(super) addresses: watch::Receiver<Addresses>,
+    /// Handlers for calls of nodes that are in no cluster yet.
+    non_member_handlers: Handlers,
+}
+
+impl PeerNetwork {
+    /// Opens the port for other nodes, and waits until a layout is in force. Calls to replicas are not
+    /// served yet.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub(super) async fn connect(
+        deps: &NodeDeps,
+        settings: &Settings,
+        keys: &Keys,
+        startup: &StartupState,
+        listener: &HttpListener,
+    ) -> Result<Self, StartError> {
+        let node = startup.identity.node;
+        let stored = match &startup.bootstrap_state {
+            BootstrapState::Active { layout, is_member } => {
+                Some((layout.clone(), open_layouts(startup, layout, *is_member)?))
+            }
+            _ => None,
+        };
+        let is_single_node = stored.as_ref().is_some_and(|(_, layouts)| layouts.is_single_node());
+        let env = (deps.net.clone(), deps.rng.clone());
+        let endpoint = PeerEndpoint::open(env, settings, !is_single_node).await?;
+        let tls = match deps.peer_tls {
+            true => Some(PeerTls::new(keys, &settings.cluster.name, node, &*deps.rng)?),
+            false => None,
+        };
+        let local = LocalIdentity { cluster: NO_CLUSTER, node, incarnation: startup.incarnation };
+        let saved = identity::read_addresses(startup.store.get(Table::Node, ADDRESSES_KEY)?)?;
+        let to_entry = |(node, addr)| (node, PeerAddress { addr, incarnation: Incarnation(0) });
+        let saved = saved.into_iter().map(to_entry).collect();
+        let addresses = watch::channel(saved).0;
+        let dialer = Dialer {
+            net: deps.net.clone(),
+            spawn: listener.spawn.clone(),
+            addresses: addresses.subscribe(),
+            tls: tls.clone(),
+            local,
+        };
+        let address_rx = addresses.subscribe();
+        let mut seeds = Seeds::new(settings.other_seeds(), dialer, addresses);
+        let spawn = listener.spawn.clone();
+        let (handlers, non_member_handlers) = (Arc::default(), Arc::default());
+        let server = PeerServer {
+            tls: tls.clone(),
+            local,
+            handlers,
+            non_member_handlers,
+            addresses: address_rx.clone(),
+            spawn,
+        };
+        let bootstrap_deps = (&listener.ready, &*deps.rng);
+        let (initial, layouts) = resolve_layouts(
+            (startup, settings),
+            stored,
+            (server, &endpoint, &mut seeds),
+            bootstrap_deps,
+        )
+        .await?;
+        match layouts.is_voter() {
+            true => {
+                tracing::info!(%node, members = layouts.current().layout.len(), "the layout is in force")
+            }
+            false => tracing::warn!(%node, "{NOT_A_MEMBER}"),
+        }
+        let mut peers = Self {
+            local: LocalIdentity { cluster: initial.hash(), ..local },
+            non_member_handlers: build_non_member_handlers(
+                settings,
+                (&initial, &layouts),
+                startup,
+                local,
+            )?,
+            initial,
+            layouts,
+            endpoint,
+            tls,
+            addresses: address_rx,
+        };
+        peers.start_discovery(deps, settings, keys, (startup, listener), seeds).await?;
+        Ok(peers)
+    }
+
+    /// Starts gossip, and keeps the addresses of the other members up to date.
+    async fn start_discovery(
+        &mut self,
+        deps: &NodeDeps,
+        settings: &Settings,
+        keys: &Keys,
+        (startup, listener): (&StartupState, &HttpListener),
+        seeds: Seeds,
+    ) -> Result<(), StartError> {
+        let (node, spawn) = (self.local.node, &listener.spawn);
+        let members = self.endpoint.membership().members();
+        spawn.task(Box::pin(seeds.track_gossip(
+            members,
+            self.layouts.clone(),
+            (node, self.initial.id()),
+        )));
+        let gossip = self.gossip_factory(deps, settings, keys, (startup, listener));
+        self.endpoint.start_gossip(gossip, &**spawn).await?;
+        spawn.task(Box::pin(seeds.discover(self.layouts.clone(), deps.rng.clone())));
+        let persist =
+            persist_addresses(startup.store.clone(), self.addresses.clone(), self.layouts.clone());
+        spawn.task(Box::pin(persist));
+        Ok(())
+    }
+
+    fn gossip_factory(
+        &self,
+        deps: &NodeDeps,
+        settings: &Settings,
+        keys: &Keys,
+        (startup, listener): (&StartupState, &HttpListener),
+    ) -> GossipFactory {
+        let (node, incarnation) = (self.local.node, startup.incarnation);
+        let mut seeds = settings.other_seeds();
+        // A member may be started without seeds.
+        seeds.extend(self.addresses.borrow().values().map(|peer| peer.addr.to_string()));
+        let cipher = DatagramCipher::new(keys, node, incarnation, &*deps.rng);
+        let (cluster_name, catalog) = (settings.cluster.name.clone(), startup.catalog.clone());
+        let (store, corruption) = (startup.store.clone(), startup.corruption.clone());
+        let clock = startup.clock.clone();
+        let member = Member {
+            incarnation,
+            rpc: None,
+            http: wiring::client_address(settings, listener),
+            zone: settings.cluster.zone,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            layout: Some(self.initial.id()),
+            records: None,
+            replaces: startup.replaces,
+            health: Health::default(),
+            is_alive: true,
+        };
+        Box::new(move |socket, advertised| MembershipDeps {
+            node,
+            local: Member { rpc: Some(advertised), ..member },
+            cluster_name,
+            seeds: seeds.into_iter().collect(),
+            socket,
+            cipher,
+            status: Box::new(move || {
+                let offset_seconds = clock.offset_seconds();
+                (
+                    catalog.digest(),
+                    Health { clock_offset_seconds: offset_seconds, ..corruption.health(&store) },
+                )
+            }),
+        })
+    }
+
+    /// Callers to the other nodes; `me` is what this node says of itself.
+    pub(super) fn client_pool(
+        &self,
+        local: LocalIdentity,
+        deps: &NodeDeps,
+        spawn: &Arc<dyn Spawn>,
+    ) -> ClientPool {
+        let dial = Arc::new(Dialer {
+            net: deps.net.clone(),
+            spawn: spawn.clone(),
+            addresses: self.addresses.clone(),
+            tls: self.tls.clone(),
+            local,
+        });
+        let (spawn, rng) = (spawn.clone(), deps.rng.clone());
+        ClientPool::new(move |node| {
+            let (dial, spawn, rng) = (dial.clone(), spawn.clone(), rng.clone());
+            PeerLink::new(&LinkDeps { node, dial, spawn, rng })
+        })
+    }
+
+    /// Serves other nodes while this node may not know yet whether it may vote.
+    pub(super) fn non_member_server(
+        &self,
+        local: LocalIdentity,
+        spawn: &Arc<dyn Spawn>,
+    ) -> PeerServer {
+        let non_member_handlers = Arc::new(self.non_member_handlers.clone());
+        let (tls, spawn) = (self.tls.clone(), spawn.clone());
+        PeerServer {
+            tls,
+            local,
+            handlers: Arc::default(),
+            non_member_handlers,
+            addresses: self.addresses.clone(),
+            spawn,
+        }
+    }
+
+    /// Serves the other nodes until this node's workers are stopped.
+    pub(super) fn serve(
+        self,
+        replication: &Replication,
+        records: Handler,
+        spawn: &Arc<dyn Spawn>,
+        task_registry: &Arc<TaskRegistry>,
+    ) {
+        let server = self.non_member_server(self.local, spawn);
+        let replica = replication.coordinator.replica();
+        let mut handlers = BTreeMap::from([
+            (REPAIR_CALL, repair_handler(replica.clone())),
+            (FORWARD_CALL, forward_handler(replication.operations.clone())),
+            (RECORDS_CALL, records),
+        ]);
+        handlers.extend(replica_handlers(replica));
+        let starts = self.non_member_handlers.get_key_value(&STARTS_CALL);
+        handlers.extend(starts.map(|(kind, handler)| (*kind, handler.clone())));
+        spawn.task(Box::pin(replication.maintenance.clone().run_repair(task_registry.clone())));
+        let task = task_registry.register("checks of old leases");
+        spawn.task(Box::pin(replication.maintenance.clone().run_grant_checks(task)));
+        let server = PeerServer { handlers: Arc::new(handlers), ..server };
+        // Owns the port: it closes with the node.
+        spawn.task(Box::pin(self.endpoint.serve(server)));
+    }
+}
+
+/// Finds the layout that the cluster was founded with, and the one in force: from the node's folder, or
+/// from its seeds.
+async fn resolve_layouts(
+    (startup, settings): (&StartupState, &Settings),
+    stored: Option<(InitialLayout, Arc<Layouts>)>,
+    (server, endpoint, seeds): (PeerServer, &PeerEndpoint, &mut Seeds),
+    bootstrap_deps: (&watch::Sender<Readiness>, &dyn Rng),
+) -> Result<(InitialLayout, Arc<Layouts>), StartError> {
+    let (report_tx, report_rx) = watch::channel(BootstrapReport {
+        node: startup.identity.node,
+        seeds: settings.cluster.seeds.clone(),
+        state: startup.bootstrap_state.clone(),
+        version: stored.as_ref().map_or(0, |(_, layouts)| layouts.current().layout.version),
+        has_data: !startup.catalog.is_unused(),
+    });
+    let handler = bootstrap::handler(move || report_rx.borrow().clone());
+    let server = PeerServer {
+        non_member_handlers: Arc::new(BTreeMap::from([(BOOTSTRAP_CALL, handler)])),
+        ..server
+    };
+    if let Some((initial, layouts)) = stored {
+        if layouts.is_single_node() && !seeds.is_empty() {
+            bootstrap::check_seeds((&report_tx, server), endpoint, seeds).await?;
+        }
+        return Ok((initial, layouts));
+    }
+    let (initial, is_member) =
+        bootstrap::run((startup, report_tx, server), endpoint, seeds, bootstrap_deps).await?;
+    let layouts = open_layouts(startup, &initial, is_member)?;
+    Ok((initial, layouts))
+}
+
+/// The layout in force, as the node's folder has it.
+fn open_layouts(
+    startup: &StartupState,
+    initial: &InitialLayout,
+    is_member: bool,
+) -> Result<Arc<Layouts>, StartError> {
+    let storage = (&startup.store, &*startup.catalog);
+    Layouts::open(startup.identity.node, initial, is_member, storage)
+        .map_err(|error| StartError::Records(error.to_string()))
+}
+
+/// Handlers for calls of nodes that are in no cluster yet, or do not know yet whether they may vote.
+fn build_non_member_handlers(
+    settings: &Settings,
+    (initial, layouts): (&InitialLayout, &Arc<Layouts>),
+    startup: &StartupState,
+    LocalIdentity { node, .. }: LocalIdentity,
+) -> Result<Handlers, StartError> {
+    let peer_starts = PeerStarts::open(startup.store.clone(), layouts.clone())?;
+    let (seeds, layouts) = (settings.cluster.seeds.clone(), layouts.clone());
+    let (layout, catalog): (InitialLayout, Arc<Catalog>) =
+        (initial.clone(), startup.catalog.clone());
+    let report = move || BootstrapReport {
+        node,
+        seeds: seeds.clone(),
+        state: BootstrapState::Active { layout: layout.clone(), is_member: layouts.is_voter() },
+        version: layouts.current().layout.version,
+        has_data: !catalog.is_unused(),
+    };
+    Ok(BTreeMap::from([
+        (BOOTSTRAP_CALL, bootstrap::handler(report)),
+        (STARTS_CALL, peer_starts.handler()),
+    ]))
+}
+
+/// Worker: stores the addresses of the other members, so that the node can start without seeds.
+async fn persist_addresses(
+    store: Store,
+    mut addresses: watch::Receiver<Addresses>,
+    layouts: Arc<Layouts>,
+) {
+    let mut persisted = BTreeMap::new();
+    loop {
+        let mut known: BTreeMap<NodeId, SocketAddr> =
+            addresses.borrow_and_update().iter().map(|(node, known)| (*node, known.addr)).collect();
+        let layout = layouts.current();
+        known.retain(|node, _| layout.peers.contains(node));
+        let row = identity::put_addresses(&known);
+        if known != persisted
+            && let Ok(admission) = store.admit(WriteClass::Reserve, row.bytes())
+        {
+            // Nothing waits for this write.
+            drop(store.submit_internal(admission, vec![row]));
+            persisted = known;
+        }
+        tokio::select! {
+            changed = addresses.changed() => if changed.is_err() { return },
+            _ = layouts.wait_for_newer(layout.layout.version) => {}
+        }
+    }
+}
+
+/// Spawns tasks that are cancelled when the node stops, and waited for.
+pub(super) struct TaskSpawner {
+    pub(super) spawn: Arc<dyn Spawn>,
+    pub(super) tasks: TaskTracker,
+    pub(super) stop: CancellationToken,
+}
+
+impl Spawn for TaskSpawner {
+    fn task(&self, task: BoxFuture<'static, ()>) {
+        let stop = self.stop.clone();
+        let cancellable = async move {
+            tokio::select! {
+                () = task => {}
+                () = stop.cancelled() => {}
+            }
+        };
+        self.spawn.task(Box::pin(self.tasks.track_future(cancellable)));
+    }
+
+    fn blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        self.spawn.blocking(work);
+    }
+
+    fn dedicated(&self, name: &'static str, task: BoxFuture<'static, ()>) {
+        self.spawn.dedicated(name, task);
+    }
+}

@@ -1,0 +1,55 @@
+//! Messages that are not due yet, by the time when they will be.
+
+use crate::crdt::dot::Dot;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A timer per dot. Invariant: `by_time` and `of` hold the same pairs.
+#[derive(Debug, Default)]
+pub(super) struct DelayQueue {
+    by_time: BTreeSet<(u64, Dot)>,
+    by_dot: BTreeMap<Dot, u64>,
+}
+
+impl DelayQueue {
+    pub(super) fn len(&self) -> usize {
+        self.by_dot.len()
+    }
+
+    pub(super) fn contains(&self, dot: Dot) -> bool {
+        self.by_dot.contains_key(&dot)
+    }
+
+    pub(super) fn dots(&self) -> Vec<Dot> {
+        self.by_dot.keys().copied().collect()
+    }
+
+    pub(super) fn next_due_ms(&self) -> Option<u64> {
+        self.by_time.first().map(|(due_ms, _)| *due_ms)
+    }
+
+    pub(super) fn set(&mut self, dot: Dot, at_ms: u64) {
+        self.remove(dot);
+        self.by_time.insert((at_ms, dot));
+        self.by_dot.insert(dot, at_ms);
+    }
+
+    pub(super) fn remove(&mut self, dot: Dot) {
+        if let Some(at_ms) = self.by_dot.remove(&dot) {
+            self.by_time.remove(&(at_ms, dot));
+        }
+    }
+
+    /// Takes the first one that is due.
+    pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<Dot> {
+        let (_, dot) = self.by_time.first().copied().filter(|(due_ms, _)| *due_ms <= now_ms)?;
+        self.remove(dot);
+        Some(dot)
+    }
+
+    pub(super) fn retain(&mut self, keep: impl Fn(Dot) -> bool) {
+        let removed: Vec<Dot> = self.by_dot.keys().copied().filter(|dot| !keep(*dot)).collect();
+        for dot in removed {
+            self.remove(dot);
+        }
+    }
+}

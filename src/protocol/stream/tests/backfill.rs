@@ -1,0 +1,129 @@
+//! Readers that get messages which were kept before they subscribed.
+use super::harness::*;
+use super::repairs::{SUB, replica_pair};
+use crate::crdt::dot::KeyedId;
+use crate::message::envelope::Header;
+use crate::op::{LeaseDot, LeaseOp, Purpose, ReplicaError};
+use crate::record::Filter;
+use crate::stream::*;
+use tertulia_base::ids::RequesterId;
+
+/// S has subscribed to messages that were kept for another reader. A replica that gets such a message later
+/// has to open it for S, or it would seem to say that S is done with it.
+#[test]
+fn r36_backfilled_message_is_pending_on_late_replica() {
+    const OLD: SubscriptionId = SubscriptionId([9; 16]);
+    for is_leased in [false, true] {
+        let (mut a, mut b) = replica_pair(StreamKind::Topic, rules());
+        let mut set = SubscriptionSet::default();
+        let dot = a.stream.next_dot(0);
+        let header = Header { set_version: 1, matched: vec![OLD], ..message_header(dot, 1) };
+        let (position, envelope) = ((header.hlc, dot), envelope_with(header));
+        for (version, id) in [(1, OLD), (2, SUB)] {
+            set.version = version;
+            set.filters.insert(id, Filter::default());
+            set.backfilling = [id].into();
+            put_subscriptions(&set, [&mut a, &mut b]);
+            if version == 1 {
+                let op = store_op(vec![envelope.clone()]);
+                let (_, changes) = a.stream.store(&op, LIMITS, 0, true).unwrap();
+                a.commit(changes);
+            }
+        }
+        let changes = a.stream.backfill(1, SUB, &[position], 0).unwrap();
+        a.commit(changes);
+        assert_eq!(
+            b.stream.backfill(1, SUB, &[position], 0),
+            Err(ReplicaError::Behind),
+            "it would not get it"
+        );
+        let pending = a.stream.pending_readers(dot);
+        let changes = if is_leased {
+            let lease_dot =
+                LeaseDot { position, envelope: Some(envelope), pending, retained_from_ms: 0 };
+            let op = LeaseOp {
+                header: super::harness::op_header(1),
+                reader: OLD,
+                requester: RequesterId([8; 16]),
+                holder: "bob".into(),
+                purpose: Purpose::Deliver,
+                counter: 1,
+                duration_ms: 1_000,
+                dots: vec![lease_dot],
+                failures: Vec::new(),
+            };
+            b.stream.lease(&op, 1, 1).unwrap().1
+        } else {
+            b.stream.merge_messages(&[RepairMessage { envelope, pending, retained_from_ms: 0 }], 1)
+        };
+        b.commit(changes);
+        (set.version, set.backfilling) = (3, BTreeSet::new());
+        put_subscriptions(&set, [&mut a, &mut b]);
+        a.stream.merge_settled(&b.stream.summary(2), 2);
+        assert!(a.stream.is_pending(SUB, dot) && b.stream.is_pending(SUB, dot), "{is_leased}");
+    }
+}
+
+fn put_subscriptions(set: &SubscriptionSet, replicas: [&mut TestReplica; 2]) {
+    for replica in replicas {
+        let changes = replica.stream.put_subscriptions(1, set, &|_| rules(), 0).unwrap();
+        replica.commit(changes);
+    }
+}
+
+/// B has not opened the kept messages for S yet: it has them for OLD alone, and would seem to say that S is
+/// done with them.
+#[test]
+fn r36_backfilling_reader_reports_nothing_as_settled() {
+    const OLD: SubscriptionId = SubscriptionId([9; 16]);
+    let (mut a, mut b) = replica_pair(StreamKind::Topic, rules());
+    let new_set =
+        |version, ids: &[SubscriptionId], backfilling: &[SubscriptionId]| SubscriptionSet {
+            version,
+            filters: ids.iter().map(|id| (*id, Filter::default())).collect(),
+            backfilling: backfilling.iter().copied().collect(),
+        };
+    put_subscriptions(&new_set(1, &[OLD], &[]), [&mut a, &mut b]);
+    let (sequenced, keyed) = (a.stream.next_dot(0), Dot::Keyed(KeyedId([7; 16])));
+    let headers = [sequenced, keyed].map(|dot| Header {
+        set_version: 1,
+        matched: vec![OLD],
+        ..message_header(dot, 1)
+    });
+    let positions = headers.clone().map(|header| (header.hlc, header.dot));
+    let op = store_op(headers.map(envelope_with).to_vec());
+    for replica in [&mut a, &mut b] {
+        let (_, changes) = replica.stream.store(&op, LIMITS, 0, true).unwrap();
+        replica.commit(changes);
+    }
+    put_subscriptions(&new_set(2, &[OLD, SUB], &[SUB]), [&mut a, &mut b]);
+    let changes = a.stream.backfill(1, SUB, &positions, 0).unwrap();
+    a.commit(changes);
+    let report = (
+        b.stream.summary(1),
+        b.stream.subscriptions().fingerprint(),
+        b.stream.keyed_summaries(7, None, 9),
+    );
+    let mut changes = a.stream.merge_settled(&report.0, 1);
+    changes.extend(a.stream.merge_keyed(report.1, &report.2, 1));
+    a.commit(changes);
+    assert!(a.stream.is_pending(SUB, sequenced), "by the summary");
+    assert!(a.stream.is_pending(SUB, keyed), "by the facts");
+}
+
+/// Two nodes may have stamped a message: a row under the other stamp would stay when the message goes.
+#[test]
+fn f1_backfill_uses_local_timestamp_of_keyed_message() {
+    const OLD: SubscriptionId = SubscriptionId([9; 16]);
+    let (mut a, _) = replica_pair(StreamKind::Topic, rules());
+    let dot = Dot::Keyed(KeyedId([7; 16]));
+    let filters = [OLD, SUB].map(|id| (id, Filter::default())).into();
+    let set = SubscriptionSet { version: 1, filters, backfilling: [SUB].into() };
+    a.stream.put_subscriptions(1, &set, &|_| rules(), 0).unwrap();
+    let header = Header { set_version: 1, matched: vec![OLD], ..message_header(dot, 1) };
+    let local_position = (header.hlc, dot);
+    a.stream.store(&store_op(vec![envelope_with(header)]), LIMITS, 0, true).unwrap();
+    let remote_position = (message_header(dot, 9).hlc, dot);
+    let changes = a.stream.backfill(1, SUB, &[remote_position], 0).unwrap();
+    assert_eq!(changes, [Change::PutPending(SUB, local_position)]);
+}

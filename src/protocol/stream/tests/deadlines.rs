@@ -1,0 +1,155 @@
+//! Delays, TTLs and retention across copies, reboots and steps of the clock [F11].
+
+use super::harness::*;
+use crate::lease::LeaseState;
+use crate::message::envelope::{Header, StoredMessage};
+use crate::stream::*;
+use crate::time::{ClockOffset, SKEW_MS};
+
+const HOUR_MS: u64 = 3_600_000;
+const SKEW: u64 = SKEW_MS.unsigned_abs();
+/// When the messages are sent, on the cluster clock.
+const SENT_MS: u64 = 1_000 * HOUR_MS;
+const DOT: Dot = Dot::Sequenced { node: NodeId(2), incarnation: INCARNATION, seq: 1 };
+
+/// A message with a delay of 12 hours and a TTL of 20.
+fn delayed_header() -> Header {
+    Header { delay_ms: 12 * HOUR_MS, ttl_ms: 20 * HOUR_MS, ..message_header(DOT, SENT_MS) }
+}
+
+impl TestReplica {
+    /// The state of the message at a reading of the service clock, `age_ms` after its send by the cluster clock.
+    fn state_at(&mut self, now_ms: u64, age_ms: i64) -> MessageState {
+        let wall_ms = SENT_MS.saturating_add_signed(age_ms);
+        self.stream.set_clock(ClockOffset::between(now_ms, wall_ms), now_ms);
+        self.stream.wake(Q, now_ms);
+        let state = self.stream.message_state(Q, (delayed_header().hlc, DOT), now_ms);
+        assert_eq!(self.stream.counts(Q).delayed, u64::from(state == MessageState::Delayed));
+        assert_eq!(self.stream.has_maintenance_due(Q), state == MessageState::Expired);
+        state
+    }
+
+    fn retained_until_ms(&self, retention_ms: u64) -> u64 {
+        let stored = StoredMessage::from_bytes(self.messages.values().next().unwrap()).unwrap();
+        self.stream.expires_at_ms(Q, &stored, retention_ms)
+    }
+}
+
+/// A replica that stores the message when it is sent, at 0 on its service clock.
+fn replica_with(header: Header) -> TestReplica {
+    let mut replica = TestReplica::new();
+    replica.state_at(0, 0);
+    replica.store(envelope_with(header), 0);
+    replica
+}
+
+fn hours(count: i64) -> i64 {
+    count * HOUR_MS.cast_signed()
+}
+
+#[test]
+fn f11_new_node_keeps_deadlines_of_older_message() {
+    let mut replica = TestReplica::new();
+    replica.state_at(0, hours(10));
+    let changes = replica.stream.merge_messages(
+        &[RepairMessage {
+            envelope: envelope_with(delayed_header()),
+            pending: vec![Q],
+            retained_from_ms: 0,
+        }],
+        0,
+    );
+    replica.commit(changes);
+    assert_eq!(replica.retained_until_ms(HOUR_MS), 3 * HOUR_MS + SKEW);
+    assert_eq!(replica.state_at(2 * HOUR_MS, hours(12)), MessageState::Delayed);
+    assert_eq!(replica.state_at(2 * HOUR_MS + SKEW, hours(12) + SKEW_MS), MessageState::Ready);
+    assert_eq!(replica.state_at(10 * HOUR_MS + SKEW, hours(20) + SKEW_MS), MessageState::Expired);
+}
+
+#[test]
+fn f11_clock_step_does_not_shorten_retention_on_new_replica() {
+    let mut old = replica_with(Header { ttl_ms: 0, ..delayed_header() });
+    old.state_at(HOUR_MS, hours(900));
+    let stored = StoredMessage::from_bytes(old.messages.values().next().unwrap()).unwrap();
+    let retained_from_ms = old.stream.retained_from_ms(&stored);
+    let mut new = TestReplica::new();
+    new.state_at(0, hours(900));
+    let copy = RepairMessage { envelope: stored.envelope, pending: vec![Q], retained_from_ms };
+    let changes = new.stream.merge_messages(&[copy], 0);
+    new.commit(changes);
+    assert_eq!(new.retained_until_ms(HOUR_MS), old.retained_until_ms(HOUR_MS) - HOUR_MS);
+}
+
+#[test]
+fn f11_downtime_counts_toward_delays_and_ttls() {
+    let mut replica = replica_with(delayed_header());
+    replica.restart(Incarnation(2), 5);
+    assert_eq!(replica.state_at(5, hours(11)), MessageState::Delayed);
+    assert_eq!(replica.state_at(5, hours(13)), MessageState::Ready);
+    assert_eq!(replica.state_at(5, hours(21)), MessageState::Expired);
+}
+
+#[test]
+fn f11_backward_clock_step_does_not_postpone_deadlines() {
+    let mut replica = replica_with(delayed_header());
+    assert_eq!(replica.state_at(12 * HOUR_MS - 1, hours(-900)), MessageState::Delayed);
+    assert_eq!(replica.state_at(12 * HOUR_MS, hours(-900)), MessageState::Ready);
+    assert_eq!(replica.state_at(20 * HOUR_MS, hours(-900)), MessageState::Expired);
+}
+
+#[test]
+fn f11_deadlines_recover_after_clock_correction() {
+    let mut replica = replica_with(delayed_header());
+    assert_eq!(replica.state_at(1, hours(900)), MessageState::Expired);
+    assert_eq!(replica.state_at(2, 2), MessageState::Delayed);
+    assert_eq!(replica.state_at(20 * HOUR_MS, hours(20)), MessageState::Expired);
+}
+
+#[test]
+fn f11_clock_step_never_shortens_retention() {
+    let mut replica = replica_with(message_header(DOT, SENT_MS));
+    replica.state_at(1, hours(90_000));
+    assert_eq!(replica.retained_until_ms(HOUR_MS), HOUR_MS);
+    replica.stream.set_clock(ClockOffset::default(), 50);
+    let lease = replica.receive(1, 1_000, 50)[0];
+    let poison = crate::op::SettleAction::Release {
+        outcome: crate::op::ReleaseOutcome::Poison,
+        delay_ms: None,
+    };
+    replica.settle(lease, poison, 60);
+    replica.state_at(70, hours(90_000));
+    assert_eq!(replica.retained_until_ms(HOUR_MS), HOUR_MS + 60);
+}
+
+#[test]
+fn remotely_leased_message_is_deferred_then_picked() {
+    let mut replica = TestReplica::new();
+    let (first, second) = (replica.send(1), replica.send(2));
+    let position = *replica.messages.keys().next().unwrap();
+    let attempt = Attempt {
+        position,
+        counter: 7,
+        requester: tertulia_base::ids::RequesterId([9; 16]),
+        receive_count: 1,
+        failure_count: 0,
+        state: LeaseState::Leased { until_ms: 60_000 },
+        dead_letter: None,
+        redrives: 0,
+        redriven_ms: 0,
+        schedule: None,
+        changed_ms: 0,
+        is_move: false,
+    };
+    let remote_leases =
+        LeaseSnapshot { max_counter: 7, max_move: 0, now_ms: 500, attempts: vec![attempt] };
+    replica.stream.defer_remote_leases(Q, &remote_leases, 2_000, 10);
+    let mut pick_dots = |now_ms| {
+        let picked = replica.stream.pick(Q, 2, now_ms);
+        picked.into_iter().map(|(position, _)| position.1).collect::<Vec<_>>()
+    };
+    assert_eq!(pick_dots(20), [second]);
+    // Another message is set aside meanwhile, after the time of the first is over.
+    replica.stream.defer(Q, (position.0, second), 9_000, 3_000);
+    assert_eq!(replica.stream.wake(Q, 3_000), 1);
+    assert_eq!(replica.stream.pick(Q, 2, 3_000)[0].0.1, first);
+}

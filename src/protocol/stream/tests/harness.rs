@@ -1,0 +1,346 @@
+//! A replica whose disk is made of rows in memory: what it writes can be loaded again.
+use crate::crdt::dot::{DedupKey, DedupWindow, KeyedId};
+use crate::layout::view::ViewId;
+use crate::lease::GrantRow;
+use crate::message::envelope::{Envelope, Header};
+use crate::op::{
+    LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReleaseOutcome, SettleAction, SettleItem,
+    SettleOp, SettleVote, StoreOp, StoreVote,
+};
+use crate::stream::*;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tertulia_base::ids::{Generation, RequesterId, UserId};
+
+pub(super) const NODE_ID: NodeId = NodeId(1);
+pub(super) const INCARNATION: Incarnation = Incarnation(1);
+
+pub(super) fn op_header(record_version: u64) -> OpHeader {
+    let view = ViewId { version: 1, hash: 0 };
+    OpHeader { stream: Generation([0; 16]), record_version, view }
+}
+
+pub(super) const Q: SubscriptionId = SubscriptionId::QUEUE;
+pub(super) const FAILED: SettleAction =
+    SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: None };
+pub(super) const REQUEUE: SettleAction =
+    SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
+pub(super) const LIMITS: StoreLimits = StoreLimits { dedup_ms: 1_000, bytes_max: 0, keys_max: 100 };
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        max_failures: 0,
+        backoff_min_ms: 0,
+        backoff_max_ms: 0,
+        retention_ms: u64::MAX,
+        is_grouped: false,
+    }
+}
+
+pub(super) fn message_header(dot: Dot, wall_ms: u64) -> Header {
+    let dedup = dot.key().map(|id| DedupWindow::new(DedupKey(id.0), wall_ms, LIMITS.dedup_ms));
+    let position = (Hlc { wall_ms, logical: 0, node: NODE_ID }, dot);
+    Header { dedup, ..Header::new(position, UserId([0; 16]), [0; 32]) }
+}
+
+/// A send under a key, named as a coordinator names it that knows no earlier attempt.
+pub(super) fn keyed_envelope(key: u8, content: u8, wall_ms: u64) -> Arc<Envelope> {
+    let window = DedupWindow::new(DedupKey([key; 16]), wall_ms, LIMITS.dedup_ms);
+    let header = message_header(Dot::Keyed(window.message_id(&[content; 32])), wall_ms);
+    envelope_with(Header { dedup: Some(window), content_mac: [content; 32], ..header })
+}
+
+pub(super) fn envelope_with(header: Header) -> Arc<Envelope> {
+    Arc::new(Envelope {
+        header,
+        nonce: [0; 12],
+        ciphertext: Bytes::from_static(b"sealed"),
+        original: None,
+    })
+}
+
+pub(super) fn envelope(dot: Dot, wall_ms: u64) -> Arc<Envelope> {
+    envelope_with(message_header(dot, wall_ms))
+}
+
+pub(super) fn store_op(envelopes: Vec<Arc<Envelope>>) -> StoreOp {
+    StoreOp { header: op_header(1), envelopes, closed: DotSet::new() }
+}
+
+/// A replica with a disk made of rows: the changes that it returns can be loaded again.
+pub(super) struct TestReplica {
+    pub(super) node: NodeId,
+    pub(super) stream: Stream,
+    pub(super) kind: StreamKind,
+    pub(super) rules: Rules,
+    pub(super) meta: StreamMeta,
+    pub(super) subscriptions: SubscriptionSet,
+    pub(super) messages: BTreeMap<Position, Vec<u8>>,
+    pub(super) pending: BTreeSet<(SubscriptionId, Position)>,
+    pub(super) delivery_meta: BTreeMap<Dot, DeliveryMeta>,
+    pub(super) identities: BTreeMap<KeyedId, Identity>,
+    pub(super) readers: BTreeMap<SubscriptionId, ReaderMeta>,
+    pub(super) grants: BTreeMap<(SubscriptionId, RequesterId), GrantRow>,
+    pub(super) attempts: BTreeMap<(SubscriptionId, Dot), Attempt>,
+    pub(super) reasons: BTreeMap<(SubscriptionId, Dot), Bytes>,
+    pub(super) request_count: u8,
+    pub(super) sent_count: u64,
+}
+
+impl TestReplica {
+    pub(super) fn new() -> Self {
+        Self::with_rules(StreamKind::Queue, rules())
+    }
+
+    pub(super) fn with_rules(kind: StreamKind, rules: Rules) -> Self {
+        Self::on_node(NODE_ID, kind, rules)
+    }
+
+    pub(super) fn on_node(node: NodeId, kind: StreamKind, rules: Rules) -> Self {
+        Self {
+            node,
+            stream: Stream::load((node, INCARNATION), kind, LoadedStream::default(), 0, &|_| rules),
+            kind,
+            rules,
+            meta: StreamMeta::default(),
+            subscriptions: SubscriptionSet::default(),
+            messages: BTreeMap::new(),
+            pending: BTreeSet::new(),
+            delivery_meta: BTreeMap::new(),
+            identities: BTreeMap::new(),
+            readers: BTreeMap::new(),
+            grants: BTreeMap::new(),
+            attempts: BTreeMap::new(),
+            reasons: BTreeMap::new(),
+            request_count: 0,
+            sent_count: 0,
+        }
+    }
+
+    pub(super) fn commit(&mut self, changes: Vec<Change>) {
+        for change in changes {
+            match change {
+                Change::PutMessage(position, bytes) => drop(self.messages.insert(position, bytes)),
+                Change::DeleteMessage(position) => drop(self.messages.remove(&position)),
+                Change::PutPending(id, position) => drop(self.pending.insert((id, position))),
+                Change::DeletePending(id, position) => drop(self.pending.remove(&(id, position))),
+                Change::PutDeliveryMeta(dot, meta) => drop(self.delivery_meta.insert(dot, meta)),
+                Change::DeleteDeliveryMeta(dot) => drop(self.delivery_meta.remove(&dot)),
+                Change::PutIdentity(id, value) => drop(self.identities.insert(id, value)),
+                Change::DeleteIdentity(id) => drop(self.identities.remove(&id)),
+                Change::PutGrant(id, r, row) => drop(self.grants.insert((id, r), row)),
+                Change::DeleteGrant(id, r) => drop(self.grants.remove(&(id, r))),
+                Change::PutAttempt(id, dot, value) => drop(self.attempts.insert((id, dot), value)),
+                Change::DeleteAttempt(id, dot) => drop(self.attempts.remove(&(id, dot))),
+                Change::PutReason(id, dot, value) => drop(self.reasons.insert((id, dot), value)),
+                Change::DeleteReason(id, dot) => {
+                    assert!(self.reasons.remove(&(id, dot)).is_some(), "there is none");
+                }
+                Change::PutMeta => self.meta = self.stream.meta(),
+                Change::PutReader(id) => {
+                    self.readers.insert(id, self.stream.reader_meta(id));
+                }
+                Change::DeleteReader(id) => drop(self.readers.remove(&id)),
+                Change::PutSet => self.subscriptions = (**self.stream.subscriptions()).clone(),
+            }
+        }
+    }
+
+    pub(super) fn restart(&mut self, incarnation: Incarnation, now_ms: u64) {
+        let mut readers: BTreeMap<SubscriptionId, LoadedReader> = BTreeMap::new();
+        for (id, meta) in &self.readers {
+            readers.entry(*id).or_default().meta = meta.clone();
+        }
+        for (id, position) in &self.pending {
+            let reader = readers.entry(*id).or_default();
+            reader.pending.insert(position.1);
+            reader.head.push(*position);
+        }
+        for ((id, requester), row) in &self.grants {
+            readers.entry(*id).or_default().grants.push((*requester, row.clone()));
+        }
+        for ((id, _), attempt) in &self.attempts {
+            readers.entry(*id).or_default().attempts.push(*attempt);
+        }
+        let mut sizes = Sizes::default();
+        self.messages.iter().for_each(|(position, bytes)| sizes.insert(position.1, bytes.len()));
+        if self.kind == StreamKind::Queue {
+            readers.entry(Q).or_default().head = self.messages.keys().copied().collect();
+        }
+        for (id, dot) in self.reasons.keys() {
+            readers.entry(*id).or_default().reasons.push(*dot);
+        }
+        let loaded = LoadedStream {
+            meta: self.meta.clone(),
+            subscriptions: self.subscriptions.clone(),
+            sizes,
+            delivery_meta: self.delivery_meta.iter().map(|(dot, meta)| (*dot, *meta)).collect(),
+            identities: self.identities.iter().map(|(id, it)| (*id, it.clone())).collect(),
+            readers,
+            ..LoadedStream::default()
+        };
+        let rules = self.rules;
+        self.stream = Stream::load((self.node, incarnation), self.kind, loaded, now_ms, &|_| rules);
+    }
+
+    pub(super) fn send(&mut self, wall_ms: u64) -> Dot {
+        self.send_with(wall_ms, 0, |_| {})
+    }
+
+    pub(super) fn send_with(
+        &mut self,
+        wall_ms: u64,
+        now_ms: u64,
+        edit: impl FnOnce(&mut Header),
+    ) -> Dot {
+        let mut header =
+            Header { sent_ms: now_ms, ..message_header(self.stream.next_dot(0), wall_ms) };
+        edit(&mut header);
+        let dot = header.dot;
+        self.sent_count += 1;
+        let op = store_op(vec![envelope_with(header)]);
+        let (_, changes) = self.stream.store(&op, LIMITS, now_ms, true).unwrap();
+        self.commit(changes);
+        dot
+    }
+
+    pub(super) fn store(&mut self, envelope: Arc<Envelope>, now_ms: u64) -> StoreVote {
+        let op = store_op(vec![envelope]);
+        let (votes, changes) = self.stream.store(&op, LIMITS, now_ms, true).unwrap();
+        self.commit(changes);
+        votes[0]
+    }
+
+    pub(super) fn receive(&mut self, max: usize, duration_ms: u64, now_ms: u64) -> Vec<SettleItem> {
+        self.receive_as(Q, max, duration_ms, now_ms)
+    }
+
+    pub(super) fn receive_as(
+        &mut self,
+        id: SubscriptionId,
+        max: usize,
+        duration_ms: u64,
+        now_ms: u64,
+    ) -> Vec<SettleItem> {
+        self.stream.wake(id, now_ms);
+        let picked = self.stream.pick(id, max, now_ms).into_iter().map(|(position, _)| position);
+        let positions = picked.collect();
+        self.lease(id, positions, Purpose::Deliver, duration_ms, now_ms)
+    }
+
+    pub(super) fn lease(
+        &mut self,
+        reader: SubscriptionId,
+        positions: Vec<Position>,
+        purpose: Purpose,
+        duration_ms: u64,
+        now_ms: u64,
+    ) -> Vec<SettleItem> {
+        self.request_count = self.request_count.wrapping_add(1);
+        let requester = RequesterId([self.request_count; 16]);
+        let dots = positions.into_iter().map(LeaseDot::without_payload).collect();
+        let counter = self.stream.next_counter(reader);
+        let op = LeaseOp {
+            header: op_header(1),
+            reader,
+            requester,
+            holder: "bob".into(),
+            purpose,
+            counter,
+            duration_ms,
+            dots,
+            failures: Vec::new(),
+        };
+        let (votes, changes) = self.stream.lease(&op, now_ms, now_ms).unwrap();
+        self.commit(changes);
+        let item = |(dot, vote): (&LeaseDot, &LeaseVote)| match *vote {
+            LeaseVote::Granted { receive_count, failure_count } => Some(SettleItem {
+                position: dot.position,
+                requester,
+                counter,
+                receive_count,
+                failure_count,
+                action: SettleAction::Ack,
+            }),
+            _ => None,
+        };
+        op.dots.iter().zip(&votes).filter_map(item).collect()
+    }
+
+    pub(super) fn settle(
+        &mut self,
+        item: SettleItem,
+        action: SettleAction,
+        now_ms: u64,
+    ) -> SettleVote {
+        self.settle_as(Q, item, action, now_ms)
+    }
+
+    pub(super) fn settle_as(
+        &mut self,
+        reader: SubscriptionId,
+        item: SettleItem,
+        action: SettleAction,
+        now_ms: u64,
+    ) -> SettleVote {
+        self.settle_with_reason(reader, SettleItem { action, ..item }, None, now_ms)
+    }
+
+    pub(super) fn settle_with_reason(
+        &mut self,
+        reader: SubscriptionId,
+        item: SettleItem,
+        reason: Option<&'static [u8]>,
+        now_ms: u64,
+    ) -> SettleVote {
+        let to_entry = |reason| ((item.position.1, item.counter), Bytes::from_static(reason));
+        let op = SettleOp {
+            header: op_header(1),
+            reader,
+            check_only: false,
+            items: vec![item],
+            reasons: reason.map(to_entry).into_iter().collect(),
+        };
+        let (votes, changes) = self.stream.settle(&op, now_ms, now_ms).unwrap();
+        self.commit(changes);
+        votes[0]
+    }
+
+    /// What the broker's worker does: it drops expired messages, buries failed ones, and sweeps.
+    pub(super) fn run_maintenance(&mut self, id: SubscriptionId, now_ms: u64) {
+        self.stream.wake(id, now_ms);
+        for (position, purpose) in self.stream.due_for_maintenance(id, usize::MAX) {
+            for item in self.lease(id, vec![position], purpose, 1_000, now_ms) {
+                if purpose == Purpose::Expire {
+                    self.settle_as(id, item, SettleAction::Ack, now_ms);
+                }
+            }
+        }
+        for id in self.stream.unswept_readers() {
+            let positions: Vec<Position> = if id == Q {
+                self.messages.keys().copied().collect()
+            } else {
+                self.pending
+                    .iter()
+                    .filter(|(reader, _)| *reader == id)
+                    .map(|(_, position)| *position)
+                    .collect()
+            };
+            let dots = self.stream.dots_to_sweep(id);
+            let mut changes = self.stream.sweep(id, &positions);
+            changes.extend(self.stream.finish_sweep(id, &dots));
+            self.commit(changes);
+        }
+    }
+
+    /// Whether no row is left of anything that is over, other than the tombstones of moves.
+    pub(super) fn is_clean(&self) -> bool {
+        self.messages.is_empty()
+            && self.grants.is_empty()
+            && self.attempts.values().all(Attempt::may_be_moved)
+            && self.pending.is_empty()
+            && self.delivery_meta.is_empty()
+            && self.reasons.is_empty()
+    }
+}

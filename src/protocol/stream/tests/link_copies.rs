@@ -1,0 +1,85 @@
+//! Copies whose names are hashes: which of them are the same, and when they are forgotten [F17].
+
+use super::*;
+use crate::crdt::dot::KeyedId;
+use crate::message::envelope::{Envelope, Original};
+use tertulia_base::ids::Generation;
+
+const ID: KeyedId = KeyedId([7; 16]);
+
+fn copy(sent_ms: u64) -> Arc<Envelope> {
+    let mut envelope = (*envelope(Dot::Keyed(ID), sent_ms)).clone();
+    let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
+    let dot = Dot::Keyed(KeyedId([3; 16]));
+    envelope.original = Some(Arc::new(Original { stream, reader, dot, is_dead_letter: false }));
+    envelope.header.dedup = None;
+    Arc::new(envelope)
+}
+
+impl TestReplica {
+    fn ack(&mut self, now_ms: u64) {
+        let items = self.receive(1, 1_000, now_ms);
+        assert_eq!(self.settle(items[0], SettleAction::Ack, now_ms), SettleVote::Accepted);
+    }
+}
+
+#[test]
+fn f17_copy_is_deduplicated_at_any_later_time() {
+    let mut replica = TestReplica::new();
+    assert_eq!(replica.store(copy(1), 0), StoreVote::Stored);
+    replica.ack(30);
+    replica.restart(Incarnation(2), 40);
+    for now_ms in [50, 9 * LIMITS.dedup_ms, 900_000] {
+        assert_eq!(replica.store(copy(1), now_ms), StoreVote::Known);
+        assert_eq!(replica.store(copy(now_ms), now_ms), StoreVote::Known, "by another stamp");
+    }
+    assert!(replica.is_clean());
+}
+
+#[test]
+fn f1_settlement_does_not_affect_next_message_with_same_key() {
+    let (mut replica, now_ms) = (TestReplica::new(), LIMITS.dedup_ms);
+    replica.store(keyed_envelope(7, 1, 0), 0);
+    let first = replica.receive(1, 9 * now_ms, 0)[0];
+    assert_eq!(replica.settle(first, SettleAction::Ack, 1), SettleVote::Accepted);
+    assert_eq!(replica.store(keyed_envelope(7, 1, now_ms), now_ms), StoreVote::Stored);
+    assert_eq!(replica.settle(first, SettleAction::Remove, now_ms), SettleVote::Accepted);
+    assert_eq!(replica.settle(first, SettleAction::Ack, now_ms), SettleVote::Accepted);
+    replica.restart(Incarnation(2), now_ms);
+    assert_eq!(replica.receive(1, 9, now_ms)[0].receive_count, 1, "the next one is there");
+}
+
+#[test]
+fn f17_copy_is_forgotten_after_original_is_seen_settled_twice() {
+    let mut replica = TestReplica::new();
+    replica.store(copy(0), 0);
+    assert_eq!(replica.stream.copies_to_check(None, 90_000), (vec![], None), "it is here still");
+    replica.ack(1);
+    assert_eq!(replica.stream.copies_to_check(None, 59_999), (vec![], None), "it is young");
+    let count_due =
+        |replica: &TestReplica, now_ms| replica.stream.copies_to_check(None, now_ms).0.len();
+    assert_eq!(count_due(&replica, 60_000), 1);
+    let mut record = |is_settled, now_ms| {
+        let retirable = replica.stream.record_originals(&[(ID, is_settled)], now_ms);
+        (retirable.len(), count_due(&replica, now_ms))
+    };
+    assert_eq!(record(false, 60_000), (0, 1));
+    assert_eq!(record(true, 61_000), (0, 0), "what was on its way may still come");
+    assert_eq!(record(false, 77_000), (0, 1), "it came");
+    assert_eq!(record(true, 80_000), (0, 0));
+    assert_eq!(record(true, 94_999), (0, 0));
+    assert_eq!(record(true, 95_000), (1, 1));
+    let changes = replica.stream.retire_keys(&[ID], 95_000);
+    replica.commit(changes);
+    assert!(replica.identities.is_empty());
+    assert_eq!(replica.stream.copies_to_check(None, 500_000), (vec![], None));
+}
+
+#[test]
+fn f17_source_reports_which_messages_are_settled() {
+    let mut replica = TestReplica::new();
+    let dots = [replica.send(1), replica.send(2)];
+    replica.ack(3);
+    assert_eq!(replica.stream.are_not_pending(Q, &dots), vec![true, false]);
+    assert_eq!(replica.stream.are_not_pending(SubscriptionId([9; 16]), &dots), vec![true, true]);
+}

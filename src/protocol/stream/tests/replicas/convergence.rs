@@ -1,0 +1,102 @@
+//! What has to happen when nothing fails any more: replicas agree, and the queue runs empty.
+use super::*;
+use crate::op::StoreOp;
+
+impl Cluster {
+    /// Each replica repairs from every other one, twice.
+    pub(super) fn repair_all(&mut self) {
+        for (node, peer) in [(0, 1), (1, 2), (2, 0), (0, 2), (2, 1), (1, 0)].repeat(2) {
+            self.repair(node, peer);
+        }
+    }
+
+    /// All replicas hear from each other: they agree, and what is there is delivered and settled.
+    pub(super) fn converge(&mut self) {
+        self.now_ms += 30 * LEASE_MS;
+        self.repair_all();
+        let digests: BTreeSet<u64> = self
+            .replicas
+            .iter()
+            .map(|replica| replica.stream.summary(self.now_ms).digest())
+            .collect();
+        if digests.len() != 1 {
+            let summaries: Vec<Summary> =
+                self.replicas.iter().map(|replica| replica.stream.summary(self.now_ms)).collect();
+            panic!("replicas that told each other everything differ: {summaries:#?}");
+        }
+        for dot in self.stored.clone() {
+            let is_pending = |replica: &TestReplica| replica.stream.is_pending(Q, dot);
+            let pending_count = self.replicas.iter().filter(|replica| is_pending(replica)).count();
+            assert!(pending_count == 3 || self.maybe_settled.contains(&dot), "G1: {dot} is lost");
+        }
+        for dot in &self.settled {
+            assert!(!self.replicas[0].stream.is_pending(Q, *dot), "G4: {dot} is back");
+        }
+        self.drain();
+        self.repair_all();
+        for TestReplica { node, messages, grants, attempts, .. } in &self.replicas {
+            let rows = (messages.keys().collect::<Vec<_>>(), grants, attempts);
+            let is_clean = messages.is_empty()
+                && grants.is_empty()
+                && attempts.values().all(Attempt::may_be_moved);
+            assert!(is_clean, "{node} keeps rows of what is over: {rows:#?}");
+        }
+    }
+
+    /// Ends the boots of nodes of which all replicas have said that no message is left.
+    pub(super) fn retire_incarnations(&mut self, mask: u8) {
+        let reports: Option<Vec<IncarnationRanges>> =
+            self.incarnation_reports.clone().into_iter().collect();
+        let Some(reports) = reports else { return };
+        let closed = incarnations_to_forget(None, &retirable_incarnations(&reports), &reports);
+        self.incarnation_reports = [const { None }; 3];
+        for n in select_nodes(None, mask) {
+            let op = StoreOp { closed: closed.clone(), ..store_op(Vec::new()) };
+            let (_, changes) =
+                self.replicas[n].stream.store(&op, LIMITS, self.now_ms, true).unwrap();
+            self.replicas[n].commit(changes);
+        }
+    }
+
+    pub(super) fn drain(&mut self) {
+        for round in 0.. {
+            if round == 500 {
+                let remaining = |replica: &TestReplica| {
+                    let positions = replica.messages.keys();
+                    let now_ms = self.now_ms;
+                    let describe = |position: &Position| {
+                        let stream = &replica.stream;
+                        (
+                            position.1,
+                            stream.message_state(Q, *position, now_ms),
+                            stream.attempt(Q, position.1).copied(),
+                        )
+                    };
+                    positions.map(describe).collect::<Vec<_>>()
+                };
+                let remaining: Vec<_> = self.replicas.iter().map(remaining).collect();
+                panic!("messages stay that nobody can get: {remaining:#?}");
+            }
+            self.now_ms += 2 * LEASE_MS;
+            self.repair_all();
+            (0..3).for_each(|n| self.wake(n));
+            if let Some(position) = self.next_due(0) {
+                self.lease(0, Purpose::DeadLetter, position, 7, 7);
+                continue;
+            }
+            if !self.replicas[0].stream.dead_positions(Q, None, 1).is_empty() {
+                self.apply(Step::Redrive { node: 0, mask: 7 });
+                continue;
+            }
+            let now_ms = self.now_ms;
+            let Some((position, _)) = self.replicas[0].stream.pick(Q, 1, now_ms).pop() else {
+                break;
+            };
+            let lease_count = self.leases.len();
+            self.lease(0, Purpose::Deliver, position, 7, 7);
+            if self.leases.len() > lease_count {
+                self.settle(lease_count, 0, 7);
+            }
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Sends that compete for one key, and sends that reuse it [F1, F2, R11, R31].
+
+use super::*;
+use crate::layout::view::{View, ViewId};
+use std::sync::Arc;
+
+impl Cluster {
+    pub(super) fn resolve_conflicts(&mut self, node: usize, summaries: &[KeyedSummary]) {
+        let nodes = self.replicas.iter().map(|replica| replica.node).collect();
+        let view = View::new(ViewId { version: 1, hash: 0 }, vec![nodes]);
+        for conflict in self.replicas[node].stream.find_conflicts(summaries) {
+            let report =
+                |n: usize| (self.replicas[n].node, self.replicas[n].stream.key_occupant(&conflict));
+            let occupants = (0..3).filter(|n| Some(*n) != self.offline).map(report).collect();
+            let resolution = conflict.resolve(&view, &occupants);
+            let changes =
+                self.replicas[node].stream.resolve_conflict(conflict, resolution, self.now_ms);
+            self.replicas[node].commit(changes);
+        }
+    }
+
+    /// Asks some replicas to store a message. Returns whether a majority has it.
+    pub(super) fn try_store(&mut self, message: &Arc<Envelope>, mask: u8) -> bool {
+        let (dot, now_ms) = (message.header.dot, self.now_ms);
+        self.attempted.insert(dot);
+        let votes =
+            select_nodes(None, mask).map(|n| self.replicas[n].store(message.clone(), now_ms));
+        votes.filter(|vote| !matches!(vote, StoreVote::KeyInUse { .. })).count() >= MAJORITY
+    }
+
+    /// A cluster in which each replica has got one of these messages.
+    fn with_race(messages: [&Arc<Envelope>; 3]) -> Self {
+        let mut cluster = Self { now_ms: 990, ..Self::new() };
+        for (n, message) in messages.into_iter().enumerate() {
+            cluster.try_store(message, 1 << n);
+        }
+        cluster
+    }
+
+    /// The replicas that have a message open, as a mask.
+    fn pending_mask(&self, message: &Envelope) -> u8 {
+        (0..3)
+            .map(|n| u8::from(self.replicas[n].stream.is_pending(Q, message.header.dot)) << n)
+            .sum()
+    }
+
+    fn deliver(&mut self, message: &Envelope, mask: u8) {
+        let node = mask.trailing_zeros() as usize;
+        self.lease(node, Purpose::Deliver, (message.header.hlc, message.header.dot), mask, mask);
+    }
+}
+
+/// C sleeps through the end of the first message and the second send, and reports the first as settled.
+pub(super) fn h39_key_reused_while_replica_offline() {
+    let mut cluster = Cluster::new();
+    let first = keyed_envelope(7, 1, cluster.now_ms);
+    cluster.try_store(&first, 0b111);
+    cluster.deliver(&first, 0b111);
+    cluster.settle(0, 0, 0b111);
+    cluster.now_ms += 2 * LIMITS.dedup_ms;
+    let second = keyed_envelope(7, 1, cluster.now_ms);
+    assert!(cluster.try_store(&second, 0b011));
+    cluster.repair_all();
+    assert!(cluster.pending_mask(&second) == 0b111, "G1: the second message is lost");
+    cluster.converge();
+}
+
+#[test]
+fn r31_key_is_free_after_window_even_if_message_is_pending() {
+    let mut cluster = Cluster::new();
+    let sends =
+        [(1, 10), (1, 1_010), (2, 2_010)].map(|(content, at_ms)| keyed_envelope(7, content, at_ms));
+    for send in &sends {
+        cluster.now_ms = send.header.sent_ms;
+        assert!(cluster.try_store(send, 0b011));
+    }
+    assert!(
+        !cluster.try_store(&keyed_envelope(7, 3, 3_009), 0b011),
+        "the last window is still open"
+    );
+    cluster.repair_all();
+    assert!(sends.iter().all(|send| cluster.pending_mask(send) == 0b111));
+    cluster.converge();
+}
+
+#[test]
+fn r31_window_starts_at_first_attempt_on_all_replicas() {
+    let (first, retry) = (keyed_envelope(7, 1, 10), keyed_envelope(7, 1, 900));
+    let mut cluster = Cluster::with_race([&first, &retry, &retry]);
+    cluster.repair_all();
+    assert!(cluster.try_store(&keyed_envelope(7, 2, 1_010), 0b110));
+}
+
+#[test]
+fn f2_minority_message_yields_to_majority() {
+    // Another content, and the same content in the next period.
+    for loser in [keyed_envelope(7, 2, 980), keyed_envelope(7, 1, 1_005)] {
+        let winner = keyed_envelope(7, 1, 990);
+        let mut cluster = Cluster::with_race([&winner, &winner, &loser]);
+        cluster.repair_all();
+        assert_eq!((cluster.pending_mask(&winner), cluster.pending_mask(&loser)), (0b111, 0));
+        assert!(!cluster.try_store(&loser, 0b111));
+        cluster.converge();
+    }
+}
+
+#[test]
+fn f2_third_replica_breaks_tie() {
+    let (first, second, mut cluster) =
+        (keyed_envelope(7, 1, 10), keyed_envelope(7, 2, 10), Cluster::new());
+    cluster.try_store(&first, 0b001);
+    cluster.try_store(&second, 0b010);
+    cluster.repair(0, 1);
+    assert_eq!((cluster.pending_mask(&first), cluster.pending_mask(&second)), (0b001, 0b010));
+    cluster.repair(2, 1);
+    cluster.repair(0, 1);
+    assert_eq!((cluster.pending_mask(&first), cluster.pending_mask(&second)), (0, 0b111));
+    cluster.converge();
+}
+
+#[test]
+fn f2_undecidable_conflict_delivers_both_messages() {
+    let (first, second) = (keyed_envelope(7, 1, 980), keyed_envelope(7, 2, 990));
+    let mut cluster =
+        Cluster { offline: Some(2), ..Cluster::with_race([&first, &second, &second]) };
+    cluster.repair(0, 1);
+    cluster.repair(1, 0);
+    cluster.deliver(&first, 0b011);
+    cluster.deliver(&second, 0b011);
+    assert_eq!(cluster.leases.len(), 2, "nothing waits for the third replica");
+    cluster.offline = None;
+    cluster.converge();
+}
+
+#[test]
+fn f2_three_way_conflict_does_not_stall() {
+    let sends = [1, 2, 3].map(|content| keyed_envelope(7, content, 990));
+    let mut cluster = Cluster::with_race(sends.each_ref());
+    cluster.repair_all();
+    assert!(sends.iter().any(|send| cluster.pending_mask(send) == 0b111));
+    cluster.converge();
+}
+
+#[test]
+fn g8_retry_in_next_period_is_delivered_once_with_replica_offline() {
+    for is_delivered in [false, true] {
+        let (first, retry) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 1, 1_005));
+        let mut cluster = Cluster::with_race([&first, &retry, &retry]);
+        if is_delivered {
+            cluster.deliver(&retry, 0b110);
+        }
+        cluster.offline = Some(2);
+        cluster.repair(1, 0);
+        cluster.repair(0, 1);
+        let masks = (cluster.pending_mask(&first), cluster.pending_mask(&retry));
+        assert_eq!(masks, if is_delivered { (0, 0b111) } else { (0b011, 0b100) });
+        cluster.offline = None;
+        cluster.converge();
+    }
+}
+
+#[test]
+fn f1_conflict_winner_is_remembered_while_loser_is_pending() {
+    let (winner, loser) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 1, 1_005));
+    let mut cluster = Cluster::with_race([&winner, &winner, &loser]);
+    cluster.deliver(&winner, 0b011);
+    cluster.settle(0, 0, 0b011);
+    cluster.now_ms += 9 * LIMITS.dedup_ms;
+    (0..3).for_each(|n| cluster.retire_keys(n));
+    cluster.repair_all();
+    assert_eq!(cluster.pending_mask(&loser), 0);
+}
+
+#[test]
+fn r11_replica_with_conflicting_content_does_not_grant_lease() {
+    let (winner, loser) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 2, 990));
+    let mut cluster = Cluster::with_race([&loser, &winner, &winner]);
+    cluster.deliver(&loser, 0b111);
+    assert!(cluster.leases.is_empty());
+    assert_eq!(cluster.pending_mask(&loser), 0b001);
+}
+
+#[test]
+fn deferred_message_is_not_picked_until_due() {
+    let mut replica = TestReplica::new();
+    replica.send(1);
+    let stream = &mut replica.stream;
+    let (position, payload) = stream.pick(Q, 1, 10).pop().unwrap();
+    stream.defer(Q, position, 2_000, 10);
+    stream.unpick(Q, position, payload, 10);
+    assert!(stream.pick(Q, 1, 11).is_empty());
+    assert_eq!(stream.next_wake_ms(), Some(2_000));
+    assert_eq!(stream.wake(Q, 2_000), 1);
+    assert_eq!(stream.pick(Q, 1, 2_000).len(), 1);
+}

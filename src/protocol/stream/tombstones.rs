@@ -1,0 +1,109 @@
+//! What a reader remembers of messages that are settled.
+
+use super::push_unique;
+use super::reader::Reader;
+use crate::crdt::dot::Dot;
+use crate::lease::{Attempt, LeaseState};
+use crate::op::{Change, SettleItem};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use tertulia_base::limits::MOVE_TOMBSTONES_MAX;
+use tertulia_base::rules::{Rule, rule_on};
+
+/// How long a move is remembered, in ms.
+const TOMBSTONE_TTL_MS: u64 = 3_600_000;
+
+/// Leases that still ran when another replica reported their messages as settled. The holder may yet get the
+/// message, so until its lease ends this replica confirms no other holder's acknowledgement [F4]. In memory only.
+#[derive(Debug, Default)]
+pub(super) struct SettledLeases {
+    by_expiry: BTreeSet<(u64, Dot)>,
+    by_dot: BTreeMap<Dot, (u64, Attempt)>,
+}
+
+impl SettledLeases {
+    /// Remembers a lease while it runs, and forgets those that have ended.
+    pub(super) fn insert(&mut self, attempt: Attempt, now_ms: u64) {
+        while let Some((until_ms, dot)) = self.by_expiry.first().copied()
+            && until_ms <= now_ms
+        {
+            self.by_expiry.pop_first();
+            self.by_dot.remove(&dot);
+        }
+        let until_ms = match attempt.state {
+            LeaseState::Leased { until_ms } if until_ms > now_ms => until_ms,
+            _ => return,
+        };
+        let dot = attempt.position.1;
+        if let Some((old_until_ms, _)) = self.by_dot.insert(dot, (until_ms, attempt)) {
+            self.by_expiry.remove(&(old_until_ms, dot));
+        }
+        self.by_expiry.insert((until_ms, dot));
+    }
+
+    pub(super) fn get(&self, dot: Dot) -> Option<&Attempt> {
+        self.by_dot.get(&dot).map(|(_, attempt)| attempt)
+    }
+}
+
+/// Tombstones of settled messages that may live on in another queue. The acknowledgement of an earlier lease is
+/// rejected, because 204 would promise that the message is gone [R58]. A tombstone is the row of the last attempt.
+#[derive(Debug, Default)]
+pub(super) struct MoveTombstones {
+    /// The counter of the lease under which each message left.
+    fences: BTreeMap<Dot, u64>,
+    /// The same messages, oldest first, with the time when each may be forgotten.
+    order: VecDeque<(u64, Dot)>,
+    /// The greatest fence among tombstones that were forgotten, or that only a former replica had.
+    pub(super) max_forgotten: u64,
+}
+
+impl MoveTombstones {
+    pub(super) fn insert(&mut self, attempt: &Attempt, now_ms: u64) {
+        if self.fences.insert(attempt.position.1, attempt.counter).is_none() {
+            self.order.push_back((now_ms.saturating_add(TOMBSTONE_TTL_MS), attempt.position.1));
+        }
+    }
+
+    pub(super) fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
+        self.fences.keys().copied()
+    }
+
+    /// The greatest fence under which any message left.
+    pub(super) fn max_fence(&self) -> u64 {
+        self.fences.values().copied().fold(self.max_forgotten, u64::max)
+    }
+}
+
+impl Reader {
+    /// Writes the tombstone of a message that is settled under this attempt, and drops old ones.
+    pub(super) fn record_move(&mut self, attempt: Attempt, now_ms: u64, changes: &mut Vec<Change>) {
+        while let Some((until_ms, dot)) = self.moves.order.front().copied()
+            && (until_ms <= now_ms || self.moves.order.len() >= MOVE_TOMBSTONES_MAX)
+        {
+            self.moves.order.pop_front();
+            let fence = self.moves.fences.remove(&dot).unwrap_or(0);
+            self.forget_moves_up_to(fence, changes);
+            if !self.attempts.contains_key(&dot) {
+                changes.push(Change::DeleteAttempt(self.id, dot));
+            }
+        }
+        self.moves.insert(&attempt, now_ms);
+        changes.push(Change::PutAttempt(self.id, attempt.position.1, attempt));
+    }
+
+    /// Notes that messages without a tombstone here may have left under fences up to this one.
+    pub(super) fn forget_moves_up_to(&mut self, fence: u64, changes: &mut Vec<Change>) {
+        if fence > self.moves.max_forgotten {
+            self.moves.max_forgotten = fence;
+            push_unique(changes, Change::PutReader(self.id));
+        }
+    }
+
+    /// Whether a settled message may have left for another queue after this lease.
+    pub(super) fn may_have_moved_after(&self, lease: &SettleItem) -> bool {
+        let dot = lease.position.1;
+        let is_last = self.settled_leases.get(dot).is_some_and(|it| it.matches(lease));
+        let fence = self.moves.fences.get(&dot).copied().unwrap_or(self.moves.max_forgotten);
+        rule_on(Rule::MovesInvalidateOldLeases) && !is_last && lease.counter < fence
+    }
+}

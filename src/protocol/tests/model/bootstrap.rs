@@ -1,0 +1,190 @@
+//! Four addresses and two lists of seeds that overlap [F13]. Operators may give any node either list
+//! at any start, and one of them empties a folder: two clusters are never in force at once. What a
+//! node does after a round of questions is the product's own decision.
+
+use super::{assert_holds, nodes};
+use stateright::{Model, Property};
+use std::collections::BTreeSet;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::layout::bootstrap::{
+    Bootstrap, BootstrapReport, BootstrapRound, BootstrapState, BootstrapStep,
+};
+use tertulia_protocol::layout::members::InitialLayout;
+
+const ADDRESSES: u8 = 4;
+const SEEDS: [[u8; 3]; 2] = [[0, 1, 2], [1, 2, 3]];
+/// Added to the number of a node whose folder was emptied: it is a new node.
+const WIPED_ID_OFFSET: u8 = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum NodeState {
+    Waiting,
+    /// Its vote, and the nodes that it knows to have voted the same way.
+    Voted(u8, u8),
+    /// The layout in force, and whether it is a member.
+    Active(u8, bool),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Node {
+    id: u8,
+    /// Which of the two lists it was given.
+    seeds: usize,
+    state: NodeState,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct World {
+    nodes: [Node; ADDRESSES as usize],
+    was_wiped: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Action {
+    /// The node at an address hears from those of its seeds that answer.
+    RunRound(u8, u8),
+    /// The node is started again with the other list.
+    Restart(u8),
+    /// The node is started again with an empty folder.
+    Wipe(u8),
+}
+
+struct BootstrapModel;
+
+fn layout(members: u8) -> InitialLayout {
+    InitialLayout::new(nodes(members).collect())
+}
+
+fn members_mask(layout: &InitialLayout) -> u8 {
+    layout.members.iter().fold(0, |mask, node| mask | 1 << node.0)
+}
+
+fn seeds(list: usize) -> BTreeSet<String> {
+    SEEDS[list].iter().map(u8::to_string).collect()
+}
+
+fn to_bootstrap_state(state: NodeState) -> BootstrapState {
+    match state {
+        NodeState::Waiting => BootstrapState::Waiting,
+        NodeState::Voted(members, _) => BootstrapState::Voted(layout(members)),
+        NodeState::Active(members, is_member) => {
+            BootstrapState::Active { layout: layout(members), is_member }
+        }
+    }
+}
+
+fn report(node: Node) -> BootstrapReport {
+    report_with_state(node, to_bootstrap_state(node.state))
+}
+
+fn report_with_state(node: Node, bootstrap_state: BootstrapState) -> BootstrapReport {
+    let (node, seeds) = (NodeId(node.id.into()), seeds(node.seeds));
+    BootstrapReport { node, seeds, state: bootstrap_state, version: 0, has_data: false }
+}
+
+/// The state of a node after a round in which these addresses answered.
+fn run_round(world: &World, address: u8, reachable: u8) -> NodeState {
+    let node = world.nodes[address as usize];
+    let peers = || SEEDS[node.seeds].into_iter().filter(|seed| *seed != address);
+    let query = |seed: u8| match reachable >> seed & 1 {
+        1 => Ok(report(world.nodes[seed as usize])),
+        _ => Err("nobody answers".to_owned()),
+    };
+    let round: BootstrapRound = peers().map(|seed| (seed.to_string(), query(seed))).collect();
+    let mut bootstrap = Bootstrap::new(report(node));
+    if let NodeState::Voted(members, known_voters) = node.state {
+        // Votes that it heard of in earlier rounds still count: a vote never changes.
+        let earlier_vote = |id: NodeId| {
+            Ok(BootstrapReport {
+                node: id,
+                ..report_with_state(node, BootstrapState::Voted(layout(members)))
+            })
+        };
+        let _ = bootstrap.process_round(
+            &nodes(known_voters).map(|id| (id.0.to_string(), earlier_vote(id))).collect(),
+        );
+    }
+    match (bootstrap.process_round(&round), node.state) {
+        (BootstrapStep::Vote(layout), _) => NodeState::Voted(members_mask(&layout), 0),
+        (BootstrapStep::Activate { layout, is_member }, _) => {
+            NodeState::Active(members_mask(&layout), is_member)
+        }
+        (BootstrapStep::Wait(_), NodeState::Voted(members, known_voters)) => {
+            let same_vote = peers().filter(|seed| reachable >> seed & 1 == 1);
+            let same_vote = same_vote.map(|seed| world.nodes[seed as usize]);
+            let same_vote = same_vote.filter(
+                |it| matches!(it.state, NodeState::Voted(peer_vote, _) if peer_vote == members),
+            );
+            let new_voters = same_vote.fold(0, |mask, it| mask | 1 << it.id);
+            NodeState::Voted(members, known_voters | new_voters & members)
+        }
+        (BootstrapStep::Wait(_), state) => state,
+    }
+}
+
+impl Model for BootstrapModel {
+    type State = World;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<World> {
+        // Nodes at the addresses that both lists name begin with the first list.
+        let node = |id: u8| Node { id, seeds: usize::from(id == 3), state: NodeState::Waiting };
+        vec![World { nodes: [0, 1, 2, 3].map(node), was_wiped: false }]
+    }
+
+    fn actions(&self, _: &World, actions: &mut Vec<Action>) {
+        for address in 0..ADDRESSES {
+            actions
+                .extend((0..1 << ADDRESSES).map(|reachable| Action::RunRound(address, reachable)));
+            // Only the addresses that both lists name can be given either list.
+            if (1..3).contains(&address) {
+                actions.extend([Action::Restart(address), Action::Wipe(address)]);
+            }
+        }
+    }
+
+    fn next_state(&self, last: &World, action: Action) -> Option<World> {
+        let mut world = last.clone();
+        match action {
+            Action::RunRound(address, reachable) => {
+                world.nodes[address as usize].state = run_round(last, address, reachable)
+            }
+            Action::Restart(address) => world.nodes[address as usize].seeds ^= 1,
+            Action::Wipe(address) => {
+                if world.was_wiped {
+                    return None;
+                }
+                world.was_wiped = true;
+                let node = &mut world.nodes[address as usize];
+                *node = Node { id: node.id + WIPED_ID_OFFSET, state: NodeState::Waiting, ..*node };
+            }
+        }
+        (world != *last).then_some(world)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always("one cluster is in force", |_, world: &World| {
+                cluster_count(world) <= 1
+            }),
+            Property::sometimes("a cluster is born", |_, world: &World| cluster_count(world) == 1),
+            Property::sometimes("who comes late is no member", |_, world: &World| {
+                world.nodes.iter().any(|node| matches!(node.state, NodeState::Active(_, false)))
+            }),
+        ]
+    }
+}
+
+/// How many different layouts are in force at their members.
+fn cluster_count(world: &World) -> usize {
+    let members = world.nodes.iter().filter_map(|node| match node.state {
+        NodeState::Active(layout, true) => Some(layout),
+        _ => None,
+    });
+    members.collect::<BTreeSet<u8>>().len()
+}
+
+#[test]
+fn f13_overlapping_seed_lists_bootstrap_one_cluster() {
+    assert_holds("two lists of seeds overlap", BootstrapModel);
+}

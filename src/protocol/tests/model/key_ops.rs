@@ -1,0 +1,188 @@
+//! Operations on the messages of one key.
+
+use super::streams::{Operation, READER, TICK_MS, lease, settle, store};
+use super::three_node_view;
+use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::{NodeId, UserId};
+use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
+use tertulia_protocol::message::envelope::{Envelope, Header};
+use tertulia_protocol::op::{LeaseDot, LeaseVote, SettleAction, SettleVote, StoreVote};
+use tertulia_protocol::stream::{
+    Identity, KeyOccupant, KeyOccupants, KeyedSummary, Position, RepairMessage, Stream,
+};
+
+/// A send: its number in [`SENDS`].
+pub(crate) type SendId = u8;
+
+/// The content of each send, and its time in ms. A window lasts one tick.
+const SENDS: [(u8, u64); 5] = [(1, 900), (1, 950), (1, 1_100), (2, 950), (1, 5_000)];
+pub(crate) const FIRST: SendId = 0;
+/// A retry in the same period, which gets the same name.
+pub(crate) const RETRY: SendId = 1;
+/// A retry in the next period, through a node that missed the first attempt.
+pub(crate) const LATE_RETRY: SendId = 2;
+pub(crate) const OTHER_CONTENT: SendId = 3;
+/// The same content, after the window.
+pub(crate) const REUSE: SendId = 4;
+
+/// Whether two sends are to be one message.
+pub(crate) fn is_same_message(a: SendId, b: SendId) -> bool {
+    SENDS[usize::from(a)].0 == SENDS[usize::from(b)].0 && window(a).overlaps(&window(b))
+}
+
+/// What a replica has, as masks of sends. A message counts for the send whose stamp it has there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Inventory {
+    pub stored: u8,
+    pub pending: u8,
+    delivered: u8,
+}
+
+/// The number of the receive that has the message, its counter, and the send whose copy it has.
+pub(crate) type Lease = (u8, u8, SendId);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum KeyOp {
+    Store(SendId),
+    /// Leases the first ready message to the receive of that number.
+    Pick(u8),
+    Lease(Lease),
+    Ack(Lease),
+    Report,
+    /// Repairs from another replica. With the sends that the third one holds, if it responds.
+    Repair(Inventory, Option<u8>),
+    /// Whether another replica may forget the message of a send.
+    CanRetire(SendId),
+    Retire(SendId),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Response {
+    pub is_accepted: bool,
+    pub was_known: bool,
+    pub lease: Lease,
+    pub inventory: Inventory,
+}
+
+fn window(send: SendId) -> DedupWindow {
+    DedupWindow::new(DedupKey([7; 16]), SENDS[usize::from(send)].1, TICK_MS)
+}
+
+fn keyed_id(send: SendId) -> KeyedId {
+    window(send).message_id(&[SENDS[usize::from(send)].0; 32])
+}
+
+fn position(send: SendId) -> Position {
+    let hlc = Hlc { wall_ms: window(send).from_ms, logical: 0, node: NodeId(send.into()) };
+    (hlc, Dot::Keyed(keyed_id(send)))
+}
+
+fn message(send: SendId) -> Arc<Envelope> {
+    let content = SENDS[usize::from(send)].0;
+    let header = Header::new(position(send), UserId([0; 16]), [content; 32]);
+    let header = Header { dedup: Some(window(send)), ..header };
+    Arc::new(Envelope { header, nonce: [0; 12], ciphertext: vec![content].into(), original: None })
+}
+
+pub(crate) fn sends_in(mask: u8) -> impl Iterator<Item = SendId> {
+    (0..8).filter(move |send| mask >> send & 1 == 1)
+}
+
+fn grant(stream: &mut Stream, (receive, counter, send): Lease, now_ms: u64) -> Response {
+    let mut request = |envelope| {
+        let dot = LeaseDot { envelope, ..LeaseDot::without_payload(position(send)) };
+        lease(stream, (receive, counter), vec![dot], now_ms)[0]
+    };
+    let vote = match request(None) {
+        LeaseVote::NeedsPayload => request(Some(message(send))),
+        vote => vote,
+    };
+    let is_accepted = matches!(vote, LeaseVote::Granted { .. });
+    Response { is_accepted, lease: (receive, counter, send), ..Response::default() }
+}
+
+fn report(stream: &Stream) -> Inventory {
+    let mut inventory = Inventory::default();
+    for summary in (0..=255).flat_map(|bucket| stream.keyed_summaries(bucket, None, 9)) {
+        let bit = 1 << summary.identity.hlc.node.0;
+        inventory.stored |= bit;
+        inventory.pending |= if summary.pending.is_empty() { 0 } else { bit };
+        inventory.delivered |= if summary.is_delivered { bit } else { 0 };
+    }
+    inventory
+}
+
+fn repair(stream: &mut Stream, remote: Inventory, third: Option<u8>, now_ms: u64) {
+    for send in sends_in(remote.stored) {
+        let (id, envelope) = (keyed_id(send), message(send));
+        let pending = if remote.pending >> send & 1 == 1 { vec![READER] } else { Vec::new() };
+        let (identity, is_delivered) =
+            (Identity::from_envelope(id, &envelope), remote.delivered >> send & 1 == 1);
+        let summaries = [KeyedSummary { id, identity, pending: pending.clone(), is_delivered }];
+        for conflict in stream.find_conflicts(&summaries) {
+            let contains = |mask, id| sends_in(mask).any(|send| keyed_id(send) == id);
+            let masks = [report(stream).stored, remote.stored].into_iter().chain(third);
+            let occupant =
+                |mask| match (contains(mask, conflict.local), contains(mask, conflict.remote)) {
+                    (true, true) => KeyOccupant::Both,
+                    (true, false) => KeyOccupant::Local,
+                    (false, true) => KeyOccupant::Remote,
+                    (false, false) if mask != 0 => KeyOccupant::Other,
+                    (false, false) => KeyOccupant::Vacant,
+                };
+            let occupants: KeyOccupants = (0..).map(NodeId).zip(masks.map(occupant)).collect();
+            stream.resolve_conflict(
+                conflict,
+                conflict.resolve(&three_node_view(), &occupants),
+                now_ms,
+            );
+        }
+        stream.merge_keyed(stream.subscriptions().fingerprint(), &summaries, now_ms);
+        if !stream.missing_keyed(&summaries).is_empty() {
+            stream.merge_messages(
+                &[RepairMessage { envelope, pending, retained_from_ms: 0 }],
+                now_ms,
+            );
+        }
+    }
+}
+
+impl Operation for KeyOp {
+    type Output = Response;
+
+    fn run(self, stream: &mut Stream, now_ms: u64) -> Response {
+        let mut response = Response::default();
+        match self {
+            Self::Store(send) => {
+                let vote = store(stream, message(send), now_ms);
+                response.is_accepted = !matches!(vote, StoreVote::KeyInUse { .. });
+                response.was_known = vote == StoreVote::Known;
+            }
+            Self::Pick(receive) => {
+                if let Some(((hlc, _), _)) = stream.pick(READER, 1, now_ms).pop() {
+                    let counter = stream.next_counter(READER).try_into().unwrap();
+                    return grant(
+                        stream,
+                        (receive, counter, hlc.node.0.try_into().unwrap()),
+                        now_ms,
+                    );
+                }
+            }
+            Self::Lease(lease) => return grant(stream, lease, now_ms),
+            Self::Ack((receive, counter, send)) => {
+                let (ballot, positions) = ((receive, counter), std::iter::once(position(send)));
+                let votes = settle(stream, ballot, positions, SettleAction::Ack, now_ms);
+                response.is_accepted = votes[0] == SettleVote::Accepted;
+            }
+            Self::Report => response.inventory = report(stream),
+            Self::Repair(remote, third) => repair(stream, remote, third, now_ms),
+            Self::CanRetire(send) => {
+                response.is_accepted =
+                    stream.vote_on_retirement(&[(keyed_id(send), window(send))], now_ms)[0]
+            }
+            Self::Retire(send) => _ = stream.retire_keys(&[keyed_id(send)], now_ms),
+        }
+        response
+    }
+}

@@ -1,0 +1,263 @@
+//! A free name is forgotten by its homes while two nodes want it [F28, G9]. Messages stay on the network:
+//! they arrive late or never, also at homes that have forgotten what they promised.
+
+use super::{assert_holds, assert_violates, is_majority};
+use stateright::{Model, Property};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tertulia_base::ids::Generation;
+use tertulia_protocol::record::{Record, RecordState, Value};
+use tertulia_protocol::register::{
+    Accepted, Acceptor, Ballot, Floor, ProposerAction, latest, plan_create,
+};
+
+const ACCEPTORS: u8 = 3;
+/// The maker of the record that freed the name, long ago.
+const TOMBSTONE_AUTHOR: u8 = 9;
+
+/// A ballot: its counter and its proposer.
+type RawBallot = (u8, u8);
+/// A record: its version and the node that made it.
+type RawRecord = (u8, u8);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Message {
+    Prepare(RawBallot),
+    /// With the accepted record, and the greatest version that the home has forgotten.
+    Promised(RawBallot, u8, Option<(RawBallot, RawRecord)>, u8),
+    Accept(RawBallot, RawRecord),
+    Accepted(RawBallot, u8),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct AcceptorState {
+    promised: RawBallot,
+    accepted: Option<(RawBallot, RawRecord)>,
+    /// The greatest version that it has forgotten.
+    floor: u8,
+    /// It was asked, and said that the name is free.
+    reported_free: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct World {
+    acceptors: [AcceptorState; ACCEPTORS as usize],
+    network: BTreeSet<Message>,
+    has_prepared: [bool; 2],
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Action {
+    Prepare(u8),
+    Deliver(u8, Message),
+    /// Builds on what all homes but one have promised.
+    Propose(u8, u8),
+    /// A home is asked whether the name is free.
+    QueryFree(u8),
+    /// All homes have said that the name is free, and this one forgets it.
+    Collect(u8),
+}
+
+struct TombstoneGc {
+    /// A home that forgets a name remembers the greatest ballot that it has promised.
+    retains_ballot: bool,
+}
+
+fn ballot((counter, proposer): RawBallot) -> Ballot {
+    Ballot { counter: counter.into(), proposer: proposer.into() }
+}
+
+fn raw_ballot(ballot: Ballot) -> RawBallot {
+    (ballot.counter.try_into().unwrap(), ballot.proposer.try_into().unwrap())
+}
+
+fn record((version, author): RawRecord) -> Arc<Record> {
+    let state = if author == TOMBSTONE_AUTHOR { RecordState::Free } else { RecordState::Live };
+    let (generation, version) = (Generation([author; 16]), version.into());
+    Arc::new(Record { generation, version, state, value: Value::Empty })
+}
+
+fn raw_record(record: &Record) -> RawRecord {
+    (record.version.try_into().unwrap(), record.generation.0[0])
+}
+
+fn accepted((raw, value): (RawBallot, RawRecord)) -> Accepted {
+    Accepted { ballot: ballot(raw), record: record(value) }
+}
+
+impl World {
+    fn decided(&self) -> BTreeSet<RawRecord> {
+        let proposals = self.network.iter().filter_map(|message| match message {
+            Message::Accept(ballot, value) => Some((*ballot, *value)),
+            _ => None,
+        });
+        let is_decided = |(ballot, _): &(RawBallot, RawRecord)| {
+            let voted =
+                |acceptor: &u8| self.network.contains(&Message::Accepted(*ballot, *acceptor));
+            is_majority((0..ACCEPTORS).filter(voted).fold(0, |mask, acceptor| mask | 1 << acceptor))
+        };
+        proposals.filter(is_decided).map(|(_, value)| value).collect()
+    }
+
+    fn deliver(&mut self, index: u8, message: Message) -> Option<()> {
+        let state = &mut self.acceptors[index as usize];
+        let mut acceptor =
+            Acceptor { promised: ballot(state.promised), accepted: state.accepted.map(accepted) };
+        let response = match message {
+            Message::Prepare(requested) => {
+                let previous = acceptor.prepare(ballot(requested)).ok()?;
+                let previous = previous
+                    .map(|previous| (raw_ballot(previous.ballot), raw_record(&previous.record)));
+                Message::Promised(requested, index, previous, state.floor)
+            }
+            Message::Accept(requested, proposed) => {
+                acceptor.accept(ballot(requested), record(proposed)).ok()?;
+                Message::Accepted(requested, index)
+            }
+            Message::Promised(..) | Message::Accepted(..) => return None,
+        };
+        state.promised = raw_ballot(acceptor.promised);
+        state.accepted = acceptor
+            .accepted
+            .map(|current| (raw_ballot(current.ballot), raw_record(&current.record)));
+        self.network.insert(response);
+        Some(())
+    }
+
+    /// A node has the promises of all homes but one, and offers the record that they allow.
+    fn propose(&mut self, proposer: u8, left_out: u8) -> Option<()> {
+        let ballot = (1, proposer);
+        if self
+            .network
+            .iter()
+            .any(|message| matches!(message, Message::Accept(id, _) if *id == ballot))
+        {
+            return None;
+        }
+        let find_promise = |acceptor: u8| {
+            self.network.iter().find_map(|message| match message {
+                Message::Promised(id, sender, prior, floor)
+                    if (*id, *sender) == (ballot, acceptor) =>
+                {
+                    Some((*prior, *floor))
+                }
+                _ => None,
+            })
+        };
+        let quorum = (0..ACCEPTORS).filter(|acceptor| *acceptor != left_out);
+        let prior: Vec<_> = quorum.map(find_promise).collect::<Option<_>>()?;
+        let floor = prior.iter().map(|(_, floor)| *floor).max()?;
+        let found = latest(prior.into_iter().filter_map(|(prior, _)| prior).map(accepted));
+        // Version 1 freed the name: both nodes want to make version 2.
+        let own = (2, proposer);
+        let next = match plan_create(found.as_ref(), &record(own), floor.into()) {
+            ProposerAction::ProposeOwn => own,
+            ProposerAction::ProposeExisting(existing) => raw_record(&existing),
+            ProposerAction::RecordMissing | ProposerAction::VersionTooLow(_) => return None,
+        };
+        self.network.insert(Message::Accept(ballot, next));
+        Some(())
+    }
+}
+
+impl Model for TombstoneGc {
+    type State = World;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<World> {
+        let (promised, floor, reported_free) = ((0, 1), 0, false);
+        let acceptor = AcceptorState {
+            promised,
+            accepted: Some(((0, 1), (1, TOMBSTONE_AUTHOR))),
+            floor,
+            reported_free,
+        };
+        vec![World {
+            acceptors: [acceptor; ACCEPTORS as usize],
+            network: BTreeSet::new(),
+            has_prepared: [false; 2],
+        }]
+    }
+
+    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
+        for proposer in 0..2 {
+            actions.push(Action::Prepare(proposer));
+            actions.extend((0..ACCEPTORS).map(|acceptor| Action::Propose(proposer, acceptor)));
+        }
+        actions.extend(
+            (0..ACCEPTORS)
+                .flat_map(|acceptor| [Action::QueryFree(acceptor), Action::Collect(acceptor)]),
+        );
+        for message in &world.network {
+            if matches!(message, Message::Prepare(_) | Message::Accept(..)) {
+                actions.extend((0..ACCEPTORS).map(|acceptor| Action::Deliver(acceptor, *message)));
+            }
+        }
+    }
+
+    fn next_state(&self, last: &World, action: Action) -> Option<World> {
+        let mut world = last.clone();
+        let is_free = |acceptor: &AcceptorState| {
+            matches!(acceptor.accepted, Some((_, (1, TOMBSTONE_AUTHOR))))
+        };
+        match action {
+            Action::Prepare(proposer) => {
+                world.has_prepared[proposer as usize] = true;
+                world.network.insert(Message::Prepare((1, proposer)));
+            }
+            Action::Deliver(acceptor, message) => world.deliver(acceptor, message)?,
+            Action::Propose(proposer, left_out) => world.propose(proposer, left_out)?,
+            Action::QueryFree(index) => {
+                world.acceptors[index as usize].reported_free |=
+                    is_free(&last.acceptors[index as usize])
+            }
+            Action::Collect(index) => {
+                let acceptor = &mut world.acceptors[index as usize];
+                if !last.acceptors.iter().all(|acceptor| acceptor.reported_free)
+                    || !is_free(acceptor)
+                {
+                    return None;
+                }
+                let promised =
+                    if self.retains_ballot { ballot(acceptor.promised) } else { ballot((0, 0)) };
+                let floor = Floor { version: acceptor.floor.into(), ballot: ballot((0, 0)) };
+                let floor = floor.join(Floor { version: 1, ballot: promised });
+                acceptor.promised = raw_ballot(floor.acceptor().promised);
+                (acceptor.accepted, acceptor.floor) = (None, floor.version.try_into().unwrap());
+            }
+        }
+        (world != *last).then_some(world)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(SINGLE_CREATOR, |_, world: &World| {
+                world.decided().iter().filter(|(_, author)| *author != TOMBSTONE_AUTHOR).count()
+                    <= 1
+            }),
+            Property::sometimes("a name that nobody remembers is taken", |_, world: &World| {
+                let has_collected = |acceptor: &AcceptorState| acceptor.floor == 1;
+                world.acceptors.iter().all(has_collected) && !world.decided().is_empty()
+            }),
+        ]
+    }
+}
+
+const SINGLE_CREATOR: &str = "one of two makes the name";
+
+#[test]
+fn f28_only_one_proposer_creates_collected_name() {
+    assert_holds(
+        "two nodes take a name that is being forgotten",
+        TombstoneGc { retains_ballot: true },
+    );
+}
+
+#[test]
+fn f28_without_ballot_floor_both_proposers_create_name() {
+    assert_violates(
+        "the same without its ballots",
+        TombstoneGc { retains_ballot: false },
+        SINGLE_CREATOR,
+    );
+}

@@ -1,0 +1,130 @@
+//! Finds the lease that runs on a message, for a manager who ends it without its receipt [R57].
+
+use super::Operations;
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::replica::Replica;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::limits::COUNT_TIMEOUT;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::lease::Attempt;
+use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response};
+use tertulia_protocol::quorum::is_quorum;
+use tertulia_store::Ticket;
+use tokio::sync::Notify;
+
+impl Replica {
+    /// Answers with the consumer's lease that runs on a message here, if there is one.
+    pub(crate) async fn active_lease(
+        &self,
+        header: &OpHeader,
+        reader: SubscriptionId,
+        dot: Dot,
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
+        let active = self.decide(&cell, reader, |state, now_ms| {
+            // The broker's own leases have no holder's name: it is moving or dropping the message.
+            let is_consumer_lease = state.lease_holder(reader, dot) != Some("");
+            state
+                .attempt(reader, dot)
+                .copied()
+                .filter(|it| is_consumer_lease && it.is_leased(now_ms))
+        });
+        Ok((self.store().barrier(), Response::Leases(active.into_iter().collect())))
+    }
+}
+
+impl Operations {
+    /// The leases that a majority of the replicas may have on a message, the latest first. There is more than one only
+    /// if a replica does not answer. A lease that only a minority has is left out: it reached no consumer, or has ended.
+    ///
+    /// # Errors
+    /// When no majority answers: why a replica refused, if one did.
+    pub async fn active_leases(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        dot: Dot,
+    ) -> Result<Vec<Attempt>, Option<ReplicaError>> {
+        let stream = &*self.coordinator.with_current_view(stream);
+        if !rule_on(Rule::ForceReleaseRequiresMajority) {
+            let (_, leases) = self.replica.active_lease(&stream.header(), reader, dot).await?;
+            return Ok(if let Response::Leases(leases) = leases { leases } else { Vec::new() });
+        }
+        let (view, request) =
+            (&stream.view, Arc::new(Request::FindLease(stream.header(), reader, dot)));
+        let (mut reports, mut error, majority) = (LeaseReports::default(), None, Notify::new());
+        let local = self.coordinator.local_vote(request.clone());
+        let query = self.coordinator.broadcast(
+            stream,
+            QuorumRequest::new(request),
+            local,
+            |node, response| {
+                match response {
+                    Ok(Response::Leases(active)) => {
+                        reports.0.insert(node, active.first().copied());
+                    }
+                    Ok(Response::Rejected(rejection)) => error = Some(rejection),
+                    _ => {}
+                }
+                if !reports.has_majority(view, |_| true) {
+                    return false;
+                }
+                majority.notify_one();
+                reports
+                    .candidates(view)
+                    .iter()
+                    .all(|lease| reports.has_majority(view, |it| is_same(it, lease)))
+            },
+        );
+        // A silent replica must not keep a manager from ending a lease.
+        let grace_period = async {
+            majority.notified().await;
+            tokio::time::sleep(COUNT_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            () = query => {}
+            () = grace_period => {}
+        }
+        if reports.has_majority(view, |_| true) { Ok(reports.candidates(view)) } else { Err(error) }
+    }
+}
+
+/// The lease that runs on a message at each replica that has answered.
+#[derive(Default)]
+struct LeaseReports(BTreeMap<NodeId, Option<Attempt>>);
+
+fn is_same(report: &Option<Attempt>, lease: &Attempt) -> bool {
+    report.is_some_and(|it| (it.counter, it.requester) == (lease.counter, lease.requester))
+}
+
+impl LeaseReports {
+    /// Whether a majority has answered with a report that counts.
+    fn has_majority(&self, view: &View, predicate: impl Fn(&Option<Attempt>) -> bool) -> bool {
+        is_quorum(
+            view,
+            &self.0.iter().filter(|(_, report)| predicate(report)).map(|(node, _)| *node).collect(),
+        )
+    }
+
+    /// The reported leases that have a majority if the silent replicas have them too, the latest first.
+    fn candidates(&self, view: &View) -> Vec<Attempt> {
+        let is_candidate = |lease: &Attempt| {
+            let may_have =
+                |node: &NodeId| self.0.get(node).is_none_or(|report| is_same(report, lease));
+            is_quorum(view, &view.replicas().into_iter().filter(may_have).collect())
+        };
+        let mut leases: Vec<Attempt> =
+            self.0.values().flatten().copied().filter(is_candidate).collect();
+        leases.sort_by_key(|it| {
+            Reverse((it.counter, it.requester, it.receive_count, it.failure_count))
+        });
+        leases.dedup_by_key(|it| (it.counter, it.requester));
+        leases
+    }
+}

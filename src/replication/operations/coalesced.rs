@@ -1,0 +1,279 @@
+//! The requests that are gathered: short sends, receives and settlements.
+
+use super::Operations;
+use super::coalescer::{Coalesce, QueuedRequest};
+use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
+use super::send::{NewMessage, Sender, StoreOutcome};
+use super::settle::SettleOutcome;
+use super::store_votes::EarlyOutcomes;
+use crate::quorum::coordinator::StreamRef;
+use futures_util::future::{BoxFuture, join_all};
+use std::borrow::Cow;
+use std::ops::Range;
+use std::sync::Arc;
+use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_base::limits::INLINE_WORK_BYTES_MAX;
+use tertulia_protocol::op::{Reasons, ReplicaError, SettleItem};
+use tokio::sync::oneshot;
+
+/// Messages and bytes up to which a request is gathered. A longer one pays for its own quorum.
+const SMALL_MESSAGES_MAX: usize = 16;
+const SMALL_BYTES_MAX: usize = 64 << 10;
+
+/// Whether a request is short enough to be gathered.
+pub(super) fn is_small(request: &impl Coalesce) -> bool {
+    let (messages, bytes) = request.size();
+    (1..=SMALL_MESSAGES_MAX).contains(&messages) && bytes <= SMALL_BYTES_MAX
+}
+
+/// The requests of a batch that have no answer yet, each with the positions of its messages in the batch.
+struct PendingRequests<T>(Vec<(Range<usize>, oneshot::Sender<Vec<T>>)>);
+
+impl<T> PendingRequests<T> {
+    /// Of requests with so many messages each, in order.
+    fn new(requests: impl Iterator<Item = (usize, oneshot::Sender<Vec<T>>)>) -> Self {
+        let mut end = 0;
+        let with_range = |(count, reply)| {
+            end += count;
+            (end - count..end, reply)
+        };
+        Self(requests.map(with_range).collect())
+    }
+
+    /// Answers each request for all of whose messages the outcome is certain.
+    fn respond(&mut self, outcome_at: &dyn Fn(usize) -> Option<T>) {
+        for (range, reply) in std::mem::take(&mut self.0) {
+            match range.clone().map(outcome_at).collect() {
+                Some(outcomes) => drop(reply.send(outcomes)),
+                None => self.0.push((range, reply)),
+            }
+        }
+    }
+}
+
+/// A send whose rights are checked, at a replica.
+pub(super) struct CoalescedSend {
+    pub(super) operations: Arc<Operations>,
+    pub(super) stream: StreamRef,
+    pub(super) sender: Sender,
+    pub(super) messages: Vec<NewMessage>,
+}
+
+impl CoalescedSend {
+    /// The stream under the layout in force, which may have changed while the send waited. A node that is no
+    /// replica any more keeps the old view, and its own replica refuses that.
+    fn current_stream(&self) -> Cow<'_, StreamRef> {
+        let coordinator = &self.operations.coordinator;
+        let current = Some(coordinator.with_current_view(&self.stream));
+        current.filter(|it| coordinator.is_replica(it)).unwrap_or(Cow::Borrowed(&self.stream))
+    }
+
+    /// Decides all sends as one; `None`: this replica takes none of their messages.
+    async fn store_all(
+        sends: &[Self],
+        on_early: &mut EarlyOutcomes<'_>,
+    ) -> Option<Vec<StoreOutcome>> {
+        let [first, _, ..] = sends else { return None };
+        let mut messages = Vec::with_capacity(sends.len());
+        for send in sends {
+            messages.extend(send.messages.iter().map(|message| (&send.sender, message)));
+        }
+        first.operations.store_batch(&first.current_stream(), &messages, false, on_early).await.ok()
+    }
+
+    async fn store_separately(&self) -> Vec<StoreOutcome> {
+        self.operations
+            .store_unbatched(&self.current_stream(), &self.sender, &self.messages, false)
+            .await
+    }
+}
+
+impl Coalesce for CoalescedSend {
+    /// The stream, and whether there are keys: a replica that has too many refuses a whole request.
+    type Lane = (Generation, bool);
+    type Outcome = Vec<StoreOutcome>;
+
+    fn lane(&self) -> Self::Lane {
+        (self.stream.generation, self.messages.iter().any(|message| message.dedup.is_some()))
+    }
+
+    fn stream(&mut self) -> &mut StreamRef {
+        &mut self.stream
+    }
+
+    fn size(&self) -> (usize, usize) {
+        (self.messages.len(), self.messages.iter().map(|message| message.content.size()).sum())
+    }
+
+    fn timeout_outcome(&self) -> Vec<StoreOutcome> {
+        vec![StoreOutcome::NotStored(ReplicaError::Overloaded); self.messages.len()]
+    }
+
+    /// Each send is answered as soon as it is stored: one whose key the replicas disagree on needs all of them.
+    fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (sends, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let mut pending =
+                PendingRequests::new(sends.iter().map(|send| send.messages.len()).zip(replies));
+            let stored =
+                Self::store_all(&sends, &mut |outcome_at| pending.respond(outcome_at)).await;
+            if let Some(stored) = stored {
+                return pending.respond(&|i| stored.get(i).cloned());
+            }
+            // Nothing is stored, and the refusal may be due to one of them: each is judged by itself.
+            let retries = sends.iter().zip(pending.0).map(|(send, (_, reply))| async move {
+                let _ = reply.send(send.store_separately().await);
+            });
+            join_all(retries).await;
+        })
+    }
+}
+
+/// A settlement whose receipts are checked, of leases that still run.
+pub(super) struct CoalescedSettlement {
+    pub(super) operations: Arc<Operations>,
+    pub(super) stream: StreamRef,
+    pub(super) reader: SubscriptionId,
+    pub(super) items: Vec<SettleItem>,
+    pub(super) reasons: Reasons,
+}
+
+impl Coalesce for CoalescedSettlement {
+    type Lane = (Generation, SubscriptionId);
+    type Outcome = Vec<SettleOutcome>;
+
+    fn lane(&self) -> Self::Lane {
+        (self.stream.generation, self.reader)
+    }
+
+    fn stream(&mut self) -> &mut StreamRef {
+        &mut self.stream
+    }
+
+    fn size(&self) -> (usize, usize) {
+        (self.items.len(), self.reasons.values().map(|reason| reason.len()).sum())
+    }
+
+    fn timeout_outcome(&self) -> Vec<SettleOutcome> {
+        vec![SettleOutcome::Rejected(ReplicaError::Overloaded); self.items.len()]
+    }
+
+    /// Each settlement is answered as soon as its own outcome is certain: that of a lost lease needs all replicas.
+    fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Some((first, _)) = batch.first() else { return };
+            let (operations, reader) = (first.operations.clone(), first.reader);
+            let stream = operations.coordinator.with_current_view(&first.stream).into_owned();
+            let (mut items, mut reasons) = (Vec::new(), Reasons::new());
+            let mut pending = PendingRequests::new(batch.into_iter().map(|(settlement, reply)| {
+                items.extend(&settlement.items);
+                reasons.extend(settlement.reasons);
+                (settlement.items.len(), reply)
+            }));
+            let mut respond =
+                |outcome_at: &dyn Fn(usize) -> Option<SettleOutcome>| pending.respond(outcome_at);
+            let settled =
+                operations.settle_round(&stream, reader, items, Some(reasons), &mut respond).await;
+            respond(&|i| settled.get(i).copied());
+        })
+    }
+}
+
+/// A receive without a key, at the node of its client. Several become one receive, whose messages are dealt out.
+pub(super) struct CoalescedReceive {
+    pub(super) operations: Arc<Operations>,
+    pub(super) stream: StreamRef,
+    pub(super) options: ReceiveOptions,
+}
+
+impl Coalesce for CoalescedReceive {
+    /// All that is wanted but the number of messages: one lease has one holder and one duration.
+    type Lane = (Generation, ReceiveOptions);
+    /// `None`: the batch got fewer messages than it wanted, and none was left for this receive. There may be more, so
+    /// it looks again, by itself, before it says "empty" [R26].
+    type Outcome = Option<Result<LeasedBatch, ReceiveError>>;
+
+    fn lane(&self) -> Self::Lane {
+        (self.stream.generation, ReceiveOptions { max: 0, ..self.options.clone() })
+    }
+
+    fn stream(&mut self) -> &mut StreamRef {
+        &mut self.stream
+    }
+
+    fn size(&self) -> (usize, usize) {
+        (self.options.max, 0)
+    }
+
+    fn timeout_outcome(&self) -> Self::Outcome {
+        Some(Err(ReceiveError::NoQuorum))
+    }
+
+    fn run(mut batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let max = batch
+                .iter()
+                .filter(|(_, reply)| !reply.is_closed())
+                .map(|(it, _)| it.options.max)
+                .sum();
+            let Some((Self { operations, stream, options }, _)) = batch.first().filter(|_| max > 0)
+            else {
+                return;
+            };
+            let mut received = operations
+                .receive_unbatched(stream, &ReceiveOptions { max, ..options.clone() })
+                .await;
+            let is_empty = received.as_ref().is_ok_and(|leased| leased.deliveries.is_empty());
+            batch.retain(|(_, reply)| !reply.is_closed());
+            // What is not dealt out, or not taken by its client, is withdrawn when it is dropped [R25].
+            for (receive, reply) in batch {
+                let share = received
+                    .as_mut()
+                    .map(|leased| leased.split_off(receive.options.max))
+                    .map_err(|error| *error);
+                let is_unserved =
+                    !is_empty && share.as_ref().is_ok_and(|it| it.deliveries.is_empty());
+                let _ = reply.send((!is_unserved).then_some(share));
+            }
+        })
+    }
+}
+
+impl Operations {
+    /// Whether a stream has so little room left of its `max_bytes` that sends go one by one. Another replica may count
+    /// more bytes than this one, and would refuse a whole batch for the sake of one message.
+    pub(super) fn is_near_size_limit(&self, stream: &StreamRef) -> bool {
+        let bytes_max = self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.bytes_max);
+        let bytes = || {
+            self.replica
+                .loaded_cell(stream.generation)
+                .map_or(0, |cell| cell.decide(|it| it.bytes()))
+        };
+        bytes_max > 0 && bytes() + INLINE_WORK_BYTES_MAX as u64 > bytes_max / 2
+    }
+
+    /// Leases messages that are there now. Empty: there is none.
+    ///
+    /// # Errors
+    /// [`ReceiveError`], and nothing is leased.
+    pub async fn try_receive(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+    ) -> Result<LeasedBatch, ReceiveError> {
+        let receive = CoalescedReceive {
+            operations: self.clone(),
+            stream: stream.clone(),
+            options: options.clone(),
+        };
+        // A keyed receive finds its leases again by its own id [F26].
+        if options.requester.is_none()
+            && is_small(&receive)
+            && let Some(received) =
+                self.receives.submit(receive).await.ok_or(ReceiveError::NoQuorum)?
+        {
+            return received;
+        }
+        Box::pin(self.receive_unbatched(stream, options)).await
+    }
+}

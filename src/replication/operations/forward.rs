@@ -1,0 +1,148 @@
+//! Handing an operation on to a node that can run it: sends at a node that is no replica, as only replicas
+//! draw message numbers [R17]; receives, which the dispatcher of the stream serves so that few compete [R25];
+//! browsing of messages that are not here.
+//!
+//! Handed on once: the node that is asked runs the operation itself, with what is left of its time [R54].
+
+use super::Operations;
+use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
+use super::send::{NewMessage, Sender, StoreOutcome};
+use super::wire::{DISPATCH_TIMEOUT, FORWARD_CALL, ForwardRequest, ForwardResult};
+use super::withdraw::WithdrawGuard;
+use crate::quorum::coordinator::StreamRef;
+use crate::quorum::deadline::Deadline;
+use crate::quorum::peers::CallError;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::clock::Clock;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::OPERATION_TIMEOUT;
+use tertulia_protocol::op::ReplicaError;
+
+impl Operations {
+    pub(crate) async fn forward(
+        &self,
+        node: NodeId,
+        operation: ForwardRequest,
+        timeout: Duration,
+    ) -> Result<ForwardResult, CallError> {
+        let peer = self.coordinator.peers().get(node).ok_or(CallError::NotSent)?;
+        let body = postcard::to_stdvec(&operation).map_err(|_| CallError::NotSent)?;
+        let result = peer.call_raw(FORWARD_CALL, body.into(), timeout).await?;
+        postcard::from_bytes(&result).map_err(|_| CallError::Lost)
+    }
+
+    /// Hands on an operation that may run twice: asks one node after another until one answers.
+    pub(crate) async fn forward_repeatable(
+        &self,
+        nodes: Vec<NodeId>,
+        deadline: Deadline,
+        operation: ForwardRequest,
+    ) -> Result<ForwardResult, ReplicaError> {
+        for node in nodes {
+            let timeout = deadline.remaining().min(operation.timeout());
+            match self.forward(node, operation.clone(), timeout).await {
+                Ok(ForwardResult::Rejected(ReplicaError::Behind)) | Err(_) => {}
+                Ok(ForwardResult::Rejected(error)) => return Err(error),
+                Ok(result) => return Ok(result),
+            }
+        }
+        Err(ReplicaError::Overloaded)
+    }
+
+    /// Has the first of `nodes` that is able to do so run a send. If all messages have keys, and their
+    /// deduplication window outlasts the operation, a node that does not respond is followed by the next one, and
+    /// `may_be_stored` is set.
+    ///
+    /// # Errors
+    /// None of them was able: another replica may run the send.
+    pub(crate) async fn forward_store(
+        &self,
+        nodes: Vec<NodeId>,
+        stream: &StreamRef,
+        (sender, messages): (&Sender, &[NewMessage]),
+        all_copies: bool,
+        may_be_stored: &mut bool,
+    ) -> Result<Vec<StoreOutcome>, ReplicaError> {
+        let same_for_all = |stored: StoreOutcome| Ok(vec![stored; messages.len()]);
+        let window_ms = self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.dedup_ms);
+        let is_repeatable = messages.iter().all(NewMessage::has_key)
+            && Duration::from_millis(window_ms) >= 2 * OPERATION_TIMEOUT;
+        let timeout = if is_repeatable && !all_copies { DISPATCH_TIMEOUT } else { Duration::MAX };
+        let mut error = ReplicaError::Overloaded;
+        for node in nodes {
+            let operation = ForwardRequest::Store(
+                stream.version(),
+                sender.clone(),
+                messages.to_vec(),
+                all_copies,
+            );
+            match self.forward(node, operation, stream.deadline.remaining().min(timeout)).await {
+                Ok(ForwardResult::Stored(mut stored)) if stored.len() == messages.len() => {
+                    // The node that ran it has a copy. This one has one only if the Store reaches it.
+                    for stored in &mut stored {
+                        if let StoreOutcome::Done { is_local: is_here, .. } = stored {
+                            *is_here = false;
+                        }
+                    }
+                    let is_full =
+                        |it: &StoreOutcome| *it == StoreOutcome::NotStored(ReplicaError::DiskFull);
+                    if !stored.iter().all(is_full) {
+                        return Ok(stored);
+                    }
+                    error = ReplicaError::DiskFull;
+                }
+                Ok(ForwardResult::Rejected(ReplicaError::Behind)) | Err(CallError::NotSent) => {}
+                Ok(ForwardResult::Rejected(error)) => {
+                    return same_for_all(StoreOutcome::NotStored(error));
+                }
+                Err(CallError::Lost) if is_repeatable => *may_be_stored = true,
+                Ok(_) | Err(CallError::Lost) => return same_for_all(StoreOutcome::Unknown),
+            }
+        }
+        Err(error)
+    }
+
+    /// Has the dispatcher lease messages. `None`: none of `nodes` can be reached.
+    pub(crate) async fn forward_receive(
+        self: &Arc<Self>,
+        nodes: Vec<NodeId>,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+    ) -> Option<Result<LeasedBatch, ReceiveError>> {
+        // The lease counts from before the request leaves, on this node's clock [R20].
+        let started_ms = self.coordinator.clock().boottime_ms();
+        for node in nodes {
+            let requester = self.requester_id(options);
+            let operation = ForwardRequest::Receive(stream.version(), options.clone(), requester);
+            let mut guard = WithdrawGuard::new(self, stream, options, requester);
+            let timeout = stream.deadline.remaining().min(DISPATCH_TIMEOUT);
+            let response = self.forward(node, operation, timeout).await;
+            if !matches!(response, Err(CallError::Lost)) {
+                guard.disarm();
+            }
+            drop(guard);
+            match response {
+                Ok(ForwardResult::Received(Ok(mut deliveries))) => {
+                    deliveries.iter_mut().for_each(|it| it.lease.started_ms = started_ms);
+                    let mut batch = LeasedBatch {
+                        operations: self.clone(),
+                        stream: stream.clone(),
+                        reader: options.reader,
+                        is_repeat: options.requester.is_some(),
+                        deliveries,
+                    };
+                    batch.retain_active();
+                    return Some(Ok(batch));
+                }
+                Ok(ForwardResult::Received(Err(error))) => return Some(Err(error)),
+                Ok(ForwardResult::Rejected(ReplicaError::Behind)) | Err(_) => {}
+                Ok(ForwardResult::Rejected(error)) => {
+                    return Some(Err(ReceiveError::Rejected(error)));
+                }
+                Ok(_) => return Some(Err(ReceiveError::NoQuorum)),
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,203 @@
+//! Leases that the broker takes for itself, to drop, move or bury messages: it acts like any consumer [F18].
+
+use super::Operations;
+use super::purge::unleased_item;
+use super::wire::{ForwardRequest, ForwardResult};
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::quorum::routing::Route;
+use crate::replica::stream_cell::StreamCell;
+use std::sync::Arc;
+use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
+use tertulia_protocol::op::{
+    LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaError, Request, Response, SettleAction,
+    SettleItem,
+};
+use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::stream::Position;
+
+/// Messages dealt with in one go.
+pub(crate) const CHUNK: usize = 500;
+/// How long the broker leases messages for itself, in ms.
+const LEASE_MS: u64 = 30_000;
+
+/// The result of one request for leases.
+struct LeaseRound {
+    /// An acknowledgement for each message that a majority granted.
+    won: Vec<SettleItem>,
+    /// A withdrawal for each of the others.
+    lost: Vec<SettleItem>,
+    error: Option<ReplicaError>,
+    /// A replica found the counter too low.
+    is_outbid: bool,
+    has_quorum: bool,
+}
+
+impl Operations {
+    /// Buries messages that have failed too often; answers how many.
+    pub(crate) async fn dead_letter_exhausted(
+        self: &Arc<Self>,
+        cell: &Arc<StreamCell>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+    ) -> Result<u64, ReplicaError> {
+        let _lock = cell.dead_letter_lock.lock().await;
+        let replica = &self.replica;
+        let due = replica.decide(cell, reader, |state, _| state.due_for_maintenance(reader, CHUNK));
+        let leases = self
+            .lease_internal(
+                stream,
+                reader,
+                with_purpose(&due, Purpose::DeadLetter),
+                Purpose::DeadLetter,
+            )
+            .await?;
+        Ok(leases.len() as u64)
+    }
+
+    /// Leases messages to the broker. Returns an acknowledgement, yet to be sent, for each that a majority
+    /// granted.
+    pub(crate) async fn lease_internal(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        positions: Vec<Position>,
+        purpose: Purpose,
+    ) -> Result<Vec<SettleItem>, ReplicaError> {
+        if positions.is_empty() {
+            return Ok(Vec::new());
+        }
+        let LeaseRound { won, lost, error, .. } =
+            self.lease_round(stream, reader, &positions, purpose).await?;
+        // What a minority granted would hide the messages until it runs out [R25].
+        self.withdraw_items(stream, reader, lost);
+        match error {
+            Some(error) if won.is_empty() => Err(error),
+            _ => Ok(won),
+        }
+    }
+
+    /// [`Self::lease_internal`] for a client that moves or reschedules messages. Runs on the dispatcher if it can.
+    ///
+    /// # Errors
+    /// [`ReplicaError`], when no majority has voted.
+    pub(crate) async fn lease_for_move(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        positions: Vec<Position>,
+    ) -> Result<Vec<SettleItem>, ReplicaError> {
+        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
+            let operation =
+                ForwardRequest::LeaseForMove(stream.version(), reader, positions.clone());
+            match self.forward_repeatable(nodes, stream.deadline, operation).await {
+                Ok(ForwardResult::Leased(won)) => return Ok(won),
+                Ok(_) | Err(ReplicaError::Overloaded) if self.coordinator.is_replica(stream) => {}
+                Ok(_) => return Err(ReplicaError::Overloaded),
+                Err(error) => return Err(error),
+            }
+        }
+        let mut round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
+        if round.is_outbid && round.won.is_empty() {
+            // This replica has missed leases, and now knows their counters.
+            self.settle(stream, reader, round.lost, false).await;
+            round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
+        }
+        self.withdraw_items(stream, reader, round.lost);
+        match round.has_quorum {
+            true => Ok(round.won),
+            false => Err(round.error.unwrap_or(ReplicaError::Overloaded)),
+        }
+    }
+
+    async fn lease_round(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        positions: &[Position],
+        purpose: Purpose,
+    ) -> Result<LeaseRound, ReplicaError> {
+        let stream = &*self.coordinator.with_current_view(stream);
+        let replica = &self.replica;
+        let cell = replica.cell(stream.generation).await?;
+        let (counter, failures) = replica.with_state(&cell, |state, now_ms| {
+            let failures = positions
+                .iter()
+                .map(|position| state.failures(reader, position.1, now_ms))
+                .collect();
+            (state.allocate_counter(reader, replica.next_counter(state, reader)), failures)
+        });
+        let requester = RequesterId::random(self.coordinator.rng());
+        let request = Arc::new(Request::Lease(LeaseOp {
+            header: stream.header(),
+            reader,
+            requester,
+            holder: String::new(),
+            purpose,
+            counter,
+            duration_ms: LEASE_MS,
+            dots: positions.iter().copied().map(LeaseDot::without_payload).collect(),
+            failures,
+        }));
+        let mut voters = Tally::new(stream.view.clone());
+        let ack = |position: &Position| SettleItem {
+            requester,
+            counter,
+            ..unleased_item(*position, SettleAction::Ack)
+        };
+        let mut leases: Vec<_> =
+            positions.iter().map(|position| (ack(position), voters.clone())).collect();
+        let (mut error, mut highest) = (None, 0);
+        let local = self.coordinator.local_vote(request.clone());
+        self.coordinator
+            .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
+                if let Ok(Response::Leased(votes)) = response {
+                    voters.record_yes(node);
+                    highest = highest.max(count_votes(&mut leases, node, &votes));
+                } else {
+                    if let Ok(Response::Rejected(rejection)) = response {
+                        error = Some(rejection);
+                    }
+                    voters.record_lost(node);
+                    leases.iter_mut().for_each(|(_, tally)| tally.record_lost(node));
+                }
+                voters.outcome().is_some()
+                    && leases.iter().all(|(_, tally)| tally.outcome().is_some())
+            })
+            .await;
+        // The next ballot goes above the highest that others have seen.
+        cell.decide(|state| state.raise_counter(reader, highest));
+        let (won, lost): (Vec<_>, Vec<_>) =
+            leases.into_iter().partition(|(_, tally)| tally.has_quorum());
+        let won = won.into_iter().map(|(ack, _)| ack).collect();
+        let lost = lost
+            .into_iter()
+            .map(|(ack, _)| SettleItem { action: SettleAction::Withdraw, ..ack })
+            .collect();
+        Ok(LeaseRound { won, lost, error, is_outbid: highest > 0, has_quorum: voters.has_quorum() })
+    }
+}
+
+/// The messages that are to be dropped, or those that are to be buried, as `filter` says.
+pub(crate) fn with_purpose(due: &[(Position, Purpose)], filter: Purpose) -> Vec<Position> {
+    due.iter().filter(|(_, purpose)| *purpose == filter).map(|(position, _)| *position).collect()
+}
+
+/// Counts a replica's votes; returns the highest counter for which it refused one.
+fn count_votes(leases: &mut [(SettleItem, Tally)], node: NodeId, votes: &[LeaseVote]) -> u64 {
+    let mut highest = 0;
+    for (i, (ack, tally)) in leases.iter_mut().enumerate() {
+        match votes.get(i) {
+            Some(LeaseVote::Granted { receive_count, failure_count }) => {
+                ack.receive_count = ack.receive_count.max(*receive_count);
+                ack.failure_count = ack.failure_count.max(*failure_count);
+                tally.record_yes(node);
+            }
+            Some(LeaseVote::LowBallot { above }) => {
+                highest = highest.max(*above);
+                tally.record_no(node);
+            }
+            _ => tally.record_no(node),
+        }
+    }
+    highest
+}

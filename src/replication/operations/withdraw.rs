@@ -1,0 +1,159 @@
+//! Giving back what was leased and never handed out, and what only a minority granted [R25].
+
+use super::Operations;
+use super::receive::{Lease, LeasedBatch, ReceiveOptions};
+use super::settle::SettleOutcome;
+use crate::quorum::coordinator::StreamRef;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::clock::Clock as _;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::op::{Request, Response, SettleAction, SettleItem};
+
+/// How often a withdrawal is tried, and the first pause between two tries; each next one is twice
+/// as long.
+const WITHDRAW_ATTEMPTS: u32 = 8;
+const WITHDRAW_BACKOFF: Duration = Duration::from_millis(50);
+
+/// A receive that another node runs. When this is dropped without an answer, all that the request was granted
+/// is withdrawn, also if the client is gone [R25].
+pub(crate) struct WithdrawGuard {
+    operations: Arc<Operations>,
+    stream: StreamRef,
+    reader: SubscriptionId,
+    /// `None`: it was answered, or its client may repeat it and gets the messages then [F26].
+    requester: Option<RequesterId>,
+}
+
+impl WithdrawGuard {
+    pub(crate) fn new(
+        operations: &Arc<Operations>,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+        requester: RequesterId,
+    ) -> Self {
+        let should_withdraw =
+            options.requester.is_none() && rule_on(Rule::ReleaseUndeliveredLeases);
+        let requester = should_withdraw.then_some(requester);
+        let (operations, stream) = (operations.clone(), stream.clone());
+        Self { operations, stream, reader: options.reader, requester }
+    }
+
+    pub(crate) fn disarm(&mut self) {
+        self.requester = None;
+    }
+}
+
+impl Drop for WithdrawGuard {
+    fn drop(&mut self) {
+        let Some(requester) = self.requester else { return };
+        let (operations, stream) = (self.operations.clone(), self.stream.clone());
+        let reader = self.reader;
+        self.operations.replica.spawn().task(Box::pin(async move {
+            operations.withdraw_request(&stream, reader, requester).await;
+        }));
+    }
+}
+
+impl LeasedBatch {
+    /// Keeps the leases that still run, and withdraws the others: their messages may be another consumer's
+    /// by now [R20].
+    pub fn retain_active(&mut self) {
+        let now_ms = self.operations.coordinator.clock().boottime_ms();
+        let is_expired = |lease: &Lease| {
+            !lease.is_active_at(now_ms) && rule_on(Rule::ExpiredLeasesAreNotDelivered)
+        };
+        let expired = self.deliveries.extract_if(.., |it| is_expired(&it.lease)).map(|it| it.lease);
+        self.operations.withdraw(&self.stream, self.reader, expired.collect());
+    }
+
+    /// Keeps what was settled, and withdraws what certainly was not: else it would stay hidden for its lease
+    /// and count as a failure. A message that may have been settled is neither kept nor withdrawn [F12].
+    pub fn retain_settled(&mut self, settled: &[SettleOutcome]) {
+        let mut unsettled = Vec::new();
+        let mut outcomes = settled.iter();
+        self.deliveries.retain(|delivery| match outcomes.next() {
+            Some(SettleOutcome::Done) => true,
+            Some(SettleOutcome::Lost | SettleOutcome::Rejected(_)) => {
+                unsettled.push(delivery.lease);
+                false
+            }
+            Some(SettleOutcome::Unknown) => !rule_on(Rule::AutoAckRequiresMajority),
+            None => false,
+        });
+        self.operations.withdraw(&self.stream, self.reader, unsettled);
+    }
+}
+
+impl Operations {
+    /// Withdraws all that a request was granted, at every replica that can be reached, until a majority has
+    /// done so; the other replicas find its grants to be orphans [F10].
+    async fn withdraw_request(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        requester: RequesterId,
+    ) {
+        metrics::counter!("tertulia_receives_withdrawn_total").increment(1);
+        for attempt in 0..WITHDRAW_ATTEMPTS {
+            let stream = &stream.with_new_deadline();
+            let request = Request::Withdraw(stream.header(), reader, requester);
+            let accept = |response| matches!(response, Response::BallotsRejected(_));
+            let (tally, _) = self.coordinator.poll(stream, request, accept).await;
+            if tally.has_quorum() {
+                return;
+            }
+            tokio::time::sleep(WITHDRAW_BACKOFF * 2_u32.pow(attempt)).await;
+        }
+    }
+
+    /// Withdraws leases, and retries for a while if an overloaded node refuses: the messages would stay
+    /// hidden until their leases end.
+    async fn withdraw_with_retry(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        mut items: Vec<SettleItem>,
+    ) {
+        for attempt in 0..WITHDRAW_ATTEMPTS {
+            let settled =
+                self.settle(&stream.with_new_deadline(), reader, items.clone(), false).await;
+            let mut needs_retry = settled
+                .iter()
+                .map(|s| matches!(s, SettleOutcome::Rejected(_) | SettleOutcome::Unknown));
+            items.retain(|_| needs_retry.next().unwrap_or(false));
+            if items.is_empty() {
+                return;
+            }
+            tokio::time::sleep(WITHDRAW_BACKOFF * 2_u32.pow(attempt)).await;
+        }
+    }
+
+    /// Gives back leases whose messages were never handed out, in the background.
+    pub(crate) fn withdraw(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        leases: Vec<Lease>,
+    ) {
+        let items =
+            leases.iter().map(|lease| lease.to_settle_item(SettleAction::Withdraw)).collect();
+        self.withdraw_items(stream, reader, items);
+    }
+
+    pub(crate) fn withdraw_items(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        items: Vec<SettleItem>,
+    ) {
+        if items.is_empty() {
+            return;
+        }
+        let (operations, stream) = (self.clone(), stream.clone());
+        self.replica.spawn().task(Box::pin(async move {
+            operations.withdraw_with_retry(&stream, reader, items).await;
+        }));
+    }
+}

@@ -1,0 +1,117 @@
+//! The answers of replicas to one request. The coordinator is woken only when there are enough to decide.
+
+use super::peers::CallError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::op::Response;
+
+/// What one replica answered.
+pub(crate) type NodeResponse = (NodeId, Result<Response, CallError>);
+
+#[derive(Default)]
+struct ResponseQueue {
+    responses: Vec<NodeResponse>,
+    /// How many answers are missing until the coordinator is woken.
+    missing: usize,
+    waker: Option<Waker>,
+}
+
+/// The sending end: each answer is put in here.
+#[derive(Clone)]
+pub(crate) struct ResponseSender(Arc<Mutex<ResponseQueue>>);
+
+/// The receiving end: the coordinator awaits the answers here.
+pub(crate) struct ResponseReceiver(Arc<Mutex<ResponseQueue>>);
+
+fn lock(state: &Mutex<ResponseQueue>) -> MutexGuard<'_, ResponseQueue> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Both ends for one request. The receiving end is woken only once `min_responses` replicas have answered.
+pub(crate) fn response_channel(min_responses: usize) -> (ResponseSender, ResponseReceiver) {
+    let state =
+        Arc::new(Mutex::new(ResponseQueue { missing: min_responses, ..ResponseQueue::default() }));
+    (ResponseSender(state.clone()), ResponseReceiver(state))
+}
+
+impl ResponseSender {
+    /// A replica answered.
+    pub(crate) fn send(&self, response: NodeResponse) {
+        let waker = {
+            let mut state = lock(&self.0);
+            state.responses.push(response);
+            state.missing = state.missing.saturating_sub(1);
+            if state.missing == 0 { state.waker.take() } else { None }
+        };
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+impl ResponseReceiver {
+    /// All answers since the last call, in order of arrival; at least one.
+    pub(crate) async fn next(&mut self) -> Vec<NodeResponse> {
+        std::future::poll_fn(|context| {
+            let mut state = lock(&self.0);
+            if state.missing == 0 && !state.responses.is_empty() {
+                return Poll::Ready(std::mem::take(&mut state.responses));
+            }
+            if !state.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+                state.waker = Some(context.waker().clone());
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// The answers that came but were too few to wake the receiving end.
+    pub(crate) fn into_remaining(self) -> Vec<NodeResponse> {
+        std::mem::take(&mut lock(&self.0).responses)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt as _;
+    use futures_util::task::noop_waker_ref;
+    use std::task::Context;
+
+    const LOST: Result<Response, CallError> = Err(CallError::Lost);
+
+    #[test]
+    fn receiver_is_ready_at_threshold_and_after_each_later_response() {
+        let (sender, mut receiver) = response_channel(2);
+        let mut context = Context::from_waker(noop_waker_ref());
+        assert!(receiver.next().boxed().poll_unpin(&mut context).is_pending());
+        sender.send((NodeId(1), LOST));
+        assert!(receiver.next().boxed().poll_unpin(&mut context).is_pending());
+        sender.send((NodeId(2), LOST));
+        let responses = receiver.next().now_or_never().unwrap_or_default();
+        assert_eq!(responses, [(NodeId(1), LOST), (NodeId(2), LOST)]);
+        assert!(receiver.next().boxed().poll_unpin(&mut context).is_pending());
+        sender.send((NodeId(3), LOST));
+        assert_eq!(receiver.next().now_or_never(), Some(vec![(NodeId(3), LOST)]));
+    }
+
+    #[tokio::test]
+    async fn last_required_response_wakes_receiver() {
+        let (sender, mut receiver) = response_channel(2);
+        let waiter = tokio::spawn(async move { receiver.next().await.len() });
+        for node in 1..=2 {
+            tokio::task::yield_now().await;
+            assert!(!waiter.is_finished());
+            sender.send((NodeId(node), LOST));
+        }
+        assert_eq!(waiter.await.ok(), Some(2));
+    }
+
+    #[test]
+    fn responses_below_threshold_are_not_lost() {
+        let (sender, receiver) = response_channel(2);
+        sender.send((NodeId(1), LOST));
+        assert_eq!(receiver.into_remaining(), [(NodeId(1), LOST)]);
+    }
+}

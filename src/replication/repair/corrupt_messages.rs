@@ -1,0 +1,103 @@
+//! Gives up damaged messages that no other replica has [R13].
+
+use super::Repairer;
+use super::{RepairRequest, RepairResponse};
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::rows::ROW_BYTES;
+use crate::replica::stream_cell::StreamCell;
+use std::sync::Arc;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_store::WriteClass;
+
+/// Messages checked in one call.
+const IDS_MAX: usize = 1_000;
+
+impl Repairer {
+    /// Checks with the other replicas the holes that repair has not filled for a while.
+    pub(crate) async fn check_corrupt_messages(&self) {
+        for cell in self.replica.cells_needing_maintenance() {
+            let corrupt = cell.persistently_corrupt();
+            if !corrupt.is_empty()
+                && let Some(stream) = self.coordinator.find_stream(cell.generation)
+            {
+                self.discard_unrecoverable(&stream, &cell, corrupt).await;
+            }
+        }
+    }
+
+    /// Gives up damaged messages that no other replica has open: they would block their groups for ever.
+    /// Those that another replica has are pulled from there.
+    async fn discard_unrecoverable(
+        &self,
+        stream: &StreamRef,
+        cell: &Arc<StreamCell>,
+        mut lost: DotSet,
+    ) {
+        let (replica, candidates) = (&self.replica, lost.clone());
+        let mut peers = stream.view.replicas();
+        peers.retain(|node| *node != replica.node());
+        if peers.is_empty() {
+            // This is the only copy: an operator has to decide about what is lost.
+            return self.reread_corrupt(stream, cell).await;
+        }
+        for node in peers {
+            let Some(unsettled) = self.unsettled_on(node, cell, &candidates).await else { return };
+            lost.subtract(&unsettled);
+        }
+        let size = (WriteClass::Reserve, 16 * ROW_BYTES);
+        let discarded =
+            replica.apply_repair(cell, size, |state, now_ms| state.discard_corrupt(&lost, now_ms));
+        if let Ok(discarded @ 1..) = discarded.await {
+            tracing::warn!(discarded, stream = %cell.generation,
+                "damaged messages that no other replica has are given up [R13]");
+        }
+    }
+
+    /// Fills the holes that can be read after all, because the read error was transient.
+    async fn reread_corrupt(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
+        let positions: Vec<_> =
+            cell.decide(|state| state.corrupt_positions().take(IDS_MAX).collect());
+        let mut after = None;
+        loop {
+            let mut remaining: Vec<_> =
+                positions.iter().copied().filter(|it| Some(*it) > after).collect();
+            let read = self
+                .replica
+                .serve_messages(cell, move || Ok((std::mem::take(&mut remaining), None)));
+            let Ok(RepairResponse::Messages(messages, next)) = read.await else { return };
+            if self.store_messages(stream, cell, messages).await.is_err() || next.is_none() {
+                return;
+            }
+            after = next;
+        }
+    }
+
+    /// Which of some messages another replica has open; `None`: it does not respond, or has another subscription set.
+    async fn unsettled_on(
+        &self,
+        node: NodeId,
+        cell: &Arc<StreamCell>,
+        dots: &DotSet,
+    ) -> Option<DotSet> {
+        let generation = cell.generation;
+        let summary = self.call_peer(node, RepairRequest::Summary(generation)).await.ok()?;
+        let RepairResponse::Summary(peer_summary) = summary else { return None };
+        if peer_summary.subscriptions != cell.decide(|state| state.subscriptions().fingerprint()) {
+            return None;
+        }
+        let mut unsettled = peer_summary.all_pending().intersection(dots);
+        let keyed: Vec<KeyedId> = dots.keyed().collect();
+        for ids in keyed.chunks(IDS_MAX) {
+            let settled = self.call_peer(node, RepairRequest::Settled(generation, ids.to_vec()));
+            let RepairResponse::Settled(settled) = settled.await.ok()? else { return None };
+            for (id, is_settled) in ids.iter().zip(settled) {
+                if !is_settled {
+                    unsettled.insert(Dot::Keyed(*id));
+                }
+            }
+        }
+        Some(unsettled)
+    }
+}

@@ -1,0 +1,195 @@
+//! The response to a damaged stream: this replica keeps what is intact, pulls the rest from the other replicas, and
+//! only then votes again [R8].
+
+use super::salvage::Redundancy;
+use super::{PeerCopy, RepairRequest, RepairResponse, Repairer};
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::corruption::Stage;
+use crate::replica::{Replica, settings};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tertulia_base::clock::Clock;
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits::{COMPARE_INTERVAL, OPERATION_TIMEOUT};
+use tertulia_protocol::stream::SubscriptionSet;
+
+/// After this time all operations that had begun before are over, even if a clock runs a little fast.
+const OPERATION_DRAIN_TIME: Duration = Duration::from_secs(OPERATION_TIMEOUT.as_secs() + 1);
+
+impl Repairer {
+    /// Worker: repairs damaged tables and streams. Runs for ever.
+    pub(crate) async fn run_resync(&self) {
+        let mut last_attempt = None;
+        loop {
+            tokio::time::sleep(COMPARE_INTERVAL).await;
+            self.rebuild_tables(&mut last_attempt).await;
+            self.resync_corrupt().await;
+        }
+    }
+
+    /// Takes the next step in the repair of each damaged stream, as far as the other replicas respond.
+    pub async fn resync_corrupt(&self) {
+        for (generation, stage) in self.replica.corruption().stages() {
+            let result = match self.coordinator.find_stream(generation) {
+                Some(stream) => self.resync(&stream, stage).await,
+                // The stream is deleted, and its rows with it.
+                None => self.clear_corruption(generation).await,
+            };
+            if let Err(reason) = result {
+                tracing::debug!(reason, stream = %generation, "a damaged stream has to wait");
+            }
+        }
+    }
+
+    async fn resync(&self, stream: &StreamRef, stage: Stage) -> Result<(), &'static str> {
+        let (replica, generation) = (&self.replica, stream.generation);
+        if !stream.view.contains(replica.node())
+            || settings::is_discarded(replica.catalog(), generation)
+        {
+            // Other nodes replicate the stream, or it is being deleted.
+            self.clear(generation).await?;
+            return self.clear_corruption(generation).await;
+        }
+        replica.check_replica(generation).map_err(|_| "rows from an earlier layout are left")?;
+        if replica.is_only_copy(generation) {
+            return self.salvage_only_copy(stream).await;
+        }
+        let mut peers = stream.view.old_set_only().replicas();
+        peers.retain(|node| *node != replica.node());
+        let sets = self.fetch_sets(generation, peers).await;
+        if !self.is_covered_by(&stream.view, &sets.keys().copied().collect()) {
+            return Err("too few undamaged replicas respond");
+        }
+        let Stage::Salvaged(since_ms) = stage else {
+            return self.start_resync(stream, Redundancy::Replicated, sets).await;
+        };
+        // What this replica has voted for has reached the others once those operations are over.
+        let now_ms = self.coordinator.clock().boottime_ms();
+        if Duration::from_millis(now_ms.saturating_sub(since_ms)) < OPERATION_DRAIN_TIME {
+            return Ok(());
+        }
+        // This node's own copy may lack what it voted for.
+        let mut sources = BTreeMap::from([(replica.node(), PeerCopy::Partial)]);
+        // Two passes: once its window has expired, a settlement only applies to a message already pulled.
+        for node in sets.keys().chain(sets.keys()).copied() {
+            match self.take_over(&stream.with_new_deadline(), node).await {
+                Ok(copy) => sources.insert(node, copy),
+                Err(_) => sources.remove(&node),
+            };
+        }
+        if !self.is_fully_copied(stream, &sources) {
+            return Err("too few undamaged replicas respond");
+        }
+        if self.coordinator.layouts().current().id != stream.view.id() {
+            return Err("the layout has changed meanwhile");
+        }
+        self.finish_resync(generation).await?;
+        tracing::info!(stream = %generation, "repaired a damaged stream from the other replicas");
+        Ok(())
+    }
+
+    /// The only copy of a stream goes on with what is intact.
+    async fn salvage_only_copy(&self, stream: &StreamRef) -> Result<(), &'static str> {
+        let generation = stream.generation;
+        // During a layout change, new replicas may have what is missing here. They must not take it for settled.
+        let redundancy = if stream.view.replicas().len() > 1 {
+            Redundancy::Replicated
+        } else {
+            Redundancy::Single
+        };
+        self.start_resync(stream, redundancy, BTreeMap::new()).await?;
+        self.replica.corruption().report_loss();
+        let name = settings::name(self.replica.catalog(), generation);
+        tracing::error!(name, stream = %generation,
+            "the only copy of a queue or topic was damaged: messages, leases or keys may be lost");
+        self.finish_resync(generation).await
+    }
+
+    /// Prepares a damaged stream to take in another store's copy, if that is undamaged. For `recover`.
+    ///
+    /// # Errors
+    /// The reason, as a text for operators.
+    pub async fn salvage_target(
+        &self,
+        stream: &StreamRef,
+        peer: NodeId,
+    ) -> Result<(), &'static str> {
+        if !self.replica.corruption().contains(stream.generation) {
+            return Ok(());
+        }
+        let sets = self.fetch_sets(stream.generation, vec![peer]).await;
+        if sets.is_empty() {
+            return Ok(());
+        }
+        self.start_resync(stream, Redundancy::Replicated, sets).await?;
+        self.finish_resync(stream.generation).await
+    }
+
+    /// Makes the intact messages of a damaged stream in another member's store readable. For `recover`.
+    ///
+    /// # Errors
+    /// The reason, as a text for operators.
+    pub async fn salvage_source(
+        &self,
+        stream: &StreamRef,
+        source: &Replica,
+    ) -> Result<(), &'static str> {
+        let set = settings::subscriptions(self.replica.catalog(), stream.generation);
+        self.salvage(source, stream, Redundancy::Replicated, set.unwrap_or_default()).await?;
+        source.corruption().remove(stream.generation);
+        Ok(())
+    }
+
+    /// The subscription sets of those nodes that respond. A damaged replica does not.
+    async fn fetch_sets(
+        &self,
+        stream: Generation,
+        nodes: Vec<NodeId>,
+    ) -> BTreeMap<NodeId, SubscriptionSet> {
+        let mut sets = BTreeMap::new();
+        for node in nodes {
+            if let Ok(RepairResponse::Set(set)) =
+                self.call_peer(node, RepairRequest::Set(stream)).await
+            {
+                sets.insert(node, set);
+            }
+        }
+        sets
+    }
+
+    async fn start_resync(
+        &self,
+        stream: &StreamRef,
+        redundancy: Redundancy,
+        sets: BTreeMap<NodeId, SubscriptionSet>,
+    ) -> Result<(), &'static str> {
+        let decided = settings::subscriptions(self.replica.catalog(), stream.generation);
+        let newest = sets.into_values().chain(decided).max_by_key(|set| set.version);
+        self.salvage(&self.replica, stream, redundancy, newest.unwrap_or_default()).await
+    }
+
+    async fn finish_resync(&self, generation: Generation) -> Result<(), &'static str> {
+        self.replica.clear_corruption_marker(generation).await?;
+        if !self.replica.corruption().finish_repair(generation) {
+            return Err("another read has failed meanwhile");
+        }
+        self.resume(generation);
+        Ok(())
+    }
+
+    /// For a stream whose rows are gone.
+    async fn clear_corruption(&self, generation: Generation) -> Result<(), &'static str> {
+        self.replica.clear_corruption_marker(generation).await?;
+        self.replica.corruption().remove(generation);
+        self.resume(generation);
+        Ok(())
+    }
+
+    /// Has repair and waiting receivers look at a stream that is no longer damaged.
+    fn resume(&self, generation: Generation) {
+        self.replica.repair_queue().mark_changed(generation);
+        if let Some(cell) = self.replica.loaded_cell(generation) {
+            cell.notify_all();
+        }
+    }
+}

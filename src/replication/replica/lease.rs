@@ -1,0 +1,89 @@
+//! How a replica votes on leases: on its own as the dispatcher, and on those of others.
+
+use super::rows::ROW_BYTES;
+use super::stream_cell::StreamCell;
+use super::{Replica, StoreFailed};
+use std::sync::Arc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_protocol::message::envelope::Envelope;
+use tertulia_protocol::op::{LeaseOp, LeaseVote, ReplicaError, Response, VoterResponse};
+use tertulia_protocol::stream::Stream;
+use tertulia_store::{Flush, Ticket, WriteClass};
+
+impl Replica {
+    pub(super) async fn handle_lease(
+        &self,
+        op: &LeaseOp,
+        flush: Flush,
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell(op.header.stream).await?;
+        let mut op = op.clone();
+        if !op.purpose.needs_expiry() {
+            let (ticket, votes) = self.lease_with(&cell, &mut op, flush)?;
+            return Ok((ticket, Response::Leased(votes)));
+        }
+        let expired = self.check_expired(&cell, &op).await?;
+        let mut is_expired = expired.iter().copied();
+        op.dots.retain(|_| is_expired.next().unwrap_or(false));
+        let (ticket, granted) = self.lease_with(&cell, &mut op, flush)?;
+        let mut granted = granted.into_iter();
+        let vote = |is_expired| match is_expired {
+            true => granted.next().unwrap_or(LeaseVote::Ineligible { due_in_ms: 0 }),
+            false => LeaseVote::Ineligible { due_in_ms: 0 },
+        };
+        Ok((ticket, Response::Leased(expired.into_iter().map(vote).collect())))
+    }
+
+    /// A counter above every one that was granted, also by replicas that were given up [R24].
+    pub(crate) fn next_counter(&self, stream: &Stream, reader: SubscriptionId) -> u64 {
+        stream.next_counter(reader).max(self.deps.layouts.current().layout.min_counter())
+    }
+
+    /// Votes on a lease of a loaded stream. A counter of 0 is replaced by the next one, in the
+    /// same decision: no other lease comes between [R24].
+    ///
+    /// # Errors
+    /// [`ReplicaError`], and nothing was granted.
+    pub fn lease(
+        &self,
+        cell: &Arc<StreamCell>,
+        op: &mut LeaseOp,
+    ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaError> {
+        self.lease_with(cell, op, Flush::Now)
+    }
+
+    fn lease_with(
+        &self,
+        cell: &Arc<StreamCell>,
+        op: &mut LeaseOp,
+        flush: Flush,
+    ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaError> {
+        let _pass = self.deps.layouts.start_request();
+        self.check_view(&op.header)?;
+        let payload_len = |e: &Arc<Envelope>| e.ciphertext.len();
+        let bytes =
+            op.dots.iter().map(|d| ROW_BYTES + d.envelope.as_ref().map_or(0, payload_len)).sum();
+        let admission = self.admit(WriteClass::Reserve, bytes)?.with_flush(flush);
+        let wall_ms = self.deps.hlc.wall_ms();
+        self.decide(cell, op.reader, |stream, now_ms| {
+            if op.counter == 0 {
+                op.counter =
+                    stream.allocate_counter(op.reader, self.next_counter(stream, op.reader));
+            }
+            let (votes, changes) = stream.lease(op, now_ms, wall_ms)?;
+            Ok((self.submit(admission, cell.generation, stream, changes), votes))
+        })
+    }
+
+    /// Waits until a ticket of [`Replica::lease`] is durable, and answers with its votes.
+    ///
+    /// # Errors
+    /// [`StoreFailed`].
+    pub async fn reply_leased(
+        &self,
+        ticket: Ticket,
+        votes: Vec<LeaseVote>,
+    ) -> Result<VoterResponse, StoreFailed> {
+        self.reply(ticket, Response::Leased(votes)).await
+    }
+}

@@ -1,0 +1,66 @@
+//! Messages that peers have and this replica lacks: most are on their way, and not worth a second copy.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::crdt::context::DotSet;
+use tokio::time::Instant;
+
+/// A message that is missing for less than this is most likely on its way from its coordinator.
+const IN_FLIGHT_TIME: Duration = Duration::from_secs(1);
+
+/// Messages that peers had and this replica lacked.
+#[derive(Debug, Default)]
+pub(crate) struct MissingMessages {
+    /// By peer, with the time of the comparison.
+    by_peer: BTreeMap<NodeId, (Instant, DotSet)>,
+    /// Messages that are being pulled, each from one peer.
+    pub(crate) being_pulled: DotSet,
+}
+
+impl MissingMessages {
+    /// The messages that this replica lacked at an earlier comparison with a peer and still lacks. Under
+    /// load some are always on their way to both.
+    pub(crate) fn still_missing(&mut self, peer: NodeId, missing: DotSet, now: Instant) -> DotSet {
+        let still_missing = match self.by_peer.get(&peer) {
+            Some((compared_at, _)) if now.duration_since(*compared_at) < IN_FLIGHT_TIME => {
+                return DotSet::new();
+            }
+            Some((_, before)) => before.intersection(&missing),
+            None => DotSet::new(),
+        };
+        if missing.is_empty() {
+            self.by_peer.remove(&peer);
+        } else {
+            self.by_peer.insert(peer, (now, missing));
+        }
+        still_missing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tertulia_base::ids::Incarnation;
+    use tertulia_protocol::crdt::dot::Dot;
+
+    fn dots(seqs: &[u64]) -> DotSet {
+        seqs.iter()
+            .map(|seq| Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(1), seq: *seq })
+            .collect()
+    }
+
+    #[test]
+    fn only_messages_missing_twice_are_pulled() {
+        let (mut tracker, peer, start) = (MissingMessages::default(), NodeId(2), Instant::now());
+        let mut compare = |seqs: &[u64], ms| {
+            tracker.still_missing(peer, dots(seqs), start + Duration::from_millis(ms))
+        };
+        assert_eq!(compare(&[1, 2, 3], 0), dots(&[]));
+        assert_eq!(compare(&[1, 2, 3], 100), dots(&[]), "it had no time to come");
+        assert_eq!(compare(&[2, 7, 8], 1_000), dots(&[2]), "the rest has come");
+        assert_eq!(compare(&[2, 8, 9], 2_000), dots(&[2, 8]));
+        assert_eq!(compare(&[], 3_000), dots(&[]));
+        assert_eq!(compare(&[9], 4_000), dots(&[]), "it was there meanwhile");
+    }
+}

@@ -1,0 +1,56 @@
+//! Reads messages in order to vote on them, and reports the damage that it finds [G18].
+
+use super::rows::message_key;
+use super::{Replica, scan};
+use tertulia_base::env::blocking;
+use tertulia_base::ids::Generation;
+use tertulia_protocol::message::envelope::StoredMessage;
+use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::stream::Position;
+use tertulia_store::Table;
+
+/// What the disk has at a place.
+pub(crate) enum MessageRow {
+    Intact(StoredMessage),
+    /// The message is settled or was never stored here, or the caller's place for it is wrong.
+    Absent,
+    /// It has been noted as a hole.
+    Corrupt,
+}
+
+impl Replica {
+    /// Reads one row per place. Does not wait for queued commits.
+    ///
+    /// # Errors
+    /// Those of [`Replica::handle_read_error`].
+    pub(crate) async fn read_messages(
+        &self,
+        generation: Generation,
+        positions: Vec<Position>,
+    ) -> Result<Vec<MessageRow>, ReplicaError> {
+        let (store, source) =
+            (self.deps.store.clone(), (generation, self.is_only_copy(generation)));
+        let to_read = positions.clone();
+        let read = move || {
+            let is_absent = |position| {
+                matches!(store.get(Table::Messages, &message_key(generation, position)), Ok(None))
+            };
+            let row = |position| {
+                scan::payload(&store, source, position).map(|message| match message {
+                    Some(message) => MessageRow::Intact(message),
+                    None if is_absent(position) => MessageRow::Absent,
+                    None => MessageRow::Corrupt,
+                })
+            };
+            to_read.into_iter().map(row).collect::<Result<Vec<_>, _>>()
+        };
+        let rows = blocking(&*self.deps.spawn, read).await;
+        let rows = rows.map_err(|error| self.handle_read_error(generation, &error))?;
+        for (position, row) in positions.into_iter().zip(&rows) {
+            if matches!(row, MessageRow::Corrupt) {
+                self.mark_message_corrupt(&*self.cell(generation).await?, position);
+            }
+        }
+        Ok(rows)
+    }
+}

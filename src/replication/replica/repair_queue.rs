@@ -1,0 +1,167 @@
+//! Which streams this replica still has to compare with which peers.
+
+use super::Replica;
+use super::stream_cell::StreamCell;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::{Arc, Mutex as Lock, PoisonError};
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_protocol::stream::Position;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Streams that are to be compared with peers. Bounded by the streams there are.
+#[derive(Debug, Default)]
+pub struct RepairQueue {
+    changed: Lock<BTreeSet<Generation>>,
+    peers: Lock<BTreeMap<NodeId, PeerQueue>>,
+}
+
+/// What is to be compared with one peer.
+#[derive(Debug, Default)]
+struct PeerQueue {
+    /// The streams that are to be compared, and since when.
+    streams: BTreeMap<Generation, Instant>,
+    /// The streams that are being compared now, and since when they were due.
+    in_progress: BTreeMap<Generation, Instant>,
+    /// The last stream that was taken. The next round goes on after it, so busy streams starve no others.
+    last: Option<Generation>,
+    /// Notified when another stream is found to differ.
+    signal: Arc<Notify>,
+}
+
+impl RepairQueue {
+    /// Notes that a stream has changed here.
+    pub fn mark_changed(&self, stream: Generation) {
+        self.changed.lock().unwrap_or_else(PoisonError::into_inner).insert(stream);
+    }
+
+    /// Notes that a stream is to be compared with a peer.
+    pub fn push_for(&self, peer: NodeId, stream: Generation) {
+        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let due = peers.entry(peer).or_default();
+        if let Entry::Vacant(entry) = due.streams.entry(stream) {
+            entry.insert(Instant::now());
+            due.signal.notify_one();
+        }
+    }
+
+    pub(crate) fn signal_for(&self, peer: NodeId) -> Arc<Notify> {
+        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.entry(peer).or_default().signal.clone()
+    }
+
+    /// Forgets what was to be compared with a peer that has left.
+    pub(crate) fn remove_peer(&self, peer: NodeId) {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
+    }
+
+    pub(crate) fn take_changed(&self) -> BTreeSet<Generation> {
+        std::mem::take(&mut *self.changed.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Takes up to so many streams that are to be compared with a peer.
+    pub(crate) fn take_for(&self, peer: NodeId, max: usize) -> BTreeMap<Generation, Instant> {
+        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(PeerQueue { streams, in_progress, last, .. }) = peers.get_mut(&peer) else {
+            return BTreeMap::new();
+        };
+        let range = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let batch = streams.range(range).chain(streams.iter()).map(|(stream, _)| *stream);
+        let batch: Vec<Generation> = batch.take(max).collect();
+        *last = batch.last().copied();
+        *in_progress = batch.iter().filter_map(|stream| streams.remove_entry(stream)).collect();
+        in_progress.clone()
+    }
+
+    /// Notes that the streams that were taken have been compared. Those that were put back are still due.
+    pub(crate) fn finish_round(&self, peer: NodeId) {
+        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.entry(peer).or_default().in_progress.clear();
+    }
+
+    pub(crate) fn requeue(
+        &self,
+        peer: NodeId,
+        due: impl IntoIterator<Item = (Generation, Instant)>,
+    ) {
+        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let streams = &mut peers.entry(peer).or_default().streams;
+        for (stream, since) in due {
+            let earliest = streams.entry(stream).or_insert(since);
+            *earliest = since.min(*earliest);
+        }
+    }
+
+    /// Since when a stream is to be compared with a peer.
+    #[must_use]
+    pub fn due_since(&self, peer: NodeId, stream: Generation) -> Option<Instant> {
+        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let due = peers.get(&peer)?;
+        due.in_progress.get(&stream).or_else(|| due.streams.get(&stream)).copied()
+    }
+
+    /// For each stream that is to be compared with a peer, since when.
+    #[must_use]
+    pub fn due_times(&self, peer: NodeId) -> Vec<Instant> {
+        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(due) = peers.get(&peer) else { return Vec::new() };
+        let streams: BTreeMap<_, _> = due.streams.iter().chain(&due.in_progress).collect();
+        streams.into_values().copied().collect()
+    }
+
+    /// How many streams are to be compared with a peer.
+    pub(crate) fn len_for(&self, peer: NodeId) -> usize {
+        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.get(&peer).map_or(0, |due| due.streams.len())
+    }
+
+    /// How many comparisons are due.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.values().map(|due| due.streams.len()).sum()
+    }
+
+    /// Whether none is due.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+impl Replica {
+    /// Notes a message that is present and does not open as a hole, unless it was settled meanwhile.
+    pub(crate) fn mark_message_corrupt(&self, cell: &StreamCell, position: Position) {
+        // Repair pulls it from a replica that has it undamaged.
+        if cell.decide(|stream| stream.mark_corrupt(position)) {
+            self.repair_queue().mark_changed(cell.generation);
+            let name = super::settings::name(self.catalog(), cell.generation);
+            tracing::error!(name, stream = %cell.generation, dot = %position.1,
+                "a message does not open: its row is damaged [R13]");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_streams_do_not_starve_other_streams() {
+        let (queue, peer) = (RepairQueue::default(), NodeId(2));
+        let streams = |ids: &[u8]| ids.iter().map(|n| Generation([*n; 16])).collect::<Vec<_>>();
+        let take_round = || {
+            streams(&[1, 2, 3]).into_iter().for_each(|stream| queue.push_for(peer, stream));
+            queue.take_for(peer, 2).into_keys().collect::<Vec<_>>()
+        };
+        assert_eq!(
+            [take_round(), take_round(), take_round()],
+            [&[1, 2][..], &[1, 3], &[2, 3]].map(streams)
+        );
+        assert_eq!(queue.len_for(peer), 1);
+        assert_eq!(queue.take_for(peer, 9).into_keys().collect::<Vec<_>>(), streams(&[1]));
+        assert!(queue.take_for(peer, 9).is_empty());
+    }
+}

@@ -1,0 +1,189 @@
+//! How a replica stores messages: those that it numbers as the coordinator, and those that others send.
+
+use super::read::MessageRow;
+use super::rows::ROW_BYTES;
+use super::stream_cell::{Side, StreamCell};
+use super::{Replica, StoreFailed};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
+use tertulia_protocol::message::envelope::Envelope;
+use tertulia_protocol::op::{OpHeader, ReplicaError, Response, StoreOp, StoreVote, VoterResponse};
+use tertulia_protocol::stream::Position;
+use tertulia_store::{Admission, Flush, Ticket, WriteClass};
+
+/// How a message that is being sent gets its name.
+#[derive(Clone, Copy, Debug)]
+pub enum IdSource {
+    /// It gets this replica's next number.
+    Sequenced,
+    /// It is a copy, and has this name.
+    Explicit(KeyedId),
+    /// By its deduplication key and its content hash.
+    Keyed(DedupKey, [u8; 32]),
+}
+
+/// What a replica assigns to a message that is being sent.
+#[derive(Clone, Copy, Debug)]
+pub struct Assignment {
+    /// Its stamp and name.
+    pub position: Position,
+    /// The cluster time, in ms.
+    pub sent_ms: u64,
+    /// Its deduplication window, if it has a key.
+    pub dedup: Option<DedupWindow>,
+}
+
+impl Replica {
+    /// Names, seals and stores messages in one decision: the coordinator's own vote. Each naming comes with
+    /// whether its message has a group.
+    ///
+    /// # Errors
+    /// [`ReplicaError`], and no number was drawn.
+    pub fn originate(
+        &self,
+        cell: &Arc<StreamCell>,
+        header: OpHeader,
+        admission: Admission,
+        id_sources: &[(IdSource, bool)],
+        mut encrypt: impl FnMut(usize, Assignment) -> Arc<Envelope>,
+    ) -> Result<(StoreOp, Vec<StoreVote>, Ticket), ReplicaError> {
+        let _pass = self.deps.layouts.start_request();
+        self.check_view(&header)?;
+        let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
+        let cache_payloads = self.budget.can_cache_payloads();
+        // A cluster has the median of its clocks instead, and relies on stamps that follow it: a node that takes
+        // over a group may have missed its last message [F24].
+        let is_single_node = self.deps.layouts.current().layout.len() == 1;
+        let stored = self.with_state(cell, |stream, now_ms| {
+            stream.check_writable(header.record_version)?;
+            let (sent_ms, mut allocated) = (self.deps.hlc.wall_ms(), 0);
+            let mut envelopes = Vec::with_capacity(id_sources.len());
+            for (i, (id_source, has_group)) in id_sources.iter().enumerate() {
+                let hlc = match is_single_node && *has_group {
+                    true => self.deps.hlc.monotonic(),
+                    false => self.deps.hlc.now(),
+                };
+                let (position, dedup) = match *id_source {
+                    IdSource::Sequenced => {
+                        allocated += 1;
+                        ((hlc, stream.next_dot(allocated - 1)), None)
+                    }
+                    IdSource::Explicit(id) => ((hlc, Dot::Keyed(id)), None),
+                    IdSource::Keyed(key, content_mac) => {
+                        let window = DedupWindow::new(key, sent_ms, bounds.dedup_ms);
+                        match stream.find_original(window, &content_mac) {
+                            Some((id, first)) => ((first.hlc, Dot::Keyed(id)), Some(first.window)),
+                            None => {
+                                ((hlc, Dot::Keyed(window.message_id(&content_mac))), Some(window))
+                            }
+                        }
+                    }
+                };
+                envelopes.push(encrypt(i, Assignment { position, sent_ms, dedup }));
+            }
+            let op = StoreOp { header, envelopes, closed: DotSet::new() };
+            let (votes, changes) = stream.store(&op, bounds, now_ms, cache_payloads)?;
+            let next = stream.next_wake_ms();
+            Ok((op, votes, self.submit(admission, cell.generation, stream, changes), next))
+        });
+        let (op, votes, ticket, next) = stored?;
+        self.after_store(cell, &op, next);
+        Ok((op, votes, ticket))
+    }
+
+    /// Wakes the receivers that wait for what was stored.
+    fn after_store(&self, cell: &Arc<StreamCell>, op: &StoreOp, next: Option<u64>) {
+        if let Some(at_ms) = next {
+            self.deps.timers.set(cell, at_ms);
+        }
+        let mut counts: BTreeMap<SubscriptionId, usize> = BTreeMap::new();
+        for header in op.envelopes.iter().map(|envelope| &envelope.header) {
+            if header.set_version == 0 {
+                *counts.entry(SubscriptionId::QUEUE).or_default() += 1;
+            }
+            for id in &header.matched {
+                *counts.entry(*id).or_default() += 1;
+            }
+        }
+        for (id, count) in counts {
+            cell.notify(id, Side::Ready, count);
+        }
+    }
+
+    /// Waits until a ticket of [`Replica::originate`] is durable, and answers with its votes.
+    ///
+    /// # Errors
+    /// [`StoreFailed`].
+    pub async fn reply_stored(
+        &self,
+        ticket: Ticket,
+        votes: Vec<StoreVote>,
+    ) -> Result<VoterResponse, StoreFailed> {
+        self.reply(ticket, Response::Stored(votes)).await
+    }
+
+    pub(crate) async fn handle_store(
+        &self,
+        op: &StoreOp,
+        flush: Flush,
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        self.check_view(&op.header)?;
+        self.check_origins(op)?;
+        for envelope in &op.envelopes {
+            // A stamp far ahead is refused, not merged [F24]. A link's copy has the stamp of its original.
+            if envelope.header.hop == 0 {
+                self.deps.hlc.observe(envelope.header.hlc).map_err(|_| ReplicaError::ClockAhead)?;
+            }
+        }
+        let cell = self.cell(op.header.stream).await?;
+        let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
+        self.check_same_content(&cell, op).await?;
+        let bytes = op.envelopes.iter().map(|e| e.ciphertext.len() + ROW_BYTES).sum();
+        let admission = self.admit(WriteClass::Growth, bytes)?.with_flush(flush);
+        let cache_payloads = self.budget.can_cache_payloads();
+        let (votes, ticket, next) = self.with_state(&cell, |stream, now_ms| {
+            let (votes, changes) = stream.store(op, bounds, now_ms, cache_payloads)?;
+            let next = stream.next_wake_ms();
+            Ok((votes, self.submit(admission, cell.generation, stream, changes), next))
+        })?;
+        self.after_store(&cell, op, next);
+        Ok((ticket, Response::Stored(votes)))
+    }
+
+    /// Refuses a known dot with another content [R11]. A keyed dot is a hash of its content.
+    async fn check_same_content(
+        &self,
+        cell: &StreamCell,
+        op: &StoreOp,
+    ) -> Result<(), ReplicaError> {
+        let known: Vec<Arc<Envelope>> = cell.decide(|stream| {
+            let is_known = |e: &&Arc<Envelope>| {
+                let position = (e.header.hlc, e.header.dot);
+                !matches!(e.header.dot, Dot::Keyed(_))
+                    && stream.is_present(e.header.dot)
+                    && !stream.is_corrupt(position)
+            };
+            op.envelopes.iter().filter(is_known).cloned().collect()
+        });
+        if known.is_empty() {
+            return Ok(());
+        }
+        // The row may still be on its way to the disk.
+        self.deps.store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        let positions = known.iter().map(|e| (e.header.hlc, e.header.dot)).collect();
+        let rows = self.read_messages(cell.generation, positions).await?;
+        let is_same = known.iter().zip(rows).all(|(e, row)| match row {
+            MessageRow::Intact(message) => {
+                message.envelope.header.content_mac == e.header.content_mac
+            }
+            // The dot is stored under another stamp.
+            MessageRow::Absent => false,
+            // This request fills the hole [F23].
+            MessageRow::Corrupt => true,
+        });
+        if is_same { Ok(()) } else { Err(ReplicaError::ContentConflict) }
+    }
+}

@@ -1,0 +1,274 @@
+//! Sealing messages: AES-256-GCM under subkeys of the stream's data key [F7], and the keyed hash
+//! of their content [F2].
+
+use super::ciphers::{self, NONCE_BYTES};
+use super::keys::{self, DataKey};
+use aes_gcm::Aes256Gcm;
+use std::sync::Arc;
+use tertulia_base::ids::{Incarnation, NodeId};
+use tertulia_base::rng::Rng;
+use tertulia_protocol::crdt::dot::Dot;
+
+/// One subkey seals 2^20 messages: with random nonces that is far below the 2^32 of NIST.
+const SUBKEY_SEQ_BITS: u32 = 20;
+
+const FORMAT: &[u8; 18] = b"tertulia/1 message";
+const REASON_FORMAT: &[u8; 17] = b"tertulia/1 reason";
+
+/// A sealed message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ciphertext {
+    /// The random nonce; stored beside the bytes.
+    pub nonce: [u8; 12],
+    /// The sealed content: 16 bytes longer than it was.
+    pub bytes: Vec<u8>,
+}
+
+/// Names one subkey of a data key that seals many messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct SubkeyId {
+    node: NodeId,
+    incarnation: Incarnation,
+    epoch: u64,
+}
+
+/// Seals a message's content. Opening takes the same dot and the same associated data: every
+/// field that is stored in the clear beside it.
+#[must_use]
+pub fn encrypt_message(
+    key: &DataKey,
+    dot: &Dot,
+    aad: &[u8],
+    plaintext: &[u8],
+    rng: &dyn Rng,
+) -> Ciphertext {
+    let nonce = rng.bytes();
+    let mut bytes = Vec::new();
+    let full_aad = associated_data(dot, aad);
+    ciphers::encrypt_into(&message_cipher(key, dot), &nonce, &full_aad, plaintext, &mut bytes);
+    Ciphertext { nonce, bytes }
+}
+
+/// Opens what [`encrypt_message`] sealed. `None` when anything differs: that is corruption, never
+/// absence [R8].
+#[must_use]
+pub fn decrypt_message(
+    key: &DataKey,
+    dot: &Dot,
+    aad: &[u8],
+    nonce: &[u8; 12],
+    bytes: &[u8],
+) -> Option<Vec<u8>> {
+    ciphers::decrypt(&message_cipher(key, dot), nonce, &associated_data(dot, aad), bytes)
+}
+
+/// Seals why a message failed: the nonce, then the sealed bytes. Each message has a subkey of its
+/// own for that, apart from the one of its content; `aad` says whose reason it is.
+#[must_use]
+pub fn encrypt_reason(
+    key: &DataKey,
+    dot: &Dot,
+    aad: &[u8],
+    plaintext: &[u8],
+    rng: &dyn Rng,
+) -> Vec<u8> {
+    let nonce: [u8; NONCE_BYTES] = rng.bytes();
+    let mut encrypted = nonce.to_vec();
+    ciphers::encrypt_into(&reason_cipher(key, dot), &nonce, aad, plaintext, &mut encrypted);
+    encrypted
+}
+
+/// Opens what [`encrypt_reason`] sealed; `None` when anything differs.
+#[must_use]
+pub fn decrypt_reason(key: &DataKey, dot: &Dot, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+    let (nonce, bytes) = encrypted.split_first_chunk::<NONCE_BYTES>()?;
+    ciphers::decrypt(&reason_cipher(key, dot), nonce, aad, bytes)
+}
+
+fn reason_cipher(key: &DataKey, dot: &Dot) -> Aes256Gcm {
+    ciphers::cipher(&keys::subkey(key.bytes(), &[REASON_FORMAT, &dot.to_bytes()]))
+}
+
+/// A keyed hash of a message's content. Two seals of one content differ in every byte; by this
+/// mark they are known to be equal [F2]. Parts are told apart: moving a byte from one to the next
+/// gives another hash.
+#[must_use]
+pub fn content_mac(key: &DataKey, parts: &[&[u8]]) -> [u8; 32] {
+    key.mac_key().mac(parts)
+}
+
+fn message_cipher(key: &DataKey, dot: &Dot) -> Arc<Aes256Gcm> {
+    let Dot::Sequenced { node, incarnation, seq } = *dot else {
+        // A keyed or derived dot has a subkey of its own: several nodes may seal it [F7].
+        return Arc::new(ciphers::cipher(&keys::subkey(key.bytes(), &[FORMAT, &dot.to_bytes()])));
+    };
+    let id = SubkeyId { node, incarnation, epoch: seq >> SUBKEY_SEQ_BITS };
+    key.subkeys().get(&id).unwrap_or_else(|| {
+        let cipher = Arc::new(derive(key, id));
+        key.subkeys().insert(id, Arc::clone(&cipher));
+        cipher
+    })
+}
+
+fn derive(key: &DataKey, id: SubkeyId) -> Aes256Gcm {
+    let info: [&[u8]; 4] = [
+        FORMAT,
+        &id.node.0.to_be_bytes(),
+        &id.incarnation.0.to_be_bytes(),
+        &id.epoch.to_be_bytes(),
+    ];
+    ciphers::cipher(&keys::subkey(key.bytes(), &info))
+}
+
+/// What the seal is bound to: the format, the whole dot (the subkey knows only a part of it), the
+/// caller's fields.
+fn associated_data(dot: &Dot, aad: &[u8]) -> Vec<u8> {
+    const SEQUENCED_DOT_BYTES: usize = 1 + 3 * 8;
+    let mut full_aad = Vec::with_capacity(FORMAT.len() + SEQUENCED_DOT_BYTES + aad.len());
+    full_aad.extend_from_slice(FORMAT);
+    match *dot {
+        Dot::Sequenced { node, incarnation, seq } => {
+            full_aad.push(0);
+            full_aad.extend_from_slice(&node.0.to_be_bytes());
+            full_aad.extend_from_slice(&incarnation.0.to_be_bytes());
+            full_aad.extend_from_slice(&seq.to_be_bytes());
+        }
+        Dot::Keyed(_) | Dot::Derived { .. } => full_aad.extend_from_slice(&dot.to_bytes()),
+    }
+    full_aad.extend_from_slice(aad);
+    full_aad
+}
+
+const _: () = assert!(NONCE_BYTES == 12);
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::keys::tests::hex;
+    use proptest::prelude::*;
+    use tertulia_base::rng::{Rng, SystemRng};
+    use zeroize::Zeroizing;
+
+    fn dot(node: u64, incarnation: u64, seq: u64) -> Dot {
+        Dot::Sequenced { node: NodeId(node), incarnation: Incarnation(incarnation), seq }
+    }
+
+    fn fixed_key() -> DataKey {
+        DataKey::from_bytes(Zeroizing::new([5; 32]))
+    }
+
+    struct ConstantRng;
+    impl Rng for ConstantRng {
+        fn fill(&self, buffer: &mut [u8]) {
+            buffer.fill(7);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn message_round_trips(
+            (node, incarnation, seq) in any::<(u64, u64, u64)>(),
+            aad in proptest::collection::vec(any::<u8>(), 0..64),
+            plaintext in proptest::collection::vec(any::<u8>(), 0..2_048),
+        ) {
+            let key = fixed_key();
+            let dot = dot(node, incarnation, seq);
+            let encrypted = encrypt_message(&key, &dot, &aad, &plaintext, &SystemRng);
+            prop_assert_eq!(encrypted.bytes.len(), plaintext.len() + 16);
+            // Another clone, and a key with an empty cache.
+            for key in [key.clone(), fixed_key()] {
+                let decrypted = decrypt_message(&key, &dot, &aad, &encrypted.nonce, &encrypted.bytes);
+                prop_assert_eq!(decrypted.as_ref(), Some(&plaintext));
+            }
+        }
+
+        #[test]
+        fn tampered_message_is_rejected(index in 0usize..(12 + 100 + 16), bit in 0u32..8) {
+            let key = fixed_key();
+            let mut encrypted = encrypt_message(&key, &dot(1, 2, 3), b"a", &[9; 100], &SystemRng);
+            match index.checked_sub(12) {
+                None => encrypted.nonce[index] ^= 1 << bit,
+                Some(index) => encrypted.bytes[index] ^= 1 << bit,
+            }
+            let decrypted = decrypt_message(&key, &dot(1, 2, 3), b"a", &encrypted.nonce, &encrypted.bytes);
+            prop_assert_eq!(decrypted, None);
+        }
+    }
+
+    #[test]
+    fn wrong_dot_key_or_associated_data_is_rejected() {
+        let key = fixed_key();
+        let original = dot(1, 2, 3);
+        let encrypted = encrypt_message(&key, &original, b"ad", b"plain", &SystemRng);
+        let decrypt = |key: &DataKey, dot: &Dot, aad: &[u8]| {
+            decrypt_message(key, dot, aad, &encrypted.nonce, &encrypted.bytes)
+        };
+        assert_eq!(decrypt(&key, &original, b"ad").as_deref(), Some(&b"plain"[..]));
+        for other in [dot(2, 2, 3), dot(1, 3, 3), dot(1, 2, 4), dot(1, 2, 3 + (1 << 20))] {
+            assert_eq!(decrypt(&key, &other, b"ad"), None);
+        }
+        for other in [&b""[..], b"a", b"ad ", b"da"] {
+            assert_eq!(decrypt(&key, &original, other), None);
+        }
+        assert_eq!(decrypt(&DataKey::generate(&SystemRng), &original, b"ad"), None);
+        for len in 0..encrypted.bytes.len() {
+            let truncated = &encrypted.bytes[..len];
+            assert_eq!(decrypt_message(&key, &original, b"ad", &encrypted.nonce, truncated), None);
+        }
+    }
+
+    #[test]
+    fn reason_is_bound_to_its_message() {
+        let (key, original) = (fixed_key(), dot(1, 2, 3));
+        let encrypted = encrypt_reason(&key, &original, b"ad", b"why", &SystemRng);
+        assert!(!encrypted.windows(3).any(|window| window == b"why"));
+        assert_eq!(
+            decrypt_reason(&key, &original, b"ad", &encrypted).as_deref(),
+            Some(&b"why"[..])
+        );
+        assert_eq!(decrypt_reason(&key, &dot(1, 2, 4), b"ad", &encrypted), None);
+        assert_eq!(decrypt_reason(&key, &original, b"da", &encrypted), None);
+        assert_eq!(
+            decrypt_reason(&DataKey::generate(&SystemRng), &original, b"ad", &encrypted),
+            None
+        );
+        for len in 0..encrypted.len() {
+            assert_eq!(decrypt_reason(&key, &original, b"ad", &encrypted[..len]), None);
+        }
+        // Under another key than the message, with the same nonce and bound bytes.
+        let message_bytes = encrypt_message(&key, &original, b"", b"why", &ConstantRng).bytes;
+        assert_ne!(
+            encrypt_reason(&key, &original, &associated_data(&original, b""), b"why", &ConstantRng)
+                [12..],
+            message_bytes
+        );
+    }
+
+    #[test]
+    fn ciphertext_is_randomized_and_mac_is_deterministic() {
+        let key = fixed_key();
+        let first = encrypt_message(&key, &dot(1, 2, 3), b"", b"plain", &SystemRng);
+        let second = encrypt_message(&key, &dot(1, 2, 3), b"", b"plain", &SystemRng);
+        assert_ne!(first.nonce, second.nonce);
+        assert_ne!(first.bytes, second.bytes);
+        assert_eq!(content_mac(&key, &[b"plain"]), content_mac(&fixed_key(), &[b"plain"]));
+        assert_ne!(content_mac(&key, &[b"ab", b"c"]), content_mac(&key, &[b"a", b"bc"]));
+        let other = DataKey::generate(&SystemRng);
+        assert_ne!(content_mac(&key, &[b"plain"]), content_mac(&other, &[b"plain"]));
+    }
+
+    /// Changing either makes every stored message unreadable, or unequal to its own copies.
+    #[test]
+    fn ciphertext_and_mac_match_golden_values() {
+        let key = fixed_key();
+        assert_eq!(hex(&content_mac(&key, &[b"ab", b"c"])), GOLDEN_MAC);
+        let encrypted =
+            encrypt_message(&key, &dot(1, 2, (3 << 20) | 4), b"ad", b"plain", &ConstantRng);
+        assert_eq!(encrypted.nonce, [7; 12]);
+        assert_eq!(hex(&encrypted.bytes), GOLDEN_CIPHERTEXT);
+    }
+
+    const GOLDEN_MAC: &str = "c4682155e4563962368019e10035b1b302219ae45c7165f25b30faee776c1b25";
+    const GOLDEN_CIPHERTEXT: &str = "e78061f5e155d459473b11a58da95ef02058e368de";
+}

@@ -1,0 +1,179 @@
+//! Opening a store: the tables, the node's own rows, and what the journal has beyond the tables.
+
+use super::checkpoint::{Checkpoint, Checkpointer};
+use super::codec::{self, VerifiedValue};
+use super::database::{Rows, begin_durable, definition, open_error, panic_message};
+use super::disk::GuardedFile;
+use super::journal::{Journal, Unapplied};
+use super::memtable::{RowValue, TableChanges};
+use super::mirror::{self, RowCopy};
+use super::paged_file::PagedFile;
+use super::rebuild;
+use super::schema::{
+    LOST_KEY, check_schema, ensure_tables, own_row, read_journal_rows, reset_if_uninitialized,
+};
+use super::{OpenError, Table};
+use crate::StoreSettings;
+use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use tertulia_base::env::Disk;
+
+/// Bytes of a nearly full disk that are left for the other files which a start writes.
+const SMALL_FILES_BYTES: u64 = 1 << 20;
+
+/// Opens the files, or makes a new store of empty ones. When it returns, the tables lack nothing of the journal.
+pub(super) fn open(
+    disk: &dyn Disk,
+    settings: &StoreSettings,
+) -> Result<(Rows, Checkpointer), OpenError> {
+    let [tables, journal] = GuardedFile::pair(disk, settings.reserve_bytes);
+    // The last checkpoint must be on the disk itself: this process will overwrite the segments that it has freed.
+    tables.sync_and_drop_cache(std::iter::once(0..tables.len()?))?;
+    reset_if_uninitialized(&tables)?;
+    let file = PagedFile::open(tables)?;
+    let try_open = || {
+        catch_unwind(AssertUnwindSafe(|| open_tables(&file, journal.clone(), settings)))
+            .unwrap_or_else(|panic| Err(OpenError::Corrupt(panic_message(&*panic))))
+    };
+    let was_corruption_known = file.needs_rebuild();
+    match try_open() {
+        // The replay of the journal ran into a damaged page: this time the tables are rebuilt first.
+        Err(_) if file.needs_rebuild() && !was_corruption_known => try_open(),
+        result => result,
+    }
+}
+
+fn open_tables(
+    file: &PagedFile,
+    journal: GuardedFile,
+    settings: &StoreSettings,
+) -> Result<(Rows, Checkpointer), OpenError> {
+    let mut builder = Database::builder();
+    builder.set_cache_size(settings.cache_bytes);
+    builder.set_repair_callback(|repair| {
+        let percent = (repair.progress() * 100.0).round();
+        tracing::info!(percent, "the store reads all its tables: a compaction was cut short");
+    });
+    let database = builder.create_with_backend(file.clone()).map_err(open_error)?;
+    ensure_tables(&database, &journal, settings.segment_bytes)
+        .map_err(|error| schema_mismatch(&database).unwrap_or(error))?;
+    let (own_rows, was_corrupt) = repair_own_rows(&database)?;
+    let (position, live) = read_journal_rows(&own_rows)?;
+    let journal = Journal::open(journal, &position)?
+        .ok_or(OpenError::Incomplete("its journal is missing, or is that of another store"))?;
+    // A node cannot start without these tables, so their damage has to be found now.
+    let is_readable =
+        |table| rebuild::is_readable(&database, definition(table)).map_err(open_error);
+    let needs_rebuild =
+        file.needs_rebuild() || !is_readable(Table::Records)? || !is_readable(Table::Acceptors)?;
+    if needs_rebuild {
+        rebuild::rebuild(&database, &own_rows).map_err(open_error)?;
+    }
+    let rows = Rows::new(database, file.clone(), journal, was_corrupt || needs_rebuild);
+    let mut checkpointer = Checkpointer::new(position, live);
+    replay_journal(&rows, &mut checkpointer).map_err(open_error)?;
+    if needs_rebuild {
+        file.set_needs_rebuild(false)?;
+    }
+    // The last process may have ended between a checkpoint and its trim.
+    checkpointer.trim(&rows.journal)?;
+    rows.journal.file.ballast.refill(SMALL_FILES_BYTES);
+    Ok((rows, checkpointer))
+}
+
+/// The error for a store of another version. It may have other tables, which must not pass for damage.
+fn schema_mismatch(database: &Database) -> Option<OpenError> {
+    let error = check_schema(&read_own_rows(database, RowCopy::Table).ok()??).err()?;
+    matches!(error, OpenError::OlderSchema(_) | OpenError::NewerSchema { .. }).then_some(error)
+}
+
+/// Puts into the tables what they lack of the journal.
+fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), redb::Error> {
+    let Unapplied { mut changes, next_record, has_lost_records } =
+        rows.journal.replay(&checkpointer.position)?;
+    let records = next_record - checkpointer.position.next_record;
+    if records == 0 {
+        return Ok(());
+    }
+    tracing::info!(records, "the store takes up what is in its journal");
+    if rows.file.needs_rebuild() {
+        // A `complete` in the journal is older than the rebuild, and must not erase the ranges that it has lost.
+        changes.entry(Table::Node).or_default().remove(LOST_KEY);
+    }
+    if has_lost_records {
+        tracing::error!("a write in the journal is damaged: nobody knows what it changed");
+        changes.entry(Table::Node).or_default().extend([own_row(LOST_KEY, Vec::new())]);
+    }
+    checkpointer.run(rows, &changes, Checkpoint::Replay { next_record }).map(drop)
+}
+
+/// One copy of the node's own rows. A row that is damaged has no value; `None`: more than rows is damaged.
+fn read_own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChanges>, OpenError> {
+    let result = || -> Result<Option<TableChanges>, redb::Error> {
+        let table = database.begin_read()?.open_table(copy.definition(Table::Node))?;
+        let (mut rows, mut last) = (TableChanges::new(), None);
+        for entry in table.iter()? {
+            let (key, stored) = entry?;
+            let value = match codec::parse(key.value(), stored.value()) {
+                Some(VerifiedValue::Inline(tag, bytes)) => {
+                    Some(RowValue::Inline(copy.tag(tag), bytes.to_vec()))
+                }
+                _ => None,
+            };
+            let key = key.value().to_vec();
+            if value.is_some() && last.replace(key.clone()).is_some_and(|last| key <= last) {
+                return Ok(None);
+            }
+            // A damaged key may be that of a sound row.
+            let entry = rows.entry(key).or_default();
+            *entry = value.or(entry.take());
+        }
+        Ok((rows.len() as u64 == table.len()?).then_some(rows))
+    };
+    match catch_unwind(AssertUnwindSafe(result)) {
+        Ok(Err(redb::Error::Io(error))) => Err(error.into()),
+        result => Ok(result.ok().and_then(Result::ok).flatten()),
+    }
+}
+
+/// The node's own rows, and whether a copy of them was damaged. That copy is written anew from the whole one.
+fn repair_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenError> {
+    let is_intact = |rows: &TableChanges| rows.values().all(Option::is_some);
+    let copies =
+        (read_own_rows(database, RowCopy::Table)?, read_own_rows(database, RowCopy::Mirror)?);
+    let (corrupt_copy, rows) = match copies {
+        (Some(rows), Some(other)) if is_intact(&rows) && is_intact(&other) => {
+            return Ok((rows, false));
+        }
+        (Some(rows), _) if is_intact(&rows) => (RowCopy::Mirror, rows),
+        (_, Some(rows)) if is_intact(&rows) => (RowCopy::Table, rows),
+        (Some(rows), Some(other)) => {
+            return merge_intact_rows(rows, other).map(|rows| (rows, true));
+        }
+        _ => return Err(OpenError::Corrupt(BOTH_COPIES_CORRUPT.to_owned())),
+    };
+    tracing::warn!("a row about this node is damaged on this disk, and is mended from its copy");
+    let repair = || -> Result<(), redb::Error> {
+        let transaction = begin_durable(database)?;
+        rebuild::set_aside(&transaction, corrupt_copy.definition(Table::Node))?;
+        mirror::put_rows(&transaction, &rows)?;
+        Ok(transaction.commit()?)
+    };
+    repair().map(|()| (rows, true)).map_err(open_error)
+}
+
+const BOTH_COPIES_CORRUPT: &str = "both copies of the rows about this node are damaged";
+
+/// The rows of two damaged copies, if each row is sound in one of them. A segment whose row is lost would count as
+/// free, and be overwritten.
+fn merge_intact_rows(
+    mut rows: TableChanges,
+    other: TableChanges,
+) -> Result<TableChanges, OpenError> {
+    let count = rows.len();
+    rows.retain(|_, value| value.is_some());
+    rows.extend(other.into_iter().filter(|(_, value)| value.is_some()));
+    Some(rows)
+        .filter(|rows| rows.len() == count)
+        .ok_or(OpenError::Corrupt(BOTH_COPIES_CORRUPT.to_owned()))
+}

@@ -1,0 +1,162 @@
+//! Three whole nodes, started as in production and connected by mTLS over TCP. Their disks and clocks outlive
+//! the processes.
+
+use super::eventually::eventually;
+use super::fault_disk::{FaultDisk, SMALL_STORE};
+use super::process::Ports;
+use futures_util::future::join_all;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+use tertulia_base::clock::{Clock, SystemClock};
+use tertulia_base::ids::NodeId;
+use tertulia_base::rng::SystemRng;
+use tertulia_node::config::Settings;
+use tertulia_node::{Node, NodeDeps, StartError};
+use tertulia_security::ClusterSecret;
+
+pub const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+/// The machine's clocks, moved ahead by the time that a test lets pass.
+#[derive(Default)]
+pub struct OffsetClock {
+    offset_ms: AtomicU64,
+    /// By how much more the wall clock alone is off.
+    wall_offset_ms: AtomicI64,
+}
+
+impl OffsetClock {
+    pub fn advance_ms(&self, ms: u64) {
+        self.offset_ms.fetch_add(ms, Ordering::SeqCst);
+    }
+
+    pub fn set_wall_offset(&self, ms: i64) {
+        self.wall_offset_ms.store(ms, Ordering::SeqCst);
+    }
+}
+
+impl Clock for OffsetClock {
+    fn wall_ms(&self) -> u64 {
+        let true_ms = SystemClock.wall_ms() + self.offset_ms.load(Ordering::SeqCst);
+        true_ms.saturating_add_signed(self.wall_offset_ms.load(Ordering::SeqCst))
+    }
+    fn boottime_ms(&self) -> u64 {
+        SystemClock.boottime_ms() + self.offset_ms.load(Ordering::SeqCst)
+    }
+    fn kernel_boot_id(&self) -> u64 {
+        SystemClock.kernel_boot_id()
+    }
+}
+
+/// The nodes, their disks and their addresses.
+pub struct Cluster {
+    pub disks: Vec<FaultDisk>,
+    pub clocks: Vec<Arc<OffsetClock>>,
+    pub nodes: Vec<Option<Node>>,
+    /// The ids of the nodes.
+    pub ids: Vec<NodeId>,
+    /// The addresses for calls between nodes.
+    peers: Vec<SocketAddr>,
+    /// Keeps the ports of stopped nodes from other tests and from outgoing connections.
+    ports: Ports,
+    /// How many of the ports are given out.
+    ports_used: AtomicUsize,
+    secret: String,
+}
+
+/// The usual number of nodes.
+pub const NODE_COUNT: usize = 3;
+
+impl Cluster {
+    /// Three nodes that founded a cluster together, without any objects.
+    pub async fn start() -> Self {
+        Self::with_nodes(NODE_COUNT).await
+    }
+
+    /// `count` nodes that founded a cluster together.
+    pub async fn with_nodes(count: usize) -> Self {
+        let ports = Ports::reserve();
+        let mut cluster = Self {
+            disks: (0..count).map(|_| FaultDisk::new()).collect(),
+            clocks: (0..count).map(|_| Arc::default()).collect(),
+            nodes: (0..count).map(|_| None).collect(),
+            ids: Vec::new(),
+            peers: (0..count).map(|index| ports.address(index)).collect(),
+            ports,
+            ports_used: count.into(),
+            secret: ClusterSecret::generate(&SystemRng).to_base64().to_string(),
+        };
+        cluster.start_all().await;
+        cluster.ids = cluster.nodes.iter().flatten().map(Node::id).collect();
+        for node in cluster.nodes.iter().flatten() {
+            // A node that is ready has heard all others.
+            node.wait_until_ready(Duration::from_secs(60)).await;
+            cluster.wait_for_peers(node).await;
+        }
+        cluster
+    }
+
+    /// Waits until a node takes all members for alive. Then it has a connection for each class of calls, and
+    /// a send with `durability=all` waits for all replicas.
+    pub async fn wait_for_peers(&self, node: &Node) {
+        let others = self.ids.iter().filter(|id| **id != node.id());
+        let are_alive =
+            async || others.clone().all(|id| node.replication().coordinator.peers().is_up(*id));
+        eventually("a node takes the members for alive", Duration::from_secs(60), are_alive).await;
+    }
+
+    pub fn secret(&self) -> ClusterSecret {
+        ClusterSecret::parse(&self.secret).unwrap()
+    }
+
+    /// Starts a node on a disk: at the address of member `index`, or at a new one.
+    pub async fn try_start_node(
+        &self,
+        index: Option<usize>,
+        disk: &FaultDisk,
+        clock: Arc<OffsetClock>,
+    ) -> Result<Node, StartError> {
+        let deps = NodeDeps {
+            clock,
+            password_cost_log2: 4,
+            ..NodeDeps::system(Arc::new(disk.clone()), self.secret(), Arc::new(String::new))
+        };
+        let addr = self
+            .ports
+            .address(index.unwrap_or_else(|| self.ports_used.fetch_add(1, Ordering::SeqCst)));
+        let mut settings = Settings::default();
+        settings.store.segment_bytes = SMALL_STORE.segment_bytes;
+        settings.http.listen = ANY_PORT;
+        settings.cluster.listen = Some(addr);
+        settings.cluster.seeds =
+            self.peers.iter().chain([&addr]).map(ToString::to_string).collect();
+        settings.cluster.bootstrap_expect = Some(settings.cluster.seeds.len() as u64);
+        Node::start(deps, settings).await
+    }
+
+    /// Starts a member again.
+    pub async fn start_node(&mut self, index: usize) {
+        let node =
+            self.try_start_node(Some(index), &self.disks[index], self.clocks[index].clone()).await;
+        self.nodes[index] = Some(node.unwrap());
+    }
+
+    /// Starts all nodes at once: each needs a majority that tells what it remembers of the node's last start.
+    pub async fn start_all(&mut self) {
+        let start = |index: usize| {
+            self.try_start_node(Some(index), &self.disks[index], self.clocks[index].clone())
+        };
+        let nodes = join_all((0..self.disks.len()).map(start)).await;
+        self.nodes = nodes.into_iter().map(|node| Some(node.unwrap())).collect();
+    }
+
+    pub async fn stop_node(&mut self, index: usize) {
+        let stop = self.nodes[index].take().unwrap().stop();
+        tokio::time::timeout(Duration::from_secs(20), stop).await.expect("a node stops");
+    }
+
+    pub fn node(&self, index: usize) -> &Node {
+        self.nodes[index].as_ref().unwrap()
+    }
+}

@@ -1,0 +1,1300 @@
+//! Three replicas in one process: real stores, real RPC, a network in memory whose links can be
+//! cut, held back and doubled.
+//!
+//! Sends, receives and settlements return only when each replica has got its request or missed it for good.
+//! So the links alone decide what a replica knows, and the order in which threads run does not.
+
+use super::fault_disk::{FaultDisk, SMALL_STORE};
+use super::in_flight::InFlight;
+use super::memory_net::MemoryNet;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::Bound;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tertulia_base::clock::{Clock, ServiceClock, SystemClock};
+use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::env::{Net, Spawn, SystemSpawn};
+use tertulia_base::hlc::{Hlc, HlcClock};
+use tertulia_base::ids::{
+    Generation, Incarnation, LinkId, NodeId, RequesterId, SubscriptionId, UserId,
+};
+use tertulia_base::rng::{Rng, SystemRng};
+use tertulia_base::tasks::TaskRegistry;
+use tertulia_metadata::layouts::ActiveLayout;
+use tertulia_metadata::{Catalog, Draft, Layouts, Registers, RegistersDeps};
+use tertulia_net::membership::Members;
+use tertulia_net::rpc;
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
+use tertulia_protocol::crdt::dot::{Dot, Origin};
+use tertulia_protocol::layout::members::InitialLayout;
+use tertulia_protocol::layout::placement::Placement;
+use tertulia_protocol::layout::versions::Layout;
+use tertulia_protocol::message::envelope::{Body, Content, Envelope, Header};
+use tertulia_protocol::op::{
+    LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReplicaError, Request, Response, Seal,
+    SealScope, SettleAction, SettleItem, StoreOp, VoterResponse,
+};
+use tertulia_protocol::record::{
+    DeletionState, Filter, Kind, Queue, RecordKey, RecordState, Topic, Value,
+};
+use tertulia_protocol::settings::QueueConfig;
+use tertulia_protocol::stream::{MessageId, Position, SubscriptionSet};
+use tertulia_replication::Replication;
+use tertulia_replication::maintenance::Maintenance;
+use tertulia_replication::maintenance::links::{Link as DeliveryLink, Provenance};
+use tertulia_replication::operations::Operations;
+use tertulia_replication::operations::browse::BrowseOptions;
+use tertulia_replication::operations::browse::MessageSnapshot;
+use tertulia_replication::operations::purge::RedriveResult;
+use tertulia_replication::operations::receive::{
+    Delivery, LeasedBatch, ReceiveError, ReceiveOptions,
+};
+use tertulia_replication::operations::send::{NewMessage, Sender, StoreOutcome};
+use tertulia_replication::operations::settle::SettleOutcome;
+use tertulia_replication::operations::wait::MessageListener;
+use tertulia_replication::operations::wire::{FORWARD_CALL, ForwardRequest, ForwardResult};
+use tertulia_replication::quorum::coordinator::{Coordinator, CoordinatorDeps, StreamRef};
+use tertulia_replication::quorum::deadline::Deadline;
+use tertulia_replication::quorum::peers::{CallError, Peer, Peers, REPAIR_CALL, RemotePeer};
+use tertulia_replication::repair::{PeerCopy, RepairRequest, RepairResponse, Repairer};
+use tertulia_replication::replica::corruption::CorruptionTracker;
+use tertulia_replication::replica::stream_cell::Side;
+use tertulia_replication::replica::timers::Timers;
+use tertulia_replication::replica::{Replica, ReplicaDeps};
+use tertulia_replication::server::{forward_handler, repair_handler, replica_handlers};
+use tertulia_security::keys::{ClusterSecret, DataKey, Keys};
+use tertulia_store::{Row, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass};
+use tokio::sync::{Notify, watch};
+
+/// The machine's clocks, moved ahead by the time that a test lets pass, and the wall clock by its steps too.
+#[derive(Default)]
+struct OffsetClock(AtomicU64, AtomicU64);
+
+impl Clock for OffsetClock {
+    fn wall_ms(&self) -> u64 {
+        SystemClock.wall_ms() + self.0.load(Ordering::SeqCst) + self.1.load(Ordering::SeqCst)
+    }
+    fn boottime_ms(&self) -> u64 {
+        SystemClock.boottime_ms() + self.0.load(Ordering::SeqCst)
+    }
+    fn kernel_boot_id(&self) -> u64 {
+        SystemClock.kernel_boot_id()
+    }
+}
+
+/// A link to one replica, and its faults.
+pub struct Link {
+    peer: Mutex<Option<Arc<RemotePeer>>>,
+    is_up: AtomicBool,
+    is_held: AtomicBool,
+    is_duplicating: AtomicBool,
+    is_spoofed: AtomicBool,
+    drops_next_response: AtomicBool,
+    response_count: AtomicUsize,
+    /// The size of the largest repair request so far, in bytes.
+    max_repair_bytes: AtomicUsize,
+    changed: Notify,
+    in_flight: InFlight,
+}
+
+impl Link {
+    fn new(in_flight: &InFlight) -> Arc<Self> {
+        Arc::new(Self {
+            peer: Mutex::new(None),
+            is_up: AtomicBool::new(true),
+            is_held: AtomicBool::new(false),
+            is_duplicating: AtomicBool::new(false),
+            is_spoofed: AtomicBool::new(false),
+            drops_next_response: AtomicBool::new(false),
+            response_count: AtomicUsize::new(0),
+            max_repair_bytes: AtomicUsize::new(0),
+            changed: Notify::new(),
+            in_flight: in_flight.clone(),
+        })
+    }
+
+    async fn wait_until(&self, condition: impl Fn() -> bool) {
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            if condition() {
+                return;
+            }
+            changed.await;
+        }
+    }
+}
+
+struct LinkPeer(Arc<Link>);
+
+impl Peer for LinkPeer {
+    fn call(
+        &self,
+        request: Arc<Request>,
+        deadline: Duration,
+    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
+        let link = self.0.clone();
+        Box::pin(async move {
+            // The replica is dead: the caller cannot know whether the request reached it.
+            if !link.is_up.load(Ordering::SeqCst) {
+                return Err(CallError::Lost);
+            }
+            let peer = link.peer.lock().unwrap().clone().ok_or(CallError::NotSent)?;
+            let reply = link.in_flight.track(peer.call(request.clone(), deadline)).await;
+            link.response_count.fetch_add(1, Ordering::SeqCst);
+            link.changed.notify_waiters();
+            if link.is_duplicating.load(Ordering::SeqCst) {
+                let second = peer.call(request, deadline).await?;
+                // The first call stores the messages, the second one finds them: both must count as stored.
+                let summarize = |response: &Response| match response {
+                    Response::Stored(votes) => format!("{} stored", votes.len()),
+                    other => format!("{other:?}"),
+                };
+                assert_eq!(summarize(&second.response), summarize(&reply.clone()?.response));
+            }
+            link.wait_until(|| !link.is_held.load(Ordering::SeqCst)).await;
+            let mut reply = reply?;
+            if link.is_spoofed.load(Ordering::SeqCst) {
+                reply.voter.node = NodeId(99);
+            }
+            Ok(reply)
+        })
+    }
+
+    fn is_up(&self) -> bool {
+        self.0.is_up.load(Ordering::SeqCst)
+    }
+
+    fn call_raw(
+        &self,
+        kind: u16,
+        body: Bytes,
+        deadline: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, CallError>> {
+        let link = self.0.clone();
+        Box::pin(async move {
+            if !link.is_up.load(Ordering::SeqCst) {
+                return Err(CallError::Lost);
+            }
+            let peer = link.peer.lock().unwrap().clone().ok_or(CallError::NotSent)?;
+            if kind == REPAIR_CALL {
+                link.max_repair_bytes.fetch_max(body.len(), Ordering::SeqCst);
+                link.changed.notify_waiters();
+            }
+            let result = peer.call_raw(kind, body, deadline).await;
+            if kind == FORWARD_CALL {
+                link.response_count.fetch_add(1, Ordering::SeqCst);
+                link.changed.notify_waiters();
+            }
+            link.wait_until(|| !link.is_held.load(Ordering::SeqCst)).await;
+            if kind == FORWARD_CALL && link.drops_next_response.swap(false, Ordering::SeqCst) {
+                return Err(CallError::Lost);
+            }
+            result
+        })
+    }
+}
+
+struct Member {
+    registers: Arc<Registers>,
+    replica: Arc<Replica>,
+    coordinator: Arc<Coordinator>,
+    repairer: Arc<Repairer>,
+    operations: Arc<Operations>,
+    maintenance: Arc<Maintenance>,
+    /// The links to all nodes, by number; the one to itself is unused.
+    links: Vec<Arc<Link>>,
+    stream: StreamRef,
+}
+
+/// The cluster. Where no node is named, node 0 is the coordinator.
+#[derive(Clone)]
+pub struct ReplicaCluster(Arc<Inner>);
+
+struct Inner {
+    members: Vec<Member>,
+    /// The queue's key.
+    wrapped_key: Vec<u8>,
+    offset_clock: Arc<OffsetClock>,
+    disks: Vec<FaultDisk>,
+    in_flight: InFlight,
+}
+
+const STREAM: Generation = Generation([3; 16]);
+
+pub fn content(text: &str) -> Content {
+    let content_type = "text/plain".to_owned();
+    Content {
+        body: Body::Text(text.to_owned()),
+        content_type,
+        attributes: BTreeMap::new(),
+        routing_key: None,
+        group: None,
+        topic: None,
+        dead_letter: None,
+        traceparent: None,
+    }
+}
+
+/// Records that each node decides alone: only messages are replicated in these tests.
+fn single_node_registers(node: NodeId, store: &Store) -> Arc<Registers> {
+    let catalog = Catalog::open(|table, from, to, limit| store.scan(table, from, to, limit));
+    let registers = Registers::open(RegistersDeps {
+        node,
+        store: store.clone(),
+        catalog: catalog.unwrap(),
+        layouts: Layouts::initial(node, &InitialLayout::single_node(node), true),
+        rpc_clients: rpc::ClientPool::new(|node| panic!("node {node} decides no records here")),
+        spawn: Arc::new(SystemSpawn),
+        clock: ClusterClock::new(Arc::new(SystemClock)),
+        rng: Arc::new(SystemRng),
+        tasks: TaskRegistry::new(Arc::new(SystemClock)),
+        members: watch::channel(Members::new()).1,
+    });
+    registers.unwrap()
+}
+
+fn stamp() -> RowOp {
+    RowOp::Put { table: Table::Node, key: b"stamp".to_vec(), tag: 1, bytes: vec![0] }
+}
+
+/// Puts the record of a queue with three replicas into the registers of one node.
+pub async fn put_queue(
+    registers: &Registers,
+    generation: Generation,
+    wrapped_key: &[u8],
+    dedup_window_seconds: i32,
+) {
+    let config = QueueConfig { replicas: 3, dedup_window_seconds, ..QueueConfig::default() };
+    let queue = Queue {
+        owner: UserId([1; 16]),
+        config,
+        deletion: DeletionState::NotRequested,
+        data_key: wrapped_key.to_vec(),
+        grants: BTreeMap::new(),
+        created_ms: 0,
+        updated_ms: 0,
+        purges: 0,
+    };
+    let draft = Draft { generation, state: RecordState::Live, value: Value::Queue(queue) };
+    registers.change(RecordKey::new(Kind::Queue, "q"), 0, draft).await.unwrap();
+}
+
+async fn put_topic(registers: &Registers, wrapped_key: &[u8]) {
+    let topic = Topic {
+        owner: UserId([1; 16]),
+        config: Default::default(),
+        deletion: DeletionState::NotRequested,
+        data_key: wrapped_key.to_vec(),
+        grants: BTreeMap::new(),
+        created_ms: 0,
+        updated_ms: 0,
+    };
+    let draft = Draft { generation: STREAM, state: RecordState::Live, value: Value::Topic(topic) };
+    registers.change(RecordKey::new(Kind::Topic, "t"), 0, draft).await.unwrap();
+}
+
+fn receive_options(
+    (reader, requester): (SubscriptionId, Option<RequesterId>),
+    max: usize,
+    duration_ms: u64,
+) -> ReceiveOptions {
+    ReceiveOptions {
+        reader,
+        holder: "bob".into(),
+        requester,
+        from_dead: false,
+        max,
+        bytes_max: 8 << 20,
+        duration_ms,
+        in_flight_max: 120_000,
+        retention_ms: u64::MAX,
+    }
+}
+
+impl ReplicaCluster {
+    /// Three nodes, all of which replicate the stream.
+    pub async fn start() -> Self {
+        Self::with_nodes(3).await
+    }
+
+    /// `count` nodes, of which three replicate the stream.
+    pub async fn with_nodes(count: u64) -> Self {
+        Self::with_dedup_window(count, 600).await
+    }
+
+    /// `count` nodes, of which three replicate the stream, and remember keys for `dedup_window_seconds`.
+    pub async fn with_dedup_window(count: u64, dedup_window_seconds: i32) -> Self {
+        Self::build(count, async |registers, key| {
+            put_queue(registers, STREAM, key, dedup_window_seconds).await;
+        })
+        .await
+    }
+
+    /// Three nodes, of which the last one does not have the queue's record.
+    pub async fn with_missing_record() -> Self {
+        let calls = AtomicUsize::new(0);
+        Self::build(3, async |registers, key| {
+            if calls.fetch_add(1, Ordering::SeqCst) < 2 {
+                put_queue(registers, STREAM, key, 600).await;
+            }
+        })
+        .await
+    }
+
+    /// Gives a node the queue's record.
+    pub async fn add_record(&self, node: usize) {
+        put_queue(&self.0.members[node].registers, STREAM, &self.0.wrapped_key, 600).await;
+    }
+
+    /// Notes that a node has to compare the stream with another one.
+    pub fn queue_repair(&self, node: usize, peer: u64) {
+        self.0.members[node].replica.repair_queue().push_for(NodeId(peer), STREAM);
+    }
+
+    /// Whether a node has nothing left to compare with another.
+    pub fn is_repair_done(&self, node: usize, peer: u64) -> bool {
+        self.0.members[node].replica.repair_queue().due_times(NodeId(peer)).is_empty()
+    }
+
+    /// Three nodes whose stream is a topic.
+    pub async fn with_topic() -> Self {
+        Self::build(3, async |registers, key| put_topic(registers, key).await).await
+    }
+
+    async fn build(count: u64, put_record: impl AsyncFn(&Registers, &[u8])) -> Self {
+        let (offset_clock, in_flight) = (Arc::new(OffsetClock::default()), InFlight::default());
+        let (clock, rng): (Arc<dyn Clock>, Arc<dyn Rng>) =
+            (offset_clock.clone(), Arc::new(SystemRng));
+        let spawn: Arc<dyn Spawn> = Arc::new(SystemSpawn);
+        let net = Arc::new(MemoryNet::default());
+        let keys = Arc::new(Keys::derive(&ClusterSecret::generate(&*rng), "three"));
+        let wrapped_key = keys.wrap(STREAM, &DataKey::generate(&*rng), &*rng);
+        let nodes: Vec<NodeId> = (0..count).map(NodeId).collect();
+        let layout =
+            InitialLayout { version: 1, slots: 256, members: nodes.iter().copied().collect() };
+        let (mut members, mut disks) = (Vec::new(), Vec::new());
+        for node in nodes.clone() {
+            let disk = FaultDisk::new();
+            let open = Store::open(Arc::new(disk.clone()), &SMALL_STORE).unwrap();
+            let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(|_| stamp()) };
+            let store = open.start(&*spawn, options, 0);
+            let registers = single_node_registers(node, &store);
+            let catalog = registers.catalog().clone();
+            put_record(&registers, &wrapped_key).await;
+            let service_clock = Arc::new(ServiceClock::resume(clock.clone(), None));
+            let timers = Timers::new(service_clock.clone());
+            spawn.task(Box::pin(timers.clone().run()));
+            let hlc = Arc::new(HlcClock::new(clock.clone(), node, None));
+            let (incarnation, spawn, store_clone) =
+                (Incarnation(1), Arc::new(in_flight.clone()), store.clone());
+            let layouts = Layouts::initial(node, &layout, true);
+            let deps = ReplicaDeps {
+                node,
+                incarnation,
+                store,
+                catalog,
+                service_clock,
+                hlc,
+                spawn,
+                timers,
+                layouts: layouts.clone(),
+                streams_max: 2,
+                corruption: CorruptionTracker::open(&store_clone).unwrap(),
+            };
+            let replica = Replica::new(deps);
+            let links: Vec<Arc<Link>> = nodes.iter().map(|_| Link::new(&in_flight)).collect();
+            let mut peers = Peers::new();
+            for to in nodes.iter().copied().filter(|to| *to != node) {
+                let index = usize::try_from(to.0).unwrap();
+                peers.insert(to, Arc::new(LinkPeer(links[index].clone())) as Arc<dyn Peer>);
+            }
+            let deps = CoordinatorDeps {
+                replica: replica.clone(),
+                peers,
+                layouts,
+                members: watch::channel(Members::new()).1,
+                keys: keys.clone(),
+                clock: ClusterClock::new(clock.clone()),
+                rng: rng.clone(),
+            };
+            let replication = Replication::new(deps);
+            let Replication { coordinator, repairer, operations, maintenance } = replication;
+            let stream = coordinator.stream(STREAM, 1, &wrapped_key, 3).unwrap();
+            disks.push(disk);
+            members.push(Member {
+                registers,
+                replica,
+                coordinator,
+                repairer,
+                operations,
+                maintenance,
+                links,
+                stream,
+            });
+        }
+        let cluster =
+            Self(Arc::new(Inner { members, wrapped_key, offset_clock, disks, in_flight }));
+        for node in 0..nodes.len() {
+            cluster.serve(node, &net, &spawn).await;
+        }
+        cluster
+    }
+
+    /// Serves a node's RPC at an address of the memory network, and connects the others to it.
+    async fn serve(&self, node: usize, net: &Arc<MemoryNet>, spawn: &Arc<dyn Spawn>) {
+        let addr: SocketAddr = format!("127.0.0.1:{}", 7_000 + node).parse().unwrap();
+        let listener = net.bind(addr).await.unwrap();
+        let Member { replica, operations, .. } = &self.0.members[node];
+        let mut handlers = BTreeMap::from(replica_handlers(replica));
+        handlers.insert(REPAIR_CALL, repair_handler(replica.clone()));
+        handlers.insert(FORWARD_CALL, forward_handler(operations.clone()));
+        let handlers = Arc::new(handlers);
+        let spawner = spawn.clone();
+        spawn.task(Box::pin(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                spawner.task(Box::pin(rpc::serve(
+                    stream,
+                    rpc::Class::Data,
+                    handlers.clone(),
+                    spawner.clone(),
+                )));
+            }
+        }));
+        for (_, member) in self.0.members.iter().enumerate().filter(|(from, _)| *from != node) {
+            let stream = net.connect(addr).await.unwrap();
+            let client = rpc::PeerClient::new(stream, rpc::Class::Data, &**spawn);
+            *member.links[node].peer.lock().unwrap() = Some(Arc::new(RemotePeer::new(client)));
+        }
+    }
+
+    /// Runs an operation, and waits for the requests that it leaves behind. Answers that are held back are
+    /// not waited for.
+    async fn complete<T>(&self, operation: impl Future<Output = T>) -> T {
+        let outcome = operation.await;
+        self.0.in_flight.wait_idle().await;
+        outcome
+    }
+
+    /// All links of a node, in both directions.
+    fn links_of(&self, node: usize) -> impl Iterator<Item = &Arc<Link>> {
+        let members = &self.0.members;
+        members.iter().map(move |member| &member.links[node]).chain(&members[node].links)
+    }
+
+    pub fn kill(&self, node: usize) {
+        self.links_of(node).for_each(|link| link.is_up.store(false, Ordering::SeqCst));
+    }
+
+    /// Makes the links to and from a node work again.
+    pub async fn revive(&self, node: usize) {
+        self.0.in_flight.wait_idle().await;
+        self.links_of(node).for_each(|link| link.is_up.store(true, Ordering::SeqCst));
+    }
+
+    /// Breaks the links between two nodes.
+    pub fn cut(&self, a: usize, b: usize) {
+        let members = &self.0.members;
+        members[a].links[b].is_up.store(false, Ordering::SeqCst);
+        members[b].links[a].is_up.store(false, Ordering::SeqCst);
+    }
+
+    /// From now on node 0 gets this node's answers under another node's id.
+    pub fn spoof_node_id(&self, node: usize) {
+        self.0.members[0].links[node].is_spoofed.store(true, Ordering::SeqCst);
+    }
+
+    /// Lets a node forget the keys whose window is over on all replicas.
+    pub async fn collect_keys(&self, node: usize) {
+        self.0.members[node].maintenance.collect_keys().await;
+    }
+
+    /// Lets a node remove what it would not keep under a layout without it. Returns from how many streams.
+    pub async fn drop_as_removed(&self, node: usize) -> usize {
+        let Member { coordinator, repairer, .. } = &self.0.members[node];
+        let current = coordinator.layouts().current();
+        let others = current.layout.member_ids().filter(|it| *it != NodeId(node as u64)).collect();
+        let placement = Placement::new(&Layout::initial(&InitialLayout::new(others)));
+        let next = ActiveLayout { placement: Arc::new(placement), ..(*current).clone() };
+        repairer.drop_moved(&next).await.unwrap()
+    }
+
+    /// Lets a node that rested and has returned remove what it may not keep. Returns from how many streams.
+    pub async fn drop_as_rejoining(&self, node: usize) -> usize {
+        let Member { coordinator, repairer, .. } = &self.0.members[node];
+        let current = coordinator.layouts().current();
+        let mut layout = current.layout.clone();
+        let member = layout.members.get_mut(&NodeId(node as u64)).unwrap();
+        (member.is_excluded, member.rejoining_since) = (true, layout.version);
+        let placement = Arc::new(Placement::new(&layout));
+        let next = ActiveLayout { placement, is_rejoin_cleanup_done: false, ..(*current).clone() };
+        repairer.drop_moved(&next).await.unwrap()
+    }
+
+    /// Whether a node knows the name of a message.
+    pub async fn is_known(&self, node: usize, dot: Dot) -> bool {
+        let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
+        cell.decide(|stream| stream.is_known(dot))
+    }
+
+    /// Holds back the answers that `from` gets from `to`.
+    pub fn hold_between(&self, from: usize, to: usize) {
+        self.0.members[from].links[to].is_held.store(true, Ordering::SeqCst);
+    }
+
+    /// Loses the next answer of `to` to an operation that `from` forwards to it.
+    pub fn drop_next_response(&self, from: usize, to: usize) {
+        self.0.members[from].links[to].drops_next_response.store(true, Ordering::SeqCst);
+    }
+
+    pub fn release_between(&self, from: usize, to: usize) {
+        let link = &self.0.members[from].links[to];
+        link.is_held.store(false, Ordering::SeqCst);
+        link.changed.notify_waiters();
+    }
+
+    /// Returns once `to` has answered `from` (the answer may still be held back).
+    pub async fn wait_for_response_between(&self, from: usize, to: usize) {
+        let link = &self.0.members[from].links[to];
+        link.wait_until(|| link.response_count.load(Ordering::SeqCst) > 0).await;
+    }
+
+    pub fn hold(&self, node: usize) {
+        self.hold_between(0, node);
+    }
+
+    pub fn release(&self, node: usize) {
+        self.release_between(0, node);
+    }
+
+    pub fn duplicate_requests(&self, node: usize) {
+        self.0.members[0].links[node].is_duplicating.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns once the node has answered node 0 (its answer may still be held back).
+    pub async fn wait_for_response(&self, node: usize) {
+        self.wait_for_response_between(0, node).await;
+    }
+
+    /// Lets time pass at all nodes at once.
+    pub fn advance_time(&self, time: Duration) {
+        let ms = u64::try_from(time.as_millis()).unwrap();
+        self.0.offset_clock.0.fetch_add(ms, Ordering::SeqCst);
+    }
+
+    /// Steps the wall clocks of all nodes forward.
+    pub fn step_wall_clocks(&self, step: Duration) {
+        self.0.offset_clock.1.fetch_add(u64::try_from(step.as_millis()).unwrap(), Ordering::SeqCst);
+    }
+
+    /// Repairs the stream of a node from another one.
+    pub async fn catch_up(&self, node: usize, from: u64) {
+        let member = &self.0.members[node];
+        member.repairer.catch_up(&member.stream.with_new_deadline(), NodeId(from)).await.unwrap();
+    }
+
+    /// Lets a node take the stream over from other nodes, as in a change of the layout. Returns whether it
+    /// is sure to have all messages then.
+    pub async fn take_over(&self, node: usize, from: &[usize]) -> bool {
+        let Member { repairer, stream, .. } = &self.0.members[node];
+        let mut copies = BTreeMap::from([(NodeId(node as u64), PeerCopy::Complete)]);
+        for other in from.iter().map(|other| NodeId(*other as u64)) {
+            copies.insert(
+                other,
+                repairer.take_over(&stream.with_new_deadline(), other).await.unwrap(),
+            );
+        }
+        repairer.is_fully_copied(stream, &copies)
+    }
+
+    /// The size of the largest repair request from one node to another, in bytes.
+    pub fn max_repair_bytes(&self, from: usize, to: usize) -> usize {
+        self.0.members[from].links[to].max_repair_bytes.load(Ordering::SeqCst)
+    }
+
+    /// Returns once `from` has sent a repair request to `to`.
+    pub async fn wait_for_repair_request(&self, from: usize, to: usize) {
+        let link = &self.0.members[from].links[to];
+        link.wait_until(|| link.max_repair_bytes.load(Ordering::SeqCst) > 0).await;
+    }
+
+    /// Starts the repair workers of all nodes.
+    pub fn start_repair(&self) {
+        for member in &self.0.members {
+            let tasks = TaskRegistry::new(Arc::new(SystemClock));
+            tokio::spawn(member.maintenance.clone().run_repair(tasks));
+        }
+    }
+
+    /// Breaks one link, in one direction.
+    pub fn cut_one_way(&self, from: usize, to: usize) {
+        self.0.members[from].links[to].is_up.store(false, Ordering::SeqCst);
+    }
+
+    /// Lets a node check all its grants, whatever their age.
+    pub async fn check_grants(&self, node: usize) {
+        self.complete(self.0.members[node].maintenance.check_grants(Duration::ZERO)).await;
+    }
+
+    /// Cuts all message rows on a node's disk in half.
+    pub async fn corrupt_messages(&self, node: usize) {
+        self.corrupt_table(node, Table::Messages).await;
+    }
+
+    /// The parts of a node, for tests that call them directly.
+    pub fn components(&self, node: usize) -> (&Arc<Replica>, &Arc<Maintenance>, StreamRef) {
+        let Member { replica, maintenance, stream, .. } = &self.0.members[node];
+        (replica, maintenance, stream.with_new_deadline())
+    }
+
+    /// Whether a node's disk fails to read payloads.
+    pub fn fail_reads(&self, node: usize, fail: bool) {
+        self.0.disks[node].fail_journal_reads(fail);
+    }
+
+    /// Fills the disk of a node to the last byte, or makes room again.
+    pub fn set_disk_full(&self, node: usize, is_full: bool) {
+        self.0.disks[node].set_cap(is_full.then_some(0));
+    }
+
+    /// Whether a node knows that its disk is full.
+    pub fn is_full(&self, node: usize) -> bool {
+        self.0.members[node].replica.store().is_full()
+    }
+
+    /// Damages a table on a node's disk and unloads the stream. Returns whether the table had any rows.
+    pub async fn corrupt_and_unload(&self, node: usize, table: Table) -> bool {
+        let count = self.corrupt_table(node, table).await;
+        self.unload(node);
+        count > 0
+    }
+
+    /// Drops the stream from a node's memory: the next request loads it from the disk.
+    pub fn unload(&self, node: usize) {
+        self.0.members[node].replica.forget(STREAM);
+    }
+
+    /// Lets a replica lose its message rows, and notice that its copy is damaged.
+    pub async fn lose_messages(&self, node: usize) {
+        self.lose_rows(node, Table::Messages).await;
+        self.mark_corrupt(node).await;
+    }
+
+    /// Deletes all rows of a node's table. Returns how many there were.
+    pub async fn lose_rows(&self, node: usize, table: Table) -> usize {
+        let store = self.0.members[node].replica.store();
+        let rows = store.keys(table, Bound::Unbounded, Bound::Unbounded, 100).unwrap();
+        let ops: Vec<_> = rows.into_iter().map(|(key, _)| RowOp::Delete { table, key }).collect();
+        let (count, bytes) = (ops.len(), ops.iter().map(RowOp::bytes).sum());
+        store.submit(store.admit(WriteClass::Reserve, bytes).unwrap(), ops).await.unwrap();
+        count
+    }
+
+    /// Lets one node have another one read its messages back. Returns whether they are intact.
+    pub async fn verify_on_peer(&self, node: usize, other: usize) -> bool {
+        self.0.members[node].repairer.verify_on_peer(STREAM, NodeId(other as u64)).await.unwrap()
+    }
+
+    /// Damages a replica's meta row, and lets it run into that.
+    pub async fn mark_corrupt(&self, node: usize) {
+        assert!(self.corrupt_and_unload(node, Table::Streams).await);
+        assert!(self.0.members[node].replica.cell(STREAM).await.is_err());
+    }
+
+    /// Takes a damaged replica through all steps of its repair.
+    pub async fn resync(&self, node: usize) {
+        assert!(!self.resync_step(node).await, "its earlier votes may still be under way");
+        self.advance_time(tertulia_base::limits::OPERATION_TIMEOUT + Duration::from_secs(1));
+        assert!(self.resync_step(node).await, "it is repaired");
+    }
+
+    /// Lets a node take the next step in repairing its damaged streams. Returns whether none is left.
+    pub async fn resync_step(&self, node: usize) -> bool {
+        let Member { repairer, replica, .. } = &self.0.members[node];
+        repairer.resync_corrupt().await;
+        replica.corruption().is_empty()
+    }
+
+    /// Cuts all rows of a node's table in half. Returns how many there are.
+    async fn corrupt_table(&self, node: usize, table: Table) -> usize {
+        let store = self.0.members[node].replica.store();
+        let rows = store.scan(table, Bound::Unbounded, Bound::Unbounded, 100).unwrap();
+        let truncate = |(key, row): ScannedRow| {
+            let Row { tag, bytes } = row.unwrap();
+            let bytes = bytes[..bytes.len() / 2].to_vec();
+            RowOp::Put { table, key, tag, bytes }
+        };
+        let ops: Vec<RowOp> = rows.into_iter().map(truncate).collect();
+        let bytes = ops.iter().map(RowOp::bytes).sum();
+        let admission = store.admit(WriteClass::Reserve, bytes).unwrap();
+        let count = ops.len();
+        store.submit(admission, ops).await.unwrap();
+        count
+    }
+
+    /// Notes at a node that a message's payload does not open.
+    pub async fn mark_message_corrupt(&self, node: usize, position: Position) -> bool {
+        let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
+        cell.decide(|stream| stream.mark_corrupt(position))
+    }
+
+    /// How many messages are under lease at one replica.
+    pub async fn leased_count(&self, node: usize) -> usize {
+        let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
+        cell.decide(|stream| stream.in_flight(SubscriptionId::QUEUE))
+    }
+
+    /// How many holes a node has.
+    pub async fn corrupt_count(&self, node: usize) -> usize {
+        let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
+        cell.decide(|stream| stream.corrupt_count())
+    }
+
+    /// Leases a message at one replica only, like a coordinator that dies before it has asked the others.
+    pub async fn lease_only_at(
+        &self,
+        node: usize,
+        position: Position,
+        duration_ms: u64,
+    ) -> LeaseVote {
+        let Member { replica, stream, .. } = &self.0.members[node];
+        let op = LeaseOp {
+            header: stream.header(),
+            reader: SubscriptionId::QUEUE,
+            requester: RequesterId([9; 16]),
+            holder: "nobody".into(),
+            purpose: Purpose::Deliver,
+            counter: 1,
+            duration_ms,
+            dots: vec![LeaseDot::without_payload(position)],
+            failures: Vec::new(),
+        };
+        match replica.handle(&Request::Lease(op)).await.unwrap().response {
+            Response::Leased(votes) => votes[0],
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The nodes that replicate the stream, in preference order, and the other nodes.
+    pub fn replicas_and_others(&self) -> (Vec<usize>, Vec<usize>) {
+        let replicas: Vec<usize> = self.0.members[0]
+            .stream
+            .view
+            .replicas()
+            .iter()
+            .map(|node| usize::try_from(node.0).unwrap())
+            .collect();
+        let others = (0..self.0.members.len()).filter(|node| !replicas.contains(node)).collect();
+        (replicas, others)
+    }
+
+    /// Listens for messages at a node.
+    pub async fn listen_at(&self, node: usize) -> MessageListener {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        operations
+            .listen(&stream.with_new_deadline(), SubscriptionId::QUEUE, Side::Ready)
+            .await
+            .unwrap()
+    }
+
+    /// Looks up a message through a node.
+    pub async fn find_at(&self, node: usize, id: MessageId) -> Option<MessageSnapshot> {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        operations
+            .find(&stream.with_new_deadline(), SubscriptionId::QUEUE, id, u64::MAX)
+            .await
+            .unwrap()
+    }
+
+    /// The leases that a node finds on a message.
+    pub async fn active_leases_at(
+        &self,
+        node: usize,
+        dot: Dot,
+    ) -> Vec<tertulia_protocol::lease::Attempt> {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        operations
+            .active_leases(&stream.with_new_deadline(), SubscriptionId::QUEUE, dot)
+            .await
+            .unwrap()
+    }
+
+    /// Redrives dead letters through a node.
+    pub async fn redrive_at(&self, node: usize, max: usize) -> RedriveResult {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        self.complete(operations.redrive(&stream.with_new_deadline(), SubscriptionId::QUEUE, max))
+            .await
+            .unwrap()
+    }
+
+    /// Removes a message through a node.
+    pub async fn remove_at(&self, node: usize, id: MessageId) -> SettleOutcome {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        self.complete(operations.remove(&stream.with_new_deadline(), SubscriptionId::QUEUE, id))
+            .await
+    }
+
+    pub async fn purge_at(&self, node: usize) -> Result<Option<u64>, ReplicaError> {
+        self.purge_as(node, SubscriptionId::QUEUE).await
+    }
+
+    pub async fn purge_as(
+        &self,
+        node: usize,
+        reader: SubscriptionId,
+    ) -> Result<Option<u64>, ReplicaError> {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        self.complete(operations.purge(&stream.with_new_deadline(), reader)).await
+    }
+
+    /// The digest of the stream at each node.
+    pub async fn digests(&self) -> Vec<u64> {
+        let mut digests = Vec::new();
+        for member in &self.0.members {
+            let cell = member.replica.cell(STREAM).await.unwrap();
+            digests.push(member.replica.digest(&cell));
+        }
+        digests
+    }
+
+    pub async fn send(&self, text: &str, wait_for_all: bool) -> StoreOutcome {
+        self.send_at(0, NewMessage::new(content(text)), wait_for_all).await
+    }
+
+    pub async fn send_at(
+        &self,
+        node: usize,
+        message: NewMessage,
+        wait_for_all: bool,
+    ) -> StoreOutcome {
+        let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
+        let Member { operations, stream, .. } = &self.0.members[node];
+        self.complete(operations.store(
+            &stream.with_new_deadline(),
+            &sender,
+            vec![message],
+            wait_for_all,
+        ))
+        .await
+        .remove(0)
+    }
+
+    /// Has a node coordinate a send itself, as after a failover, even if it has a key or a group.
+    pub async fn coordinate_at(&self, node: usize, message: NewMessage) -> StoreOutcome {
+        let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
+        let (operations, stream) = (&self.0.members[node].operations, self.forwarded_to(node));
+        self.complete(operations.store(&stream, &sender, vec![message], false)).await.remove(0)
+    }
+
+    /// The stream of an operation that was forwarded to a node, and so runs there.
+    fn forwarded_to(&self, node: usize) -> StreamRef {
+        let deadline = Deadline::forwarded(Duration::from_secs(60));
+        StreamRef { deadline, ..self.0.members[node].stream.clone() }
+    }
+
+    /// Has node 0 coordinate a send of another user. It does not wait for the replicas beyond a majority.
+    pub async fn send_by(&self, user: u8, message: NewMessage) -> StoreOutcome {
+        let sender = Sender { id: UserId([user; 16]), name: format!("user-{user}") };
+        let (operations, stream) = (&self.0.members[0].operations, self.forwarded_to(0));
+        operations.store(&stream, &sender, vec![message], false).await.remove(0)
+    }
+
+    pub async fn send_all_at(&self, node: usize, messages: Vec<NewMessage>) {
+        let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
+        let Member { operations, stream, .. } = &self.0.members[node];
+        let stored = self
+            .complete(operations.store(&stream.with_new_deadline(), &sender, messages, false))
+            .await;
+        assert!(
+            stored.iter().all(|stored| matches!(stored, StoreOutcome::Done { .. })),
+            "{stored:?}"
+        );
+    }
+
+    pub async fn receive(&self, max: usize, lease_ms: u64) -> Result<Vec<Delivery>, ReceiveError> {
+        self.receive_at(0, max, lease_ms).await
+    }
+
+    pub async fn receive_at(
+        &self,
+        node: usize,
+        max: usize,
+        lease_ms: u64,
+    ) -> Result<Vec<Delivery>, ReceiveError> {
+        self.receive_as(node, (SubscriptionId::QUEUE, None), max, lease_ms).await
+    }
+
+    /// Receives under an idempotency key.
+    pub async fn receive_keyed_at(
+        &self,
+        node: usize,
+        max: usize,
+        lease_ms: u64,
+    ) -> Result<Vec<Delivery>, ReceiveError> {
+        let requester = Some(RequesterId([7; 16]));
+        self.receive_as(node, (SubscriptionId::QUEUE, requester), max, lease_ms).await
+    }
+
+    /// Forwards a receive to a node after its sender has given up and withdrawn it at all replicas.
+    pub async fn receive_withdrawn_at(&self, node: usize) -> Result<Vec<Delivery>, ReceiveError> {
+        let requester = RequesterId([8; 16]);
+        for Member { replica, stream, .. } in &self.0.members {
+            let withdraw = Request::Withdraw(stream.header(), SubscriptionId::QUEUE, requester);
+            let response = replica.handle(&withdraw).await.unwrap().response;
+            assert!(matches!(response, Response::BallotsRejected(_)), "{response:?}");
+        }
+        let target = postcard::to_stdvec(&(STREAM, 1_u64)).unwrap();
+        let target = postcard::from_bytes(&target).unwrap();
+        let options = receive_options((SubscriptionId::QUEUE, None), 1, 60_000);
+        let operation = ForwardRequest::Receive(target, options, requester);
+        let from = (node + 1) % self.0.members.len();
+        let link = LinkPeer(self.0.members[from].links[node].clone());
+        let body = postcard::to_stdvec(&operation).unwrap().into();
+        let result = link.call_raw(FORWARD_CALL, body, Duration::from_secs(10)).await.unwrap();
+        match postcard::from_bytes(&result).unwrap() {
+            ForwardResult::Received(received) => received,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Receives for a subscription of the topic.
+    pub async fn read_at(&self, node: usize, reader: SubscriptionId) -> Vec<Delivery> {
+        self.receive_as(node, (reader, None), 10, 5_000).await.unwrap()
+    }
+
+    /// Puts a set of subscriptions without filters into force.
+    pub async fn put_set_at(&self, node: usize, version: u64, readers: &[SubscriptionId]) {
+        let filters = readers.iter().map(|id| (*id, Filter::default())).collect();
+        let Member { operations, stream, .. } = &self.0.members[node];
+        let set = SubscriptionSet { version, filters, ..SubscriptionSet::default() };
+        self.complete(operations.activate_set(&stream.with_new_deadline(), &set)).await.unwrap();
+    }
+
+    async fn receive_as(
+        &self,
+        node: usize,
+        (reader, requester): (SubscriptionId, Option<RequesterId>),
+        max: usize,
+        lease_ms: u64,
+    ) -> Result<Vec<Delivery>, ReceiveError> {
+        Ok(self.lease_at(node, (reader, requester), max, lease_ms).await?.into_deliveries())
+    }
+
+    async fn lease_at(
+        &self,
+        node: usize,
+        (reader, requester): (SubscriptionId, Option<RequesterId>),
+        max: usize,
+        lease_ms: u64,
+    ) -> Result<LeasedBatch, ReceiveError> {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        self.complete(operations.try_receive(
+            &stream.with_new_deadline(),
+            &receive_options((reader, requester), max, lease_ms),
+        ))
+        .await
+    }
+
+    /// Receives one message with `auto_ack`, while the node is cut off from the others: the outcome of the
+    /// acknowledgement is unknown.
+    pub async fn receive_cut_off_at(&self, node: usize) -> Vec<Delivery> {
+        let reader = (SubscriptionId::QUEUE, None);
+        let mut batch = self.lease_at(node, reader, 1, 5_000).await.unwrap();
+        assert_eq!(batch.deliveries.len(), 1);
+        self.kill(node);
+        let ack = batch.deliveries[0].lease.to_settle_item(SettleAction::Ack);
+        let outcome = self.settle_at(node, ack, false).await;
+        assert_eq!(outcome, SettleOutcome::Unknown);
+        batch.retain_settled(&[outcome]);
+        batch.into_deliveries()
+    }
+
+    /// A link from the queue to itself.
+    fn self_link(&self, node: usize) -> DeliveryLink {
+        let stream = &self.0.members[node].stream;
+        DeliveryLink {
+            id: LinkId([5; 16]),
+            source: stream.with_new_deadline(),
+            reader: SubscriptionId::QUEUE,
+            target: stream.with_new_deadline(),
+            provenance: Provenance::Topic("t".into()),
+        }
+    }
+
+    /// Browses all messages through a node. Returns how many are shown.
+    pub async fn browse_at(&self, node: usize) -> Result<usize, ReplicaError> {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        let browse = BrowseOptions {
+            only_dead_letters: false,
+            state: None,
+            after: None,
+            limit: 100,
+            bytes_max: 1 << 20,
+        };
+        let page = operations
+            .browse(&stream.with_new_deadline(), SubscriptionId::QUEUE, browse, 600_000)
+            .await;
+        page.map(|page| page.items.len())
+    }
+
+    /// Moves all messages that were sent without a key along that link, through a node.
+    pub async fn forward_at(&self, node: usize) -> Result<usize, ReplicaError> {
+        self.forward_some_at(node, |dot| matches!(dot, Dot::Sequenced { .. })).await
+    }
+
+    /// Moves the messages that `filter` selects along that link, through a node.
+    pub async fn forward_some_at(
+        &self,
+        node: usize,
+        filter: impl Fn(Dot) -> bool,
+    ) -> Result<usize, ReplicaError> {
+        let (maintenance, link) = (&self.0.members[node].maintenance, self.self_link(node));
+        let (mut positions, _) = maintenance.scan_movable(&link, None, 100).await?;
+        positions.retain(|(_, dot)| filter(*dot));
+        self.complete(maintenance.forward(&link, positions)).await
+    }
+
+    /// Closes the gaps in the numbers of the linked copies, through a node.
+    pub async fn close_gaps_at(&self, node: usize) {
+        let (maintenance, link) = (&self.0.members[node].maintenance, self.self_link(node));
+        maintenance.close_gaps(&link).await.expect("all replicas answer");
+    }
+
+    /// How many intervals of linked copies are in each node's context.
+    pub async fn interval_counts(&self) -> Vec<usize> {
+        let mut counts = Vec::new();
+        for member in &self.0.members {
+            let context =
+                member.replica.cell(STREAM).await.unwrap().decide(|s| s.summary(0).context);
+            let count_gaps = |origin| context.gaps(origin, u64::MAX).count();
+            counts.push(context.origins().filter(|it| it.route.is_some()).map(count_gaps).sum());
+        }
+        counts
+    }
+
+    /// How many origins (a node and its boot number) are in each replica's context.
+    pub async fn origin_counts(&self) -> Vec<usize> {
+        let mut counts = Vec::new();
+        for member in &self.0.members {
+            let cell = member.replica.cell(STREAM).await.unwrap();
+            counts.push(cell.decide(|stream| stream.summary(0).context.origins().count()));
+        }
+        counts
+    }
+
+    /// Lets a node fold the origins that ended, and have no messages left, into one entry.
+    pub async fn prune_incarnations_at(&self, node: usize) -> Option<()> {
+        let Member { maintenance, stream, .. } = &self.0.members[node];
+        maintenance.prune_incarnations(&stream.with_new_deadline()).await
+    }
+
+    /// Receives, and waits for the notification that messages are ready.
+    pub async fn receive_within(
+        &self,
+        timeout: Duration,
+        max: usize,
+        lease_ms: u64,
+    ) -> Vec<Delivery> {
+        let Member { operations, stream, .. } = &self.0.members[0];
+        let listener = operations
+            .listen(&stream.with_new_deadline(), SubscriptionId::QUEUE, Side::Ready)
+            .await
+            .unwrap();
+        let wait = async {
+            loop {
+                let notified = listener.notify().notified();
+                tokio::pin!(notified);
+                notified.as_mut().enable();
+                match self.receive(max, lease_ms).await {
+                    Ok(deliveries) if !deliveries.is_empty() => return deliveries,
+                    Ok(_) => notified.await,
+                    Err(error) => panic!("{error:?}"),
+                }
+            }
+        };
+        tokio::time::timeout(timeout, wait).await.expect("a message becomes ready in time")
+    }
+
+    pub async fn settle(&self, item: SettleItem, is_late: bool) -> SettleOutcome {
+        self.settle_at(0, item, is_late).await
+    }
+
+    pub async fn settle_at(&self, node: usize, item: SettleItem, is_late: bool) -> SettleOutcome {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        self.complete(operations.settle(
+            &stream.with_new_deadline(),
+            SubscriptionId::QUEUE,
+            vec![item],
+            is_late,
+        ))
+        .await[0]
+    }
+
+    /// Settles one message for a subscription of the topic.
+    pub async fn settle_as(
+        &self,
+        node: usize,
+        reader: SubscriptionId,
+        item: SettleItem,
+    ) -> SettleOutcome {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        self.complete(operations.settle(&stream.with_new_deadline(), reader, vec![item], false))
+            .await[0]
+    }
+
+    /// The answers of `node` when `from` asks it for evidence about the stream.
+    pub async fn repair_responses(&self, from: usize, node: usize) -> Vec<RepairResponse> {
+        let requests = [
+            RepairRequest::Compare(NodeId(from as u64), vec![(STREAM, 1)]),
+            RepairRequest::Summary(STREAM),
+            RepairRequest::Settled(STREAM, Vec::new()),
+            RepairRequest::Pull(STREAM, DotSet::new(), None),
+        ];
+        let peer = LinkPeer(self.0.members[from].links[node].clone());
+        let mut responses = Vec::new();
+        for request in requests {
+            let body = postcard::to_stdvec(&request).unwrap().into();
+            let response = peer.call_raw(REPAIR_CALL, body, Duration::from_secs(5)).await.unwrap();
+            responses.push(postcard::from_bytes(&response).unwrap());
+        }
+        responses
+    }
+
+    /// Makes a node believe that all messages up to a number, of another node's boot, are done with.
+    pub async fn mark_settled(&self, node: usize, (origin, incarnation): (usize, u64), up_to: u64) {
+        let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
+        cell.decide(|stream| {
+            let mut summary = stream.summary(0);
+            let (node, incarnation) = (NodeId(origin as u64), Incarnation(incarnation));
+            summary.context.insert_range(Origin { route: None, node, incarnation }, 1, up_to);
+            stream.merge_settled(&summary, 0);
+        });
+    }
+
+    /// Gives a node the next version of the stream's record, with the same content.
+    pub async fn bump_record_at(&self, node: usize) {
+        self.change_at(node, |_| ()).await;
+    }
+
+    /// Makes a node believe that all nodes replicate the queue.
+    pub async fn replicate_everywhere_at(&self, node: usize) {
+        let node_count = i32::try_from(self.0.members.len()).unwrap();
+        self.change_at(node, |queue| queue.config.replicas = node_count).await;
+    }
+
+    async fn change_at(&self, node: usize, change: impl Fn(&mut Queue)) {
+        let registers = &self.0.members[node].registers;
+        let key = RecordKey::new(Kind::Queue, "q");
+        let record = registers.catalog().get(&key).unwrap();
+        let mut value = record.value.clone();
+        if let Value::Queue(queue) = &mut value {
+            change(queue);
+        }
+        let draft = Draft { generation: record.generation, state: record.state, value };
+        registers.change(key, record.version, draft).await.unwrap();
+    }
+
+    /// Seals one replica against requests that name the first version of the stream's record.
+    pub async fn seal_at(&self, node: usize) {
+        let Member { replica, stream, .. } = &self.0.members[node];
+        let seal = Seal { record_version: 1, scope: SealScope::All, name: "q".into() };
+        let sealed = replica.handle(&Request::Seal(stream.header(), seal)).await.unwrap();
+        assert_eq!(sealed.response, Response::Sealed);
+    }
+
+    /// Sends through a node that knows `record_version` of the stream's record.
+    pub async fn send_as_of(&self, node: usize, record_version: u64, text: &str) -> StoreOutcome {
+        let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
+        let Member { operations, stream, .. } = &self.0.members[node];
+        let stream = StreamRef { record_version, ..stream.with_new_deadline() };
+        let messages = vec![NewMessage::new(content(text))];
+        self.complete(operations.store(&stream, &sender, messages, false)).await.remove(0)
+    }
+
+    /// The answer of one replica to a request to store a message of this name.
+    pub async fn store_only_at(&self, node: usize, dot: Dot) -> Response {
+        let header = self.0.members[node].stream.header();
+        self.store_with_header(node, header, dot).await
+    }
+
+    /// Stores a message under a key at one node only.
+    pub async fn occupy_key_at(&self, node: usize, key: DedupKey) {
+        let Member { replica, stream, .. } = &self.0.members[node];
+        let window = DedupWindow::new(key, SystemClock.wall_ms(), 600_000);
+        let Request::Store(mut op) =
+            store_request(stream.header(), Dot::Keyed(window.message_id(&[0; 32])))
+        else {
+            unreachable!()
+        };
+        Arc::make_mut(&mut op.envelopes[0]).header.dedup = Some(window);
+        replica.handle(&Request::Store(op)).await.unwrap();
+    }
+
+    /// Asks a node to store a message in a stream without a record. Returns the answer, and how many messages
+    /// the node then has on its disk.
+    pub async fn store_unknown_at(&self, node: usize, dot: Dot) -> (Response, usize) {
+        let Member { replica, stream, .. } = &self.0.members[node];
+        let header = OpHeader { stream: Generation([9; 16]), ..stream.header() };
+        let response = self.store_with_header(node, header, dot).await;
+        let bounds = (Bound::Unbounded, Bound::Unbounded);
+        (response, replica.store().keys(Table::Messages, bounds.0, bounds.1, 10).unwrap().len())
+    }
+
+    async fn store_with_header(&self, node: usize, op_header: OpHeader, dot: Dot) -> Response {
+        self.0.members[node].replica.handle(&store_request(op_header, dot)).await.unwrap().response
+    }
+
+    /// Has node 0 ask another node, as a spare, to store a message. Returns the answer, and how many messages
+    /// that node has on its disk when the answer comes.
+    pub async fn store_at_spare(&self, node: usize, dot: Dot) -> (Response, usize) {
+        let Member { replica, stream, .. } = &self.0.members[node];
+        let peer = self.0.members[0].links[node].peer.lock().unwrap().clone().unwrap();
+        let request = Arc::new(store_request(stream.header(), dot));
+        let reply = peer.call_as_spare(request, Duration::from_secs(10)).await.unwrap();
+        let stored = replica.store().keys(Table::Messages, Bound::Unbounded, Bound::Unbounded, 10);
+        (reply.response, stored.unwrap().len())
+    }
+
+    /// Seals the stream for sends through a node, and counts its messages.
+    pub async fn seal_and_count_at(&self, node: usize) -> Option<u64> {
+        let Member { coordinator, stream, .. } = &self.0.members[node];
+        let record_version = stream.header().record_version;
+        let seal = Seal { record_version, scope: SealScope::Sends, name: "q".into() };
+        self.complete(coordinator.message_count(&stream.with_new_deadline(), Some(seal))).await
+    }
+
+    /// The answer of one replica to a request that changes nothing.
+    pub async fn stats_at(&self, node: usize) -> Response {
+        let Member { replica, stream, .. } = &self.0.members[node];
+        replica.handle(&Request::Stats(stream.header())).await.unwrap().response
+    }
+
+    /// How many messages one replica has.
+    pub async fn count(&self, node: usize) -> u64 {
+        let request = Request::Stats(self.0.members[node].stream.header());
+        match self.0.members[node].replica.handle(&request).await.unwrap().response {
+            Response::Count(count) => count,
+            // The node is no replica and refuses to answer, so its copy is read directly.
+            Response::Rejected(ReplicaError::NotMember) => {
+                let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
+                cell.decide(|stream| stream.count())
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// A request to store one message, whose payload does not open.
+fn store_request(op_header: OpHeader, dot: Dot) -> Request {
+    let hlc = Hlc { wall_ms: SystemClock.wall_ms(), logical: 0, node: NodeId(0) };
+    let header = Header::new((hlc, dot), UserId([1; 16]), [0; 32]);
+    let envelope =
+        Arc::new(Envelope { header, nonce: [0; 12], ciphertext: vec![1].into(), original: None });
+    Request::Store(StoreOp { header: op_header, envelopes: vec![envelope], closed: DotSet::new() })
+}

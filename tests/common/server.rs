@@ -1,0 +1,92 @@
+//! The real binary, serving HTTPS from a folder of its own, and a client of it.
+
+use super::process::Process;
+use serde_json::Value;
+use std::net::IpAddr;
+
+/// A serving node in a folder of its own.
+pub struct TestServer {
+    process: Process,
+    client: reqwest::Client,
+    _dir: tempfile::TempDir,
+}
+
+/// The credentials of a request.
+#[derive(Clone, Debug)]
+pub enum Auth {
+    Anonymous,
+    Bearer(String),
+    Basic(String, String),
+}
+
+/// An answer.
+#[derive(Debug)]
+pub struct TestResponse {
+    pub status: u16,
+    pub body: Value,
+}
+
+impl TestServer {
+    /// Starts a node that logs in JSON.
+    pub async fn start(log_level: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let log = [("TERTULIA_LOG__LEVEL", log_level), ("TERTULIA_LOG__FORMAT", "json")];
+        let process = Process::start(dir.path(), &log).await;
+        Self { client: process.client(None), process, _dir: dir }
+    }
+
+    /// All that the node has logged.
+    pub fn log(&self) -> String {
+        self.process.log()
+    }
+
+    /// A client that trusts the node, and calls from this address if given.
+    pub fn client_from(&self, address: Option<IpAddr>) -> reqwest::Client {
+        self.process.client(address)
+    }
+
+    /// One request by the usual client.
+    pub async fn call(
+        &self,
+        method: &str,
+        path: &str,
+        auth: &Auth,
+        body: Option<&Value>,
+    ) -> TestResponse {
+        self.call_with(&self.client, "", method, path, auth, body).await
+    }
+
+    /// One request by the given client, with the given request id unless that is empty.
+    pub async fn call_with(
+        &self,
+        client: &reqwest::Client,
+        request_id: &str,
+        method: &str,
+        path: &str,
+        auth: &Auth,
+        body: Option<&Value>,
+    ) -> TestResponse {
+        let method = method.parse::<reqwest::Method>().unwrap();
+        let mut request = client.request(method, format!("{}{path}", self.process.url()));
+        if !request_id.is_empty() {
+            request = request.header("x-request-id", request_id);
+        }
+        request = match auth {
+            Auth::Anonymous => request,
+            Auth::Bearer(token) => request.bearer_auth(token),
+            Auth::Basic(name, password) => request.basic_auth(name, Some(password)),
+        };
+        if let Some(body) = body {
+            request = request.json(body);
+        }
+        let response = request.send().await.unwrap();
+        let status = response.status().as_u16();
+        // An event stream has no end, so its body is not read.
+        let content_type = response.headers().get("content-type");
+        if content_type.is_some_and(|content_type| content_type == "text/event-stream") {
+            return TestResponse { status, body: Value::Null };
+        }
+        let body = response.bytes().await.unwrap();
+        TestResponse { status, body: serde_json::from_slice(&body).unwrap_or_default() }
+    }
+}

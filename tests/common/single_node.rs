@@ -1,0 +1,85 @@
+//! A whole node in this process, on a disk that can lose its power and a clock that is moved.
+
+use super::fault_disk::{FaultDisk, SMALL_STORE};
+use super::memory_net::MemoryNet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tertulia_base::clock::Clock;
+use tertulia_base::env::SystemSpawn;
+use tertulia_base::rng::SystemRng;
+use tertulia_node::config::Settings;
+use tertulia_node::{Node, NodeDeps};
+use tertulia_security::ClusterSecret;
+
+/// The address that tests call from.
+pub const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+/// A small deterministic source of numbers.
+#[derive(Clone, Debug)]
+pub struct SeededRng(u64);
+
+impl SeededRng {
+    pub fn new(seed: u64) -> Self {
+        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+    }
+
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        self.0 % bound
+    }
+}
+
+/// The password of all users.
+pub const PASSWORD: &str = "correct horse battery";
+
+/// A clock that only tests move. It runs on across restarts of the node.
+#[derive(Debug)]
+pub struct ManualClock(AtomicU64);
+
+impl ManualClock {
+    pub fn new() -> Arc<Self> {
+        Arc::new(Self(AtomicU64::new(1_000_000)))
+    }
+
+    pub fn advance_ms(&self, ms: u64) {
+        self.0.fetch_add(ms, Ordering::SeqCst);
+    }
+}
+
+impl Clock for ManualClock {
+    fn wall_ms(&self) -> u64 {
+        1_780_000_000_000 + self.0.load(Ordering::SeqCst)
+    }
+    fn boottime_ms(&self) -> u64 {
+        self.0.load(Ordering::SeqCst)
+    }
+    fn kernel_boot_id(&self) -> u64 {
+        7
+    }
+}
+
+/// Starts a node on the disk.
+pub async fn start(disk: &FaultDisk, clock: &Arc<ManualClock>) -> Node {
+    let secret = ClusterSecret::parse(&"A".repeat(44)).expect("32 bytes and more");
+    let deps = NodeDeps {
+        net: Arc::new(MemoryNet::default()),
+        disk: Arc::new(disk.clone()),
+        clock: clock.clone(),
+        rng: Arc::new(SystemRng),
+        spawn: Arc::new(SystemSpawn),
+        secret,
+        admin_password: None,
+        password_cost_log2: 4,
+        metrics: Arc::new(String::new),
+        memory: tertulia_base::memory::MemoryPlan::for_limit(None),
+        replaces: None,
+        peer_tls: true,
+        before_serving: None,
+        readiness: Default::default(),
+    };
+    let mut settings = Settings::default();
+    settings.store.segment_bytes = SMALL_STORE.segment_bytes / 4;
+    Node::start(deps, settings).await.expect("the node starts")
+}

@@ -1,0 +1,83 @@
+//! A member that is away for long rests: the others need not remember what it has missed.
+
+use crate::CLUSTER_LOCK;
+use crate::cluster::{Cluster, NODES};
+use crate::common::eventually::eventually;
+use crate::common::reply::{Reply, is_empty};
+use crate::load::Load;
+use reqwest::Method;
+use serde_json::json;
+use std::time::Duration;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// For a whole change of the layout, or until keys are looked at.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Whether no change of the layout is under way, and these members rest.
+async fn are_excluded(load: &Load, node: usize, expected_ids: &[&str]) -> bool {
+    let options = (None, REQUEST_TIMEOUT);
+    let reply = load.call(node, Method::GET, "cluster/layout", None, options).await;
+    let Reply::Response(200, layout) = reply else { return false };
+    let members = layout["members"].as_array().unwrap();
+    let excluded = members.iter().filter(|it| it["resting"] == true).map(|it| &it["node"]);
+    layout["change"].is_null() && excluded.eq(expected_ids)
+}
+
+/// Whether a member that rested is back, and still copies.
+async fn is_rejoining(load: &Load, node: usize, node_id: &str) -> bool {
+    let options = (None, REQUEST_TIMEOUT);
+    let reply = load.call(node, Method::GET, "cluster/layout", None, options).await;
+    let Reply::Response(200, layout) = reply else { return false };
+    layout["change"]["kind"] == "join" && layout["change"]["node"] == node_id
+}
+
+/// The member that dies has a message that is settled and forgotten when it comes back. By then another
+/// member is gone: the two that are left have to do.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f1_rejoining_member_does_not_resurrect_settled_messages() {
+    let _guard = CLUSTER_LOCK.lock().await;
+    let mut cluster = Cluster::bootstrap().await;
+    let load = Load::new(&cluster).await;
+    let (offline, queue) = (NODES - 1, "queues/once");
+    let node_id = load.node_id(offline).await;
+    load.call_ok(0, Method::PUT, queue, json!({ "dedup_window_seconds": 1 })).await;
+    let (messages, leases) =
+        (format!("{queue}/messages?durability=all"), format!("{queue}/leases"));
+    let request = json!({ "messages": [{ "body": "once" }] });
+    let options = (Some("key"), REQUEST_TIMEOUT);
+    let sent = load.call(0, Method::POST, &messages, Some(request), options).await;
+    assert!(matches!(sent, Reply::Response(201, _)));
+    cluster.node(offline).kill();
+    let receive_request = json!({ "max_messages": 10, "auto_ack": true, "wait_seconds": 20 });
+    let (_, response) = load.call_ok(0, Method::POST, &leases, receive_request.clone()).await;
+    assert_eq!(response["messages"][0]["body"], "once");
+
+    let change = json!({ "kind": "rest", "node": node_id });
+    eventually("nobody reaches it", TIMEOUT, async || {
+        let path = "cluster/layout/changes";
+        let reply =
+            load.call(0, Method::POST, path, Some(change.clone()), (None, REQUEST_TIMEOUT)).await;
+        matches!(reply, Reply::Response(200..300, _))
+    })
+    .await;
+    eventually("it rests", TIMEOUT, async || are_excluded(&load, 0, &[&node_id]).await).await;
+    for node in 0..offline {
+        eventually("the key is forgotten", TIMEOUT, async || {
+            cluster.metric(node, "tertulia_remembered_keys").await == Some(0.0)
+        })
+        .await;
+    }
+    cluster.node(0).kill();
+    cluster.start(offline).await;
+    // The member copies what it is to keep, and votes meanwhile: the other one that is left needs it.
+    eventually("it returns", TIMEOUT, async || is_rejoining(&load, offline, &node_id).await).await;
+    let request = json!({ "messages": [{ "body": "next" }] });
+    let (_, sent) = load.call_ok(offline, Method::POST, &messages, request).await;
+    assert_eq!(sent["results"][0]["replicas"], 2, "{sent}");
+    assert!(is_rejoining(&load, offline, &node_id).await, "that was before it had copied all");
+    eventually("it is awake", TIMEOUT, async || are_excluded(&load, offline, &[]).await).await;
+    let (_, response) = load.call_ok(offline, Method::POST, &leases, receive_request).await;
+    assert_eq!(response["messages"][0]["body"], "next", "and not what was over: {response}");
+    let (_, view) = load.call_ok(offline, Method::GET, queue, json!({})).await;
+    assert!(is_empty(&view["stats"]), "{view}");
+}

@@ -1,0 +1,165 @@
+//! Five processes of which two die: for a while, and at last for good.
+//! `CHAOS_PAIRS=10 cargo test --release --test chaos five` goes through every pair.
+
+use crate::cluster::Cluster;
+use crate::common::eventually::eventually;
+use crate::common::reply::Reply;
+use crate::common::single_node::PASSWORD;
+use crate::load::{Load, MIXED};
+use crate::{CLUSTER_LOCK, TIMEOUT, drain_and_check};
+use reqwest::Method;
+use serde_json::{Value, json};
+use std::time::Instant;
+use tertulia_base::limits::RECORD_CACHE_TTL;
+
+const NODE_COUNT: usize = 5;
+/// All pairs. The first two have four different nodes.
+const PAIRS: [[usize; 2]; 10] =
+    [[0, 1], [2, 4], [0, 3], [1, 2], [3, 4], [0, 2], [1, 3], [0, 4], [2, 3], [1, 4]];
+/// How many pairs die, unless `CHAOS_PAIRS` says another number.
+const PAIRS_IN_CI: usize = 2;
+/// Queues with three copies: enough that some have two of them on any pair, and some have not.
+const QUEUES: usize = 40;
+
+/// A queue, and the nodes that keep its copies.
+struct PlacedQueue {
+    path: String,
+    replicas: Vec<usize>,
+}
+
+impl PlacedQueue {
+    async fn new(load: &Load, ids: &[String], number: usize) -> Self {
+        let path = format!("queues/of-three-{number}");
+        load.call_ok(number % NODE_COUNT, Method::PUT, &path, json!({})).await;
+        let (_, view) = load.call_ok(0, Method::GET, &path, json!({})).await;
+        let index_of = |replica: &Value| ids.iter().position(|id| replica["node"] == **id).unwrap();
+        Self {
+            replicas: view["stats"]["replicas"].as_array().unwrap().iter().map(index_of).collect(),
+            path,
+        }
+    }
+
+    fn survives(&self, dead: [usize; 2]) -> bool {
+        !dead.iter().all(|node| self.replicas.contains(node))
+    }
+
+    /// Sends through one node, and receives that message through another one.
+    async fn assert_available(&self, load: &Load, [sender, consumer]: [usize; 2]) {
+        let request = json!({ "messages": [{ "body": "hello" }] });
+        load.call_ok(sender, Method::POST, &format!("{}/messages", self.path), request).await;
+        let request = json!({ "auto_ack": true, "wait_seconds": 5 });
+        let (_, response) =
+            load.call_ok(consumer, Method::POST, &format!("{}/leases", self.path), request).await;
+        assert_eq!(response["messages"][0]["body"], "hello", "{}", self.path);
+    }
+}
+
+/// The user who signs in again and again. Beyond 100 sessions a user's oldest ends, so it is not the clients' user.
+fn login_user() -> Value {
+    json!({ "username": "visitor", "password": PASSWORD })
+}
+
+/// Kills two nodes; returns the others once each of them has noticed.
+async fn kill(cluster: &mut Cluster, load: &Load, dead: [usize; 2]) -> Vec<usize> {
+    dead.iter().for_each(|node| cluster.node(*node).kill());
+    let survivors: Vec<usize> = (0..NODE_COUNT).filter(|node| !dead.contains(node)).collect();
+    for node in &survivors {
+        eventually("the dead are named", TIMEOUT, async || {
+            let (_, status) = load.call_ok(*node, Method::GET, "cluster", json!({})).await;
+            let members = status["members"].as_array().unwrap();
+            members.iter().filter(|member| member["state"] != "alive").count() == dead.len()
+        })
+        .await;
+    }
+    survivors
+}
+
+/// Every name, every sign-in and each queue with a majority works, without a single refusal, for longer than
+/// a node believes records whose homes it has not heard from.
+async fn assert_rest_available(
+    cluster: &Cluster,
+    load: &Load,
+    queues: &[PlacedQueue],
+    survivors: &[usize],
+    dead: [usize; 2],
+) {
+    let (started_at, mut round) = (Instant::now(), 0);
+    while round < survivors.len() || started_at.elapsed() < RECORD_CACHE_TTL + RECORD_CACHE_TTL / 2
+    {
+        let (node, other) =
+            (survivors[round % survivors.len()], survivors[(round + 1) % survivors.len()]);
+        let url = format!("{}/readyz", cluster.urls()[node]);
+        assert_eq!(cluster.client().get(url).send().await.unwrap().status(), 200);
+        load.call_ok(node, Method::POST, "sessions", login_user()).await;
+        let topic = format!("topics/new-{}-{}-{round}", dead[0], dead[1]);
+        assert_eq!(load.call_ok(node, Method::PUT, &topic, json!({})).await.0, 201);
+        for queue in queues.iter().filter(|queue| queue.survives(dead)) {
+            queue.assert_available(load, [node, other]).await;
+        }
+        round += 1;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
+    let _guard = CLUSTER_LOCK.lock().await;
+    let mut cluster = Cluster::bootstrap_with(NODE_COUNT).await;
+    let load = Load::new(&cluster).await;
+    load.call_ok(0, Method::POST, "users", login_user()).await;
+    let (mut ids, mut queues) = (Vec::new(), Vec::new());
+    for node in 0..NODE_COUNT {
+        ids.push(load.node_id(node).await);
+    }
+    for number in 0..QUEUES {
+        queues.push(PlacedQueue::new(&load, &ids, number).await);
+    }
+    let clients = load.start_clients(MIXED);
+    let pairs = std::env::var("CHAOS_PAIRS").map_or(PAIRS_IN_CI, |text| text.parse().unwrap());
+    for dead in PAIRS.into_iter().take(pairs) {
+        let survivors = kill(&mut cluster, &load, dead).await;
+        assert_rest_available(&cluster, &load, &queues, &survivors, dead).await;
+        let available = queues.iter().filter(|queue| queue.survives(dead)).count();
+        println!("chaos: {available} of {QUEUES} queues serve while {dead:?} of five are dead");
+        assert!(available > 0);
+        for node in dead {
+            cluster.start(node).await;
+            cluster.wait_for_readyz(node, 200).await;
+        }
+    }
+    drain_and_check(&load, clients, &[]).await;
+
+    // Two that hold the majority of a queue are lost for good, and leave together.
+    let dead = [queues[0].replicas[0], queues[0].replicas[1]];
+    let survivors = kill(&mut cluster, &load, dead).await;
+    let request = async |node: usize, accept_loss: bool| {
+        let request = json!({ "kind": "remove", "node": ids[node], "accept_loss": accept_loss });
+        load.call(
+            survivors[0],
+            Method::POST,
+            "cluster/layout/changes",
+            Some(request),
+            (None, TIMEOUT),
+        )
+        .await
+    };
+    for node in dead {
+        let mut reply = request(node, false).await;
+        if node == dead[1] || !matches!(reply, Reply::Response(202, _)) {
+            let is_rejected = matches!(&reply, Reply::Response(409, problem) if problem["code"] == "would-lose-data");
+            assert!(is_rejected, "{reply:?}");
+            reply = request(node, true).await;
+        }
+        assert!(matches!(reply, Reply::Response(202, _)), "{reply:?}");
+    }
+    for node in &survivors {
+        eventually("three members are left", TIMEOUT, async || {
+            let reply =
+                load.call(*node, Method::GET, "cluster/layout", None, (None, TIMEOUT)).await;
+            matches!(reply, Reply::Response(200, layout) if layout["change"].is_null())
+        })
+        .await;
+    }
+    for queue in &queues {
+        queue.assert_available(&load, [survivors[0], survivors[1]]).await;
+    }
+}

@@ -1,0 +1,124 @@
+//! A cluster of one node takes in two more while clients work, and one of the three is killed meanwhile.
+//! `CHAOS_GROWTHS=20 cargo test --release --test chaos growing` goes through every node and moment;
+//! `CHAOS_FIRST=14` begins with that growth.
+
+use crate::cluster::{Cluster, NODES};
+use crate::common::eventually::eventually;
+use crate::common::reply::Reply;
+use crate::load::{Load, MIXED};
+use crate::{CLUSTER_LOCK, KILL_TIME, Window, check_history};
+use reqwest::Method;
+use serde_json::json;
+use std::time::Duration;
+
+/// How many growths, unless `CHAOS_GROWTHS` says another number.
+const DEFAULT_RUNS: usize = 1;
+/// How many queues are there before the cluster grows; as many others were deleted before.
+const QUEUES: usize = 10;
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The phase of the change in which a node dies; the last one: the new nodes are members.
+const PHASES: [&str; 3] = ["switch", "copy", "done"];
+
+/// Which node dies in which phase, and whether both new nodes join in one change.
+#[derive(Clone, Copy, Debug)]
+struct Scenario {
+    victim: usize,
+    phase: &'static str,
+    joins_together: bool,
+}
+
+impl Scenario {
+    /// The first nine differ in node and moment; in the next nine the new nodes join one by one.
+    fn nth(n: usize) -> Self {
+        let phase = PHASES[(n + n / NODES) % PHASES.len()];
+        Self { victim: (n + 1) % NODES, phase, joins_together: (n / 9).is_multiple_of(2) }
+    }
+
+    /// Whether the nodes that are left are enough.
+    fn keeps_majority(self) -> bool {
+        self.victim > 0 && (self.joins_together || self.phase != "done" || self.victim > 1)
+    }
+}
+
+/// The phase of the change under way, as the first node knows it.
+async fn current_phase(load: &Load) -> String {
+    let options = (None, Duration::from_secs(10));
+    match load.call(0, Method::GET, "cluster/layout", None, options).await {
+        Reply::Response(200, layout) => {
+            layout["change"]["phase"].as_str().unwrap_or("done").to_owned()
+        }
+        _ => String::new(),
+    }
+}
+
+async fn run_scenario(scenario: Scenario) {
+    let mut cluster = Cluster::single_node().await;
+    let load = Load::new(&cluster).await;
+    for index in 0..QUEUES {
+        load.call_ok(0, Method::PUT, &format!("queues/kept-{index}"), json!({})).await;
+        load.call_ok(0, Method::PUT, &format!("queues/gone-{index}"), json!({})).await;
+        load.call_ok(0, Method::DELETE, &format!("queues/gone-{index}"), json!({})).await;
+    }
+    let clients = load.start_clients(MIXED);
+    let mut new_ids = Vec::new();
+    for index in 1..NODES {
+        new_ids
+            .push(cluster.wait_for_readyz(index, 503).await["node"].as_str().unwrap().to_owned());
+    }
+    let first_batch = if scenario.joins_together { &new_ids[..] } else { &new_ids[..1] };
+    for node in first_batch {
+        load.join(node).await;
+    }
+    eventually(scenario.phase, TIMEOUT, async || current_phase(&load).await == scenario.phase)
+        .await;
+    cluster.node(scenario.victim).kill();
+    let killed_ns = load.now_ns();
+    if scenario.keeps_majority() {
+        let current =
+            || Window { description: String::new(), from_ns: killed_ns, to_ns: load.now_ns() };
+        let has_progress = async || current().acknowledged(&load.history()) > 0;
+        eventually("the others go on without it", 3 * KILL_TIME, has_progress).await;
+    }
+    let window = Window::for_duration(&load, format!("{scenario:?}"), KILL_TIME).await;
+    cluster.start(scenario.victim).await;
+    for index in 1..=first_batch.len() {
+        cluster.wait_for_readyz(index, 200).await;
+    }
+    for node in &new_ids[first_batch.len()..] {
+        load.join(node).await;
+    }
+    for index in 0..NODES {
+        cluster.wait_for_readyz(index, 200).await;
+        for queue_index in 0..QUEUES {
+            for (prefix, status) in [("kept", 200), ("gone", 404)] {
+                let path = format!("queues/{prefix}-{queue_index}");
+                let reply = load.call(index, Method::GET, &path, None, (None, TIMEOUT)).await;
+                assert!(
+                    matches!(reply, Reply::Response(actual, _) if actual == status),
+                    "{path} at {index}: {reply:?}"
+                );
+            }
+        }
+    }
+    load.drain(clients, load.now_ns()).await;
+    let history = load.history();
+    let findings = check_history(&history);
+    let acknowledged = window.acknowledged(&history);
+    println!("chaos: {scenario:?}: {:?}; acknowledged meanwhile {acknowledged}", findings.counts);
+    assert!(findings.violations().is_empty(), "{scenario:?}: {:?}", findings.violations());
+    assert!(acknowledged > 0 || !scenario.keeps_majority(), "{scenario:?}: nothing went on");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g16_node_failure_during_growth_loses_nothing() {
+    let _guard = CLUSTER_LOCK.lock().await;
+    let env_number = |name| std::env::var(name).ok().map(|text| text.parse::<usize>().unwrap());
+    let (first, count) = (
+        env_number("CHAOS_FIRST").unwrap_or(0),
+        env_number("CHAOS_GROWTHS").unwrap_or(DEFAULT_RUNS),
+    );
+    for n in first..first + count {
+        run_scenario(Scenario::nth(n)).await;
+    }
+    assert!(count > 0);
+}

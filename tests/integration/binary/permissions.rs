@@ -1,0 +1,467 @@
+//! Which caller may do what: every operation of the document, called by every kind of caller, over HTTPS on
+//! the real binary. The expected answers are in `tests/integration/binary/permissions.tsv`. A new operation needs a row there, and,
+//! where its path has a new parameter, a line in [`Fixture::prepare_call`].
+#![allow(clippy::unwrap_used)]
+
+use super::common::eventually::eventually;
+use super::common::server::{Auth, TestResponse, TestServer};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+const PASSWORD: &str = "correct horse battery";
+/// Users without any right, or with exactly one right on the owner's queues and topics.
+const OTHER_USERS: [&str; 7] =
+    ["stranger", "send", "receive", "browse", "publish", "subscribe", "manage"];
+const QUEUE_PERMISSIONS: [&str; 4] = ["send", "receive", "browse", "manage"];
+const TOPIC_PERMISSIONS: [&str; 3] = ["publish", "subscribe", "manage"];
+const ALL_SCOPES: [&str; 6] = ["send", "receive", "browse", "publish", "subscribe", "manage"];
+
+/// An operation of the document.
+struct Operation {
+    id: String,
+    method: String,
+    path: String,
+    example: Option<Value>,
+}
+
+fn operations() -> Vec<Operation> {
+    let document: Value = serde_json::from_str(&tertulia_api::spec::json()).unwrap();
+    let mut operations = Vec::new();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        for (method, row) in methods.as_object().unwrap() {
+            let Some(id) = row["operationId"].as_str() else { continue };
+            let content = &row["requestBody"]["content"]["application/json"];
+            let examples =
+                content["examples"].as_object().and_then(|examples| examples.iter().next());
+            operations.push(Operation {
+                id: id.to_owned(),
+                method: method.to_uppercase(),
+                path: path.clone(),
+                example: content.get("example").or(examples.map(|(_, it)| &it["value"])).cloned(),
+            });
+        }
+    }
+    operations
+}
+
+/// The table: the kinds of callers, and for each operation the answer that each kind gets.
+fn parse_table() -> (Vec<String>, BTreeMap<String, Vec<String>>) {
+    let text = include_str!("permissions.tsv");
+    let mut lines = text.lines().filter(|line| !line.starts_with('#'));
+    let split_fields = |line: &str| line.split('\t').map(str::to_owned).collect::<Vec<_>>();
+    let callers = split_fields(lines.next().unwrap()).split_off(1);
+    let mut rows = BTreeMap::new();
+    for line in lines {
+        let mut row = split_fields(line);
+        let expected = row.split_off(1);
+        assert_eq!(expected.len(), callers.len(), "{line}");
+        assert!(rows.insert(row.remove(0), expected).is_none(), "twice: {line}");
+    }
+    (callers, rows)
+}
+
+struct Fixture {
+    server: TestServer,
+    callers: BTreeMap<String, Auth>,
+    name_count: u32,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let server = TestServer::start("warn").await;
+        let mut fixture = Self { server, callers: BTreeMap::new(), name_count: 0 };
+        fixture.callers.insert("anonymous".into(), Auth::Anonymous);
+        for name in ["admin", "owner"].into_iter().chain(OTHER_USERS) {
+            fixture.register(name).await;
+            let (token, _) = fixture.log_in(name).await;
+            fixture.callers.insert(name.to_owned(), Auth::Bearer(token));
+        }
+        for (column, name, scopes) in
+            [("owner_key", "owner", &["receive"][..]), ("admin_key", "admin", &ALL_SCOPES)]
+        {
+            let (secret, _) =
+                fixture.create_key(name, json!({ "name": "k", "scopes": scopes })).await;
+            fixture.callers.insert(column.to_owned(), Auth::Bearer(secret));
+        }
+        fixture
+    }
+
+    /// Makes credentials of the administrator that are no longer valid.
+    async fn add_invalid_credentials(&mut self) {
+        let (token, _) = self.log_in("admin").await;
+        let logged_out = Auth::Bearer(token);
+        self.call_ok("DELETE", "/v1/sessions/current", &logged_out, Value::Null).await;
+        let (secret, id) = self.create_key("admin", json!({ "name": "k" })).await;
+        let revoked = Auth::Bearer(secret);
+        self.call_ok("GET", "/v1/queues", &revoked, Value::Null).await;
+        let admin = &self.callers["admin"];
+        self.call_ok("DELETE", &format!("/v1/api-keys/{id}"), admin, Value::Null).await;
+        let expires_at = OffsetDateTime::now_utc() + Duration::from_secs(5);
+        let expires_at = expires_at.format(&Rfc3339).unwrap();
+        let (secret, _) =
+            self.create_key("admin", json!({ "name": "k", "expires_at": expires_at })).await;
+        let expired = Auth::Bearer(secret);
+        eventually("the key expires", Duration::from_secs(30), async || {
+            self.server.call("GET", "/v1/queues", &expired, None).await.status == 401
+        })
+        .await;
+        for (column, auth) in
+            [("logged_out", logged_out), ("revoked", revoked), ("expired", expired)]
+        {
+            self.callers.insert(column.to_owned(), auth);
+        }
+    }
+
+    /// A call that prepares the test: it has to succeed.
+    async fn call_ok(&self, method: &str, path: &str, auth: &Auth, body: Value) -> Value {
+        let body = (!body.is_null()).then_some(&body);
+        let response = self.server.call(method, path, auth, body).await;
+        assert!((200..300).contains(&response.status), "{method} {path}: {response:?}");
+        response.body
+    }
+
+    fn unique_name(&mut self, kind: &str) -> String {
+        self.name_count += 1;
+        format!("{kind}{}", self.name_count)
+    }
+
+    async fn register(&self, name: &str) {
+        // Registrations by an administrator are not rate-limited.
+        let auth = self.callers.get("admin").cloned().unwrap_or(Auth::Anonymous);
+        let body = json!({ "username": name, "password": PASSWORD });
+        self.call_ok("POST", "/v1/users", &auth, body).await;
+    }
+
+    /// A new session's token and id.
+    async fn log_in(&self, name: &str) -> (String, String) {
+        let body = json!({ "username": name, "password": PASSWORD });
+        let created = self.call_ok("POST", "/v1/sessions", &Auth::Anonymous, body).await;
+        let text = |field: &str| created[field].as_str().unwrap().to_owned();
+        (text("token"), text("session_id"))
+    }
+
+    /// A new API key's secret and id.
+    async fn create_key(&self, owner: &str, body: Value) -> (String, String) {
+        let created = self.call_ok("POST", "/v1/api-keys", &self.callers[owner], body).await;
+        let text = |field: &str| created[field].as_str().unwrap().to_owned();
+        (text("secret"), text("api_key_id"))
+    }
+
+    /// Makes a queue of the owner's, with a message. Each of the other users has the right on it that the
+    /// user is named after.
+    async fn create_queue(&mut self) -> String {
+        let (queue, owner) = (self.unique_name("queue"), self.callers["owner"].clone());
+        let path = format!("/v1/queues/{queue}");
+        self.call_ok("PUT", &path, &owner, json!({})).await;
+        for permission in QUEUE_PERMISSIONS {
+            let path = format!("{path}/grants/{permission}");
+            self.call_ok("PUT", &path, &owner, json!({ "rights": [permission] })).await;
+        }
+        let body = json!({ "messages": [{ "body": "hello" }] });
+        self.call_ok("POST", &format!("{path}/messages"), &owner, body).await;
+        queue
+    }
+
+    /// Makes a topic of the owner's with the owner's subscription `subscription`. Each of the other users has the
+    /// right on it that the user is named after.
+    async fn create_topic(&mut self) -> String {
+        let (topic, owner) = (self.unique_name("topic"), self.callers["owner"].clone());
+        let path = format!("/v1/topics/{topic}");
+        self.call_ok("PUT", &path, &owner, json!({})).await;
+        for permission in TOPIC_PERMISSIONS {
+            let path = format!("{path}/grants/{permission}");
+            self.call_ok("PUT", &path, &owner, json!({ "rights": [permission] })).await;
+        }
+        self.call_ok("PUT", &format!("{path}/subscriptions/there"), &owner, json!({})).await;
+        topic
+    }
+
+    /// Publishes a message, and returns its id.
+    async fn publish(&self, topic: &str) -> String {
+        let path = format!("/v1/topics/{topic}/messages");
+        let body = json!({ "messages": [{ "body": "hello" }] });
+        let sent = self.call_ok("POST", &path, &self.callers["owner"], body).await;
+        sent["results"][0]["id"].as_str().unwrap().to_owned()
+    }
+
+    /// Publishes a message and leases it through the owner's subscription. Returns the receipt.
+    async fn publish_and_lease(&self, topic: &str) -> String {
+        let path = format!("/v1/topics/{topic}");
+        let body = json!({ "messages": [{ "body": "hello" }] });
+        let owner = &self.callers["owner"];
+        self.call_ok("POST", &format!("{path}/messages"), owner, body).await;
+        let leases = format!("{path}/subscriptions/there/leases");
+        let leased = self.call_ok("POST", &leases, owner, json!({})).await;
+        leased["messages"][0]["receipt"].as_str().unwrap().to_owned()
+    }
+
+    async fn lease_receipt(&self, queue: &str) -> String {
+        let (path, body) = (format!("/v1/queues/{queue}/leases"), json!({ "lease_seconds": 600 }));
+        let leased = self.call_ok("POST", &path, &self.callers["owner"], body).await;
+        leased["messages"][0]["receipt"].as_str().unwrap().to_owned()
+    }
+
+    /// The id of a message that the owner holds, of a queue or of a reader of a topic.
+    async fn send_and_lease(&self, stream: &str, reader: &str) -> String {
+        let (owner, message) = (&self.callers["owner"], json!({ "messages": [{ "body": "a" }] }));
+        self.call_ok("POST", &format!("{stream}/messages"), owner, message).await;
+        let leased =
+            self.call_ok("POST", &format!("{stream}{reader}/leases"), owner, json!({})).await;
+        leased["messages"][0]["id"].as_str().unwrap().to_owned()
+    }
+
+    /// Makes anew what one call of the operation needs to succeed for a caller with the right: its path, its
+    /// body and its credentials.
+    async fn prepare_call(&mut self, operation: &Operation, caller: &str) -> (String, Value, Auth) {
+        let (mut path, mut body) = (operation.path.clone(), json!(operation.example));
+        let mut auth = self.callers[caller].clone();
+        if path.contains("{queue}") {
+            let queue = self.create_queue().await;
+            path = path.replace("{queue}", &queue).replace("{username}", "*");
+            if path.contains("{receipt}") {
+                path = path.replace("{receipt}", &self.lease_receipt(&queue).await);
+            }
+            if operation.id == "end_lease" {
+                path = path.replace(
+                    "{message_id}",
+                    &self.send_and_lease(&format!("/v1/queues/{queue}"), "").await,
+                );
+            }
+            if path.contains("{message_id}") {
+                let delayed = json!({ "messages": [{ "body": "a", "delay_seconds": 600 }] });
+                let messages = format!("/v1/queues/{queue}/messages");
+                let sent = self.call_ok("POST", &messages, &self.callers["owner"], delayed).await;
+                path = path.replace("{message_id}", sent["results"][0]["id"].as_str().unwrap());
+            }
+            if operation.id == "move_messages" {
+                body = json!({ "to": self.create_queue().await });
+            }
+            if operation.id == "settle_messages" {
+                body = json!({ "ack": [self.lease_receipt(&queue).await] });
+            }
+        }
+        if path.contains("{topic}") {
+            let subscription = if operation.id == "put_subscription" { "new" } else { "there" };
+            let topic = self.create_topic().await;
+            path = path.replace("{topic}", &topic).replace("{username}", "*");
+            path = path.replace("{subscription}", subscription);
+            if path.contains("{receipt}") {
+                path = path.replace("{receipt}", &self.publish_and_lease(&topic).await);
+            }
+            if operation.id == "end_subscription_lease" {
+                let id = self
+                    .send_and_lease(&format!("/v1/topics/{topic}"), "/subscriptions/there")
+                    .await;
+                path = path.replace("{message_id}", &id);
+            }
+            if path.contains("{message_id}") {
+                path = path.replace("{message_id}", &self.publish(&topic).await);
+            }
+            if operation.id == "settle_subscription_messages" {
+                body = json!({ "ack": [self.publish_and_lease(&topic).await] });
+            }
+        }
+        match operation.id.as_str() {
+            "register_user" => {
+                body = json!({ "username": self.unique_name("user"), "password": PASSWORD });
+            }
+            "update_user" => body = json!({}),
+            "delete_user" => {
+                let name = self.unique_name("user");
+                self.register(&name).await;
+                path = path.replace("{username}", &name);
+                if caller == "owner" {
+                    auth = Auth::Basic(name, PASSWORD.to_owned());
+                }
+            }
+            "create_session" => body = json!({ "username": "owner", "password": PASSWORD }),
+            "delete_current_session" if self.is_user(caller) => {
+                auth = Auth::Bearer(self.log_in(caller).await.0);
+            }
+            "delete_session" => {
+                path = path.replace("{session_id}", &self.log_in("owner").await.1);
+            }
+            "delete_api_key" => {
+                let (_, id) = self.create_key("owner", json!({ "name": "k" })).await;
+                path = path.replace("{api_key_id}", &id);
+            }
+            _ => {}
+        }
+        (path.replace("{username}", "owner"), body, auth)
+    }
+
+    /// Whether a caller authenticates by a session of its own.
+    fn is_user(&self, caller: &str) -> bool {
+        ["admin", "owner"].contains(&caller) || OTHER_USERS.contains(&caller)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_operation_matches_permission_table() {
+    let (callers, mut rows) = parse_table();
+    let mut fixture = Fixture::new().await;
+    fixture.add_invalid_credentials().await;
+    let known: Vec<_> = fixture.callers.keys().cloned().collect();
+    let mut columns = callers.clone();
+    columns.sort();
+    assert_eq!(columns, known, "the columns of the table are the callers that there are");
+    let mut failures = Vec::new();
+    for operation in operations() {
+        let id = &operation.id;
+        let Some(expected) = rows.remove(id) else {
+            failures.push(format!("{id} has no row"));
+            continue;
+        };
+        for (caller, expected) in callers.iter().zip(expected) {
+            let (path, body, auth) = fixture.prepare_call(&operation, caller).await;
+            assert!(!path.contains('{'), "nothing stands for a part of {path}");
+            let body = operation.example.is_some().then_some(&body);
+            let response = fixture.server.call(&operation.method, &path, &auth, body).await;
+            let actual =
+                if response.status / 100 == 2 { "2xx".into() } else { response.status.to_string() };
+            if actual != expected {
+                failures
+                    .push(format!("{id} by {caller}: {actual}, not {expected}: {}", response.body));
+            }
+        }
+    }
+    failures
+        .extend(rows.keys().map(|id| format!("{id} has a row, but there is no such operation")));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+/// All texts that differ from a genuine one by one bit of the data behind its prefix, or by one character of
+/// the prefix; each of its beginnings; and the text with more behind it.
+fn forgeries(genuine: &str, prefix_len: usize) -> Vec<String> {
+    let (prefix_text, text) = genuine.split_at(prefix_len);
+    let bytes = URL_SAFE_NO_PAD.decode(text).unwrap();
+    let bit_flips = (0..bytes.len() * 8).map(|bit| {
+        let mut modified = bytes.clone();
+        modified[bit / 8] ^= 1 << (bit % 8);
+        format!("{prefix_text}{}", URL_SAFE_NO_PAD.encode(modified))
+    });
+    let prefix_changes = (0..prefix_len).flat_map(|index| {
+        [1, 2, 4].map(|bit| {
+            let mut modified = genuine.as_bytes().to_vec();
+            modified[index] ^= bit;
+            String::from_utf8(modified).unwrap()
+        })
+    });
+    let truncations = (1..genuine.len()).map(|len| genuine[..len].to_owned());
+    bit_flips.chain(prefix_changes).chain(truncations).chain([format!("{genuine}A")]).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_credentials_are_rejected() {
+    let (fixture, other_cluster) = tokio::join!(Fixture::new(), Fixture::new());
+    let (token, _) = fixture.log_in("owner").await;
+    let (secret, _) = fixture.create_key("owner", json!({ "name": "k" })).await;
+    let mut forged = forgeries(&token, "tts_".len());
+    forged.extend(forgeries(&secret, "ttk_".len()));
+    // A token with the prefix of an API key, and the other way round.
+    forged.push(token.replacen("tts_", "ttk_", 1));
+    forged.push(secret.replacen("ttk_", "tts_", 1));
+    // Credentials of the same user in another cluster.
+    forged.push(other_cluster.log_in("owner").await.0);
+    forged.push(other_cluster.create_key("owner", json!({ "name": "k" })).await.0);
+    // A session of a deleted user whose name was registered again.
+    fixture.register("again").await;
+    forged.push(fixture.log_in("again").await.0);
+    fixture.call_ok("DELETE", "/v1/users/again", &fixture.callers["admin"], Value::Null).await;
+    fixture.register("again").await;
+    for text in &forged {
+        let response =
+            fixture.server.call("GET", "/v1/queues", &Auth::Bearer(text.clone()), None).await;
+        let actual = (response.status, response.body["code"].as_str());
+        assert_eq!(actual, (401, Some("unauthenticated")), "{text}");
+    }
+    for genuine in [token, secret] {
+        fixture.call_ok("GET", "/v1/queues", &Auth::Bearer(genuine), Value::Null).await;
+    }
+    println!("forged: {} credentials, all refused", forged.len());
+}
+
+impl Fixture {
+    /// Settles by a receipt, in one of four ways.
+    async fn settle(&self, variant: usize, source: &str, receipt: &str) -> TestResponse {
+        let (lease, body) = (format!("{source}/leases/{receipt}"), json!({ "lease_seconds": 60 }));
+        let (method, path, body) = match variant % 4 {
+            0 => ("DELETE", lease, None),
+            1 => ("PATCH", lease, Some(body)),
+            2 => ("POST", format!("{lease}/releases"), Some(json!({}))),
+            _ => ("POST", format!("{source}/settlements"), Some(json!({ "ack": [receipt] }))),
+        };
+        self.server.call(method, &path, &self.callers["owner"], body.as_ref()).await
+    }
+
+    /// Checks that a receipt is refused in every way.
+    async fn assert_rejected(&self, source: &str, receipt: &str, expected: (u16, &str)) {
+        for variant in 0..4 {
+            self.assert_rejected_by(variant, source, receipt, expected).await;
+        }
+    }
+
+    async fn assert_rejected_by(
+        &self,
+        variant: usize,
+        source: &str,
+        receipt: &str,
+        expected: (u16, &str),
+    ) {
+        let response = self.settle(variant, source, receipt).await;
+        // A request with several receipts has a result for each.
+        let (status, result) = match response.body["results"].get(0) {
+            Some(result) => (expected.0, result),
+            None => (response.status, &response.body),
+        };
+        let actual = (status, result["code"].as_str().unwrap_or_default());
+        assert_eq!(actual, expected, "way {variant} at {source}: {receipt}: {response:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_receipts_are_rejected() {
+    const INVALID: (u16, &str) = (422, "receipt-invalid");
+    let (mut fixture, mut other_cluster) = tokio::join!(Fixture::new(), Fixture::new());
+    let queue = fixture.create_queue().await;
+    let source = format!("/v1/queues/{queue}");
+    let genuine = fixture.lease_receipt(&queue).await;
+    let forged = forgeries(&genuine, 0);
+    for (variant, text) in forged.iter().enumerate() {
+        fixture.assert_rejected_by(variant, &source, text, INVALID).await;
+    }
+    // Receipts of the queue of that name in another cluster, of another queue, and of a subscription.
+    let remote_queue = other_cluster.create_queue().await;
+    assert_eq!(remote_queue, queue);
+    let other_queue = fixture.create_queue().await;
+    let topic = fixture.create_topic().await;
+    let subscription = format!("/v1/topics/{topic}/subscriptions/there");
+    let other_subscription = format!("/v1/topics/{topic}/subscriptions/here");
+    fixture.call_ok("PUT", &other_subscription, &fixture.callers["owner"], json!({})).await;
+    let subscription_receipt = fixture.publish_and_lease(&topic).await;
+    let foreign = [
+        (&source, other_cluster.lease_receipt(&remote_queue).await),
+        (&source, fixture.lease_receipt(&other_queue).await),
+        (&source, subscription_receipt.clone()),
+        (&other_subscription, subscription_receipt.clone()),
+        (&subscription, genuine.clone()),
+    ];
+    for (source, receipt) in &foreign {
+        fixture.assert_rejected(source, receipt, INVALID).await;
+    }
+    // The forged receipts have not changed the genuine leases.
+    for (source, receipt) in [(&source, &genuine), (&subscription, &subscription_receipt)] {
+        assert_eq!(fixture.settle(1, source, receipt).await.status, 200);
+    }
+    // A receipt of an earlier creation of the same name.
+    let owner = &fixture.callers["owner"];
+    fixture.call_ok("DELETE", &source, owner, Value::Null).await;
+    fixture.call_ok("PUT", &source, owner, json!({})).await;
+    fixture.assert_rejected(&source, &genuine, (409, "lease-lost")).await;
+    println!("forged: {} receipts, all refused", forged.len() + foreign.len() + 1);
+}

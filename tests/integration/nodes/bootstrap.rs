@@ -1,0 +1,333 @@
+//! Whole nodes that form a cluster over mTLS and TCP, by their settings alone.
+#![allow(clippy::unwrap_used)]
+
+use super::common::fault_disk::{FaultDisk, SMALL_STORE};
+use super::common::process::Ports;
+use super::common::single_node::{LOCALHOST, PASSWORD};
+use serde_json::Value;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_api::Readiness;
+use tertulia_base::rng::SystemRng;
+use tertulia_broker::cluster::layout::ChangeRequest;
+use tertulia_node::config::Settings;
+use tertulia_node::{Node, NodeDeps, StartError};
+use tertulia_protocol::layout::changes::LayoutCommand;
+use tertulia_security::ClusterSecret;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::JoinHandle;
+
+/// Long enough for a loaded machine; a test that succeeds does not wait for it.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Three places for nodes, each with its addresses and its disk.
+struct Hosts {
+    secret: String,
+    http: Vec<SocketAddr>,
+    peers: Vec<SocketAddr>,
+    disks: Vec<FaultDisk>,
+    _ports: Ports,
+}
+
+impl Hosts {
+    fn new() -> Self {
+        let secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
+        let disks = (0..3).map(|_| FaultDisk::new()).collect();
+        let ports = Ports::reserve();
+        let [http, peers] =
+            [0, 1].map(|first| (0..3).map(|index| ports.address(first + 2 * index)).collect());
+        Self { secret, http, peers, disks, _ports: ports }
+    }
+
+    fn settings(&self, index: usize) -> Settings {
+        let mut settings = Settings::default();
+        settings.store.segment_bytes = SMALL_STORE.segment_bytes;
+        settings.http.listen = self.http[index];
+        settings.http.tls = false;
+        settings.cluster.listen = Some(self.peers[index]);
+        settings.cluster.seeds = self.peers.iter().map(ToString::to_string).collect();
+        settings.cluster.bootstrap_expect = Some(3);
+        settings
+    }
+
+    fn deps(&self, index: usize, secret: &str) -> NodeDeps {
+        let secret = ClusterSecret::parse(secret).unwrap();
+        let disk = Arc::new(self.disks[index].clone());
+        NodeDeps { password_cost_log2: 4, ..NodeDeps::system(disk, secret, Arc::new(String::new)) }
+    }
+
+    fn start(&self, index: usize) -> JoinHandle<Result<Node, StartError>> {
+        self.start_with(index, &self.secret, self.settings(index))
+    }
+
+    /// Starts a node once its place is vacant. A start that failed or was aborted closes its sockets a moment
+    /// later, and here no end of a process marks that moment.
+    fn start_with(
+        &self,
+        addr: usize,
+        secret: &str,
+        settings: Settings,
+    ) -> JoinHandle<Result<Node, StartError>> {
+        let (deps, http, peer) = (self.deps(addr, secret), self.http[addr], self.peers[addr]);
+        let are_ports_free = move || {
+            [http, peer].iter().all(|addr| TcpListener::bind(addr).is_ok())
+                && UdpSocket::bind(peer).is_ok()
+        };
+        tokio::spawn(async move {
+            while !are_ports_free() {
+                tokio::task::yield_now().await;
+            }
+            Node::start(deps, settings).await
+        })
+    }
+
+    async fn start_and_wait(&self, index: usize) -> Node {
+        join_start(self.start(index)).await.unwrap()
+    }
+
+    /// Starts all three, which form a cluster.
+    async fn bootstrap(&self) -> Vec<Node> {
+        let starts: Vec<_> = (0..3).map(|index| self.start(index)).collect();
+        let mut nodes = Vec::new();
+        for start in starts {
+            nodes.push(join_start(start).await.unwrap());
+        }
+        nodes
+    }
+
+    /// Asks `/readyz` until the answer contains these words.
+    async fn wait_for_readyz(&self, index: usize, expected: &str) -> Value {
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+        let client = reqwest::Client::new();
+        let mut last = Value::Null;
+        let poll = async {
+            loop {
+                let url = format!("http://{}/readyz", self.http[index]);
+                if let Ok(response) = client.get(url).send().await {
+                    last = response.json().await.unwrap();
+                    if last.to_string().contains(expected) {
+                        return;
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+        };
+        let result = tokio::time::timeout(WAIT_TIMEOUT, poll).await;
+        assert!(result.is_ok(), "no `{expected}` in {last}");
+        last
+    }
+}
+
+async fn join_start(start: JoinHandle<Result<Node, StartError>>) -> Result<Node, StartError> {
+    tokio::time::timeout(WAIT_TIMEOUT, start).await.expect("it starts").unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f13_three_nodes_bootstrap_and_keep_ids_across_restarts() {
+    let hosts = Hosts::new();
+    let nodes = hosts.bootstrap().await;
+    let ids: Vec<_> = nodes.iter().map(Node::id).collect();
+    for (index, node) in nodes.iter().enumerate() {
+        hosts.wait_for_readyz(index, "\"ready\":true").await;
+        assert_eq!(node.replication().coordinator.layouts().peers().len(), 2);
+        // Gossip finds all members.
+        let mut members = node.members();
+        let members = members.wait_for(|members| {
+            ids.iter().all(|id| members.get(id).is_some_and(|member| member.is_alive))
+        });
+        tokio::time::timeout(WAIT_TIMEOUT, members).await.expect("all are alive").unwrap();
+    }
+    for node in nodes {
+        node.stop().await;
+    }
+    // Each is the member it was; but first others have to confirm that its folder is no older copy [R4].
+    let two = hosts.start(1);
+    hosts.wait_for_readyz(1, "asks the other nodes what they remember of its last start").await;
+    let (one, three) = (hosts.start(0), hosts.start(2));
+    for (start, id) in [one, two, three].into_iter().zip(ids) {
+        assert_eq!(join_start(start).await.unwrap().id(), id);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f13_node_rejects_requests_and_reports_missing_seeds_before_bootstrap() {
+    let hosts = Hosts::new();
+    let (one, two) = (hosts.start(0), hosts.start(1));
+    let third = hosts.peers[2].to_string();
+    let body = hosts.wait_for_readyz(0, &format!("{third} does not answer")).await;
+    assert_eq!((body["status"].as_i64(), body["code"].as_str()), (Some(503), Some("starting")));
+    // The second node may not listen yet.
+    hosts.wait_for_readyz(1, "starting").await;
+    let url = format!("http://{}/v1/queues", hosts.http[1]);
+    let response = reqwest::Client::new().get(url).send().await.unwrap();
+    assert_eq!(response.json::<Value>().await.unwrap()["code"], "starting");
+    let three = hosts.start(2);
+    let mut nodes = Vec::new();
+    for start in [one, two, three] {
+        nodes.push(join_start(start).await.unwrap());
+    }
+    // Only when all have started: a node that still lacks the vote of one that ends would wait for it.
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f13_mismatched_seeds_or_secret_block_bootstrap_and_are_reported() {
+    let hosts = Hosts::new();
+    let one = hosts.start(0);
+    let mut settings = hosts.settings(1);
+    settings.cluster.seeds.remove(&hosts.peers[2].to_string());
+    settings.cluster.bootstrap_expect = Some(2);
+    let two = hosts.start_with(1, &hosts.secret, settings);
+    let other_secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
+    let three = hosts.start_with(2, &other_secret, hosts.settings(2));
+    let body = hosts.wait_for_readyz(0, "does not name").await;
+    let (second, third) = (hosts.peers[1].to_string(), hosts.peers[2].to_string());
+    let detail = body["detail"].as_str().unwrap();
+    assert!(detail.contains(&format!("{second} has other cluster.seeds")), "{detail}");
+    assert!(detail.contains(&format!("{third} does not answer")), "{detail}");
+    for start in [one, two, three] {
+        assert!(!start.is_finished());
+        start.abort();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r1_node_with_wiped_disk_is_a_new_non_member() {
+    let mut hosts = Hosts::new();
+    let mut nodes = hosts.bootstrap().await;
+    let stopped = nodes.pop().unwrap();
+    let id = stopped.id();
+    stopped.stop().await;
+    hosts.disks[2] = FaultDisk::new();
+    let non_member = hosts.start_and_wait(2).await;
+    assert_ne!(non_member.id(), id);
+    assert!(matches!(non_member.readiness(), Readiness::NotAMember(_)));
+    assert_eq!(hosts.wait_for_readyz(2, "not-a-member").await["status"], 503);
+    non_member.stop().await;
+    // It stays no member, and can tell that alone.
+    for node in nodes {
+        node.stop().await;
+    }
+    let restarted = hosts.start_and_wait(2).await;
+    assert!(matches!(restarted.readiness(), Readiness::NotAMember(_)));
+    restarted.stop().await;
+}
+
+/// A member starts again whatever its seeds say by now: it remembers where the others are.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f13_member_restarts_with_any_seed_list() {
+    let hosts = Hosts::new();
+    let mut nodes = hosts.bootstrap().await;
+    let all_seeds: Vec<String> = hosts.peers.iter().map(ToString::to_string).collect();
+    for (seeds, bootstrap_expect) in
+        [(&all_seeds[..1], Some(3)), (&all_seeds[2..], Some(1)), (&[], None)]
+    {
+        let stopped = nodes.pop().unwrap();
+        let id = stopped.id();
+        stopped.stop().await;
+        let mut settings = hosts.settings(2);
+        settings.cluster.seeds = seeds.iter().cloned().collect();
+        settings.cluster.bootstrap_expect = bootstrap_expect;
+        let restarted = hosts.start_with(2, &hosts.secret, settings);
+        let restarted = join_start(restarted).await.unwrap();
+        assert_eq!(restarted.id(), id);
+        assert!(restarted.replication().coordinator.layouts().is_voter());
+        hosts.wait_for_readyz(2, "\"ready\":true").await;
+        nodes.push(restarted);
+    }
+}
+
+/// A node that was started before its cluster was formed, alone or with others, gets ready all the same.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f13_node_restarted_before_bootstrap_becomes_ready() {
+    for early_nodes in [&[0][..], &[2, 1], &[0, 1, 2]] {
+        let mut hosts = Hosts::new();
+        for index in early_nodes {
+            let waiting = hosts.start(*index);
+            hosts.wait_for_readyz(*index, "does not answer").await;
+            waiting.abort();
+            let _ = waiting.await;
+            hosts.disks[*index] = hosts.disks[*index].after_crash();
+        }
+        let nodes = hosts.bootstrap().await;
+        for index in 0..nodes.len() {
+            hosts.wait_for_readyz(index, "\"ready\":true").await;
+        }
+    }
+}
+
+/// A node that was a cluster alone, and that was never used, joins the others like a new one; a node with
+/// users or queues never does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f13_single_node_joins_as_new_only_if_unused() {
+    let hosts = Hosts::new();
+    let start_single = |index: usize| {
+        let mut settings = hosts.settings(index);
+        (settings.cluster.seeds, settings.cluster.bootstrap_expect) = Default::default();
+        hosts.start_with(index, &hosts.secret, settings)
+    };
+    let nodes =
+        [join_start(start_single(0)).await.unwrap(), join_start(start_single(1)).await.unwrap()];
+    nodes[0].broker().access.register(None, LOCALHOST, "ana", PASSWORD).await.unwrap();
+    let [used, unused] = nodes;
+    unused.stop().await;
+    let error = join_start(hosts.start(1)).await.err().unwrap();
+    assert!(matches!(error, StartError::Unused { .. }), "{error}");
+    // The used node stays what it is, whatever its seeds.
+    let id = used.id();
+    used.stop().await;
+    let other = join_start(start_single(1)).await.unwrap();
+    let restarted = hosts.start_and_wait(0).await;
+    assert_eq!(restarted.id(), id);
+    hosts.wait_for_readyz(0, "\"ready\":true").await;
+    // What the other node holds by now would be lost.
+    let caller =
+        restarted.broker().access.authenticate_basic("ana", PASSWORD, LOCALHOST).await.unwrap();
+    let command = LayoutCommand::Join { node: other.id(), weight: 1, zone: None };
+    let request = ChangeRequest { command, accept_loss: false, is_dry_run: false };
+    let error = restarted.broker().cluster.change_layout(&caller, request).await.unwrap_err();
+    let error = format!("{error:?}");
+    assert!(error.contains("a cluster of its own"), "{error}");
+    other.stop().await;
+    // An unused node with another secret has nothing to lose either.
+    let secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
+    let error = join_start(hosts.start_with(1, &secret, hosts.settings(1))).await.err().unwrap();
+    assert!(matches!(error, StartError::Unused { .. }), "{error}");
+    restarted.stop().await;
+    let error = join_start(hosts.start_with(0, &secret, hosts.settings(0))).await.err().unwrap();
+    assert!(matches!(error, StartError::WrongSecret { .. }), "{error}");
+}
+
+/// A node alone does not need its port for other nodes, which may be taken.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn single_node_starts_when_peer_port_is_in_use() {
+    let hosts = Hosts::new();
+    let listener = TcpListener::bind(hosts.peers[0]).unwrap();
+    let mut settings = hosts.settings(0);
+    (settings.cluster.seeds, settings.cluster.bootstrap_expect) = Default::default();
+    let start = Node::start(hosts.deps(0, &hosts.secret), settings);
+    let node = join_start(tokio::spawn(start)).await.unwrap();
+    hosts.wait_for_readyz(0, "\"ready\":true").await;
+    assert_eq!(node.peers_addr(), None);
+    node.stop().await;
+    drop(listener);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peer_port_reveals_nothing_to_anonymous_clients() {
+    let hosts = Hosts::new();
+    let nodes = hosts.bootstrap().await;
+    let mut tcp = tokio::net::TcpStream::connect(hosts.peers[0]).await.unwrap();
+    tcp.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+    let mut response = Vec::new();
+    // A TLS alert at most, then the end.
+    let read = tokio::time::timeout(WAIT_TIMEOUT, tcp.read_to_end(&mut response)).await.unwrap();
+    assert!(read.is_err() || !response.starts_with(b"HTTP"), "{response:?}");
+    assert!(response.len() < 16, "{response:?}");
+    for node in nodes {
+        node.stop().await;
+    }
+}

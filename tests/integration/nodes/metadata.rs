@@ -1,0 +1,981 @@
+//! Names, rights and credentials of three whole nodes: what is made through one node is there through any
+//! other, one of many clients makes a name, and a right that was revoked can be used nowhere.
+#![allow(clippy::unwrap_used)]
+
+mod gate;
+mod rules;
+
+use super::common::eventually::eventually;
+use super::common::node_cluster::Cluster;
+use super::common::single_node::{LOCALHOST, PASSWORD};
+use futures_util::future::join_all;
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::time::Duration;
+use tertulia_base::ids::SessionId;
+use tertulia_base::limits::OPERATION_TIMEOUT;
+use tertulia_base::names::UserName;
+use tertulia_broker::access::permissions::permission_name;
+use tertulia_broker::cluster::{NodeLiveness, NodeRole};
+use tertulia_broker::messages::stats::{QueueStats, SyncState};
+use tertulia_broker::{
+    Action, Broker, BrokerError, Caller, DeletionOutcome, Durability, MessagePolicy, Outcome,
+    OutgoingMessage, OwnershipPolicy, QueueChange, ReceiveRequest, SendStatus, SessionOptions,
+    SettleStatus, Settlement, Source, SubscriptionChange, TopicChange, UserPatch, etag,
+};
+use tertulia_metadata::{Draft, TombstoneGcCursor};
+use tertulia_protocol::message::envelope::Body;
+use tertulia_protocol::record::{
+    DeletionState, Kind, Permission, Queue, RecordKey, RecordState, Start, Value,
+};
+use tertulia_store::Table;
+
+impl Cluster {
+    fn broker(&self, node: usize) -> &Broker {
+        self.node(node).broker()
+    }
+
+    async fn register(&self, node: usize, name: &str) {
+        self.broker(node).access.register(None, LOCALHOST, name, PASSWORD).await.unwrap();
+    }
+
+    /// Logs in through one node.
+    async fn log_in(&self, node: usize, name: &str) -> String {
+        let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
+        let session =
+            self.broker(node).access.log_in(name, PASSWORD, options, LOCALHOST).await.unwrap();
+        session.token.as_str().to_owned()
+    }
+
+    /// Authenticates a token at a node, as a request does.
+    async fn authenticate(&self, node: usize, token: &str) -> Result<Caller, BrokerError> {
+        self.broker(node).access.authenticate_bearer(token, LOCALHOST).await
+    }
+
+    /// Makes so many queues that a node which was away hears of the last ones late.
+    async fn create_many_queues(&self, caller: &Caller) {
+        for n in 0..60 {
+            let queue = format!("q{n}");
+            self.broker(0).objects.put_queue(caller, &queue, QueueChange::default()).await.unwrap();
+        }
+    }
+
+    /// Sends one message through a node, as a request does.
+    async fn send(&self, node: usize, token: &str, queue: &str) -> Result<(), BrokerError> {
+        let caller = self.authenticate(node, token).await?;
+        self.send_as(node, &caller, queue).await
+    }
+
+    /// Sends one message for a caller that is authenticated already.
+    async fn send_as(&self, node: usize, caller: &Caller, queue: &str) -> Result<(), BrokerError> {
+        let broker = self.broker(node);
+        let message = vec![OutgoingMessage::from_body(Body::Text("hello".into()))];
+        let sent =
+            broker.messages.send(caller, queue, message, Durability::Quorum, None).await?.remove(0);
+        match sent.status {
+            SendStatus::Stored { .. } => Ok(()),
+            SendStatus::Failed(error) => Err(error),
+            SendStatus::Unknown(_) => {
+                Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Waits until something can be seen at a node.
+    async fn eventually(&self, node: usize, mut condition: impl AsyncFnMut(&Broker) -> bool) {
+        let condition = async || condition(self.broker(node)).await;
+        eventually("it is known here", Duration::from_secs(30), condition).await;
+    }
+
+    /// The first statistics in which just `expected_unreachable` replicas are unreachable: a slow one counts as such, too.
+    async fn stats(&self, node: usize, caller: &Caller, expected_unreachable: usize) -> QueueStats {
+        let mut last = None;
+        let has_expected_count = async |broker: &Broker| {
+            let queue = broker.objects.get_queue(caller, "jobs").await.unwrap();
+            let stats = broker.messages.queue_stats(&queue).await.unwrap();
+            let unreachable =
+                stats.replicas.iter().filter(|it| it.1 == SyncState::Unreachable).count();
+            last = Some(stats);
+            unreachable == expected_unreachable
+        };
+        self.eventually(node, has_expected_count).await;
+        last.unwrap()
+    }
+}
+
+fn assert_no_quorum<T>(result: Result<T, BrokerError>) {
+    assert!(matches!(result, Err(BrokerError::NotEnoughReplicas { .. })), "{:?}", result.err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g10_created_resources_are_visible_through_every_node() {
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(1, "ana").await;
+    for node in 0..3 {
+        let caller = cluster.authenticate(node, &token).await.unwrap();
+        let queue = format!("q{node}");
+        cluster
+            .broker(node)
+            .objects
+            .put_queue(&caller, &queue, QueueChange::default())
+            .await
+            .unwrap();
+        for other in 0..3 {
+            cluster.send(other, &token, &queue).await.unwrap();
+        }
+        let other = (node + 1) % 3;
+        let mut received = 0;
+        while received < 3 {
+            // One receive may bring fewer: the dispatcher may still lack what a majority has. But it is
+            // never empty while a message is there.
+            let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
+            let source = Source::Queue(&queue);
+            let deliveries = cluster
+                .broker(other)
+                .messages
+                .receive(&caller, source, request, || {})
+                .await
+                .unwrap();
+            assert!(!deliveries.is_empty(), "{received} of 3 came");
+            received += deliveries.len();
+        }
+        assert_eq!(received, 3);
+    }
+}
+
+/// Found by the simulation: a session that was made at a node whose clock was 17 hours behind had ended for
+/// all others, and users logged in again until they were refused.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f24_large_clock_skew_does_not_affect_sessions_or_sends() {
+    const DAY_MS: i64 = 86_400_000;
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let old_token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(0, &old_token).await.unwrap();
+    cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+    for (offset_ms, expected) in
+        [(-2 * DAY_MS, "s behind the time"), (2 * DAY_MS, "s ahead of the time")]
+    {
+        cluster.clocks[1].set_wall_offset(offset_ms);
+        let is_reported = async |broker: &Broker| {
+            broker.cluster.local_problems().iter().any(|problem| problem.contains(expected))
+        };
+        cluster.eventually(1, is_reported).await;
+        let new_token = cluster.log_in(1, "ana").await;
+        for (node, token) in (0..3).flat_map(|node| [(node, &old_token), (node, &new_token)]) {
+            cluster.send(node, token, "q").await.unwrap();
+        }
+        cluster.broker(1).access.sweep().await.unwrap();
+    }
+    cluster.authenticate(0, &old_token).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g9_only_one_concurrent_creation_succeeds() {
+    let cluster = Cluster::start().await;
+    // The first user administers the cluster, and may do what owners may.
+    cluster.register(0, "root").await;
+    let mut tokens = Vec::new();
+    for node in 0..3 {
+        let name = format!("user{node}");
+        cluster.register(node, &name).await;
+        tokens.push(cluster.log_in(node, &name).await);
+    }
+    for round in 0..8 {
+        let name = format!("q{round}");
+        let results = (0..9).map(|n| {
+            let (cluster, name, token) = (&cluster, &name, &tokens[n % 3]);
+            async move {
+                let caller = cluster.authenticate(n % 3, token).await.unwrap();
+                (
+                    n % 3,
+                    cluster
+                        .broker(n % 3)
+                        .objects
+                        .put_queue(&caller, name, QueueChange::default())
+                        .await,
+                )
+            }
+        });
+        let (mut owners, mut created) = (BTreeSet::new(), 0);
+        for (owner, results) in join_all(results).await {
+            match results {
+                Ok((is_new, _)) => {
+                    owners.insert(owner);
+                    created += u32::from(is_new);
+                }
+                Err(BrokerError::AlreadyExists { .. }) => {}
+                Err(error) => panic!("{error}"),
+            }
+        }
+        assert_eq!((owners.len(), created), (1, 1), "round {round}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g9_concurrent_registrations_create_one_user_and_one_admin() {
+    let cluster = Cluster::start().await;
+    let registrations = (0..6).map(|n| {
+        let broker = cluster.broker(n % 3);
+        broker.access.register(None, LOCALHOST, "ana", PASSWORD)
+    });
+    let created = join_all(registrations).await.into_iter().filter(Result::is_ok).count();
+    assert_eq!(created, 1);
+    let names = (0..3).map(|n| async move { format!("user{n}") });
+    for (node, name) in join_all(names).await.into_iter().enumerate() {
+        cluster.register(node, &name).await;
+    }
+    for node in 0..3 {
+        assert_eq!(cluster.node(node).registers().catalog().count_admins(), 1, "node {node}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    cluster.register(1, "eva").await;
+    let (ana, eva) = (cluster.log_in(0, "ana").await, cluster.log_in(1, "eva").await);
+    let caller = cluster.authenticate(2, &ana).await.unwrap();
+    cluster.broker(2).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+    for node in 0..3 {
+        assert!(matches!(cluster.send(node, &eva, "q").await, Err(BrokerError::Forbidden { .. })));
+        let grant = BTreeSet::from([Permission::Send]);
+        cluster.broker(node).objects.put_grant(&caller, "q", "eva", grant).await.unwrap();
+        for other in 0..3 {
+            cluster.send(other, &eva, "q").await.unwrap();
+        }
+        cluster.broker((node + 1) % 3).objects.delete_grant(&caller, "q", "eva").await.unwrap();
+    }
+    let eva_caller = cluster.authenticate(0, &eva).await.unwrap();
+    cluster.broker(0).access.log_out_current(&eva_caller).await.unwrap();
+    for node in 0..3 {
+        assert_eq!(
+            cluster.authenticate(node, &eva).await.err(),
+            Some(BrokerError::Unauthenticated)
+        );
+    }
+    // Disabling a user ends the user's sessions, through every node at once.
+    let second = cluster.log_in(1, "eva").await;
+    let admin = cluster.authenticate(0, &ana).await.unwrap();
+    let patch = UserPatch { disabled: Some(true), ..UserPatch::default() };
+    cluster.broker(0).access.update_user(&admin, "eva", patch, None).await.unwrap();
+    for node in 0..3 {
+        assert_eq!(
+            cluster.authenticate(node, &second).await.err(),
+            Some(BrokerError::Unauthenticated)
+        );
+    }
+    assert_eq!(permission_name(Permission::Send), "send");
+}
+
+/// [F3] A revocation waits for a member that is away, as long as that one might still believe its copy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f3_revocation_waits_for_offline_member() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    cluster.stop_node(2).await;
+    let started = std::time::Instant::now();
+    cluster.broker(0).access.log_out_current(&caller).await.unwrap();
+    let min_wait = tertulia_base::limits::RECORD_CACHE_TTL;
+    assert!(started.elapsed() >= min_wait, "{:?}", started.elapsed());
+    assert_eq!(cluster.authenticate(1, &token).await.err(), Some(BrokerError::Unauthenticated));
+    cluster.start_node(2).await;
+    // Node 2 knows the session, and has not heard of its end: it asks before it believes its copy.
+    assert_eq!(cluster.authenticate(2, &token).await.err(), Some(BrokerError::Unauthenticated));
+}
+
+/// [F3] A request that finds the right revoked already waits as long: the first one may still be waiting.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f3_repeated_revocation_waits_as_long_as_the_first() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    cluster.register(0, "eva").await;
+    let (token, other_token) = (cluster.log_in(0, "ana").await, cluster.log_in(0, "ana").await);
+    let owner = cluster.authenticate(0, &other_token).await.unwrap();
+    cluster.broker(0).objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_grant(&owner, "q", "eva", [Permission::Send]).await.unwrap();
+    let callers = [
+        cluster.authenticate(0, &token).await.unwrap(),
+        cluster.authenticate(1, &token).await.unwrap(),
+    ];
+    cluster.stop_node(2).await;
+    let timed = async |operation: &mut (dyn Future<Output = Result<(), BrokerError>> + Unpin)| {
+        let started = std::time::Instant::now();
+        operation.await.unwrap();
+        started.elapsed()
+    };
+    let mut first = Box::pin(cluster.broker(0).access.log_out_current(&callers[0]));
+    let mut second = Box::pin(cluster.broker(1).access.log_out_current(&callers[1]));
+    let mut revoke = Box::pin(cluster.broker(0).objects.delete_grant(&owner, "q", "eva"));
+    let durations = tokio::join!(timed(&mut first), timed(&mut second), timed(&mut revoke));
+    let repeat_duration =
+        timed(&mut Box::pin(cluster.broker(1).objects.delete_grant(&owner, "q", "eva"))).await;
+    let min_wait = tertulia_base::limits::RECORD_CACHE_TTL;
+    assert!(
+        [durations.0, durations.1, durations.2, repeat_duration]
+            .iter()
+            .all(|durations| *durations >= min_wait),
+        "{durations:?} {repeat_duration:?}"
+    );
+}
+
+/// [G11] A new password waits for a member that is away once, and not again for each session that it ends.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g11_password_change_completes_in_time_with_offline_member() {
+    const CHANGED: &str = "another horse battery";
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let (token, other_token) = (cluster.log_in(0, "ana").await, cluster.log_in(1, "ana").await);
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    cluster.stop_node(2).await;
+    let (password, current_password) = (Some(CHANGED.to_owned()), Some(PASSWORD.to_owned()));
+    let patch = UserPatch { password, current_password, ..UserPatch::default() };
+    let started = std::time::Instant::now();
+    cluster.broker(0).access.update_user(&caller, "ana", patch, None).await.unwrap();
+    assert!(started.elapsed() < OPERATION_TIMEOUT, "{:?}", started.elapsed());
+    cluster.start_node(2).await;
+    // Node 2 knows the old password, and asks before it believes its copy.
+    for node in [2, 1, 0] {
+        assert_eq!(
+            cluster.authenticate(node, &other_token).await.err(),
+            Some(BrokerError::Unauthenticated)
+        );
+        let log_in = async |password| {
+            let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
+            cluster
+                .broker(node)
+                .access
+                .log_in("ana", password, options, LOCALHOST)
+                .await
+                .map(|_| ())
+        };
+        assert_eq!(log_in(PASSWORD).await, Err(BrokerError::BadCredentials));
+        assert_eq!(log_in(CHANGED).await, Ok(()));
+    }
+}
+
+/// [R42] A node that hears from no other one stops believing what it knows.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r42_partitioned_node_fails_closed() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(2, &token).await.unwrap();
+    cluster.broker(2).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+    // The node has heard nothing of late, but the others are there: it is catching up, not cut off.
+    // It may hear from them between the step of its clock and the look.
+    let is_catching_up = async || {
+        cluster.clocks[2].advance_ms(6_000);
+        cluster.node(2).registers().is_catching_up()
+    };
+    eventually("it is catching up", Duration::from_secs(5), is_catching_up).await;
+    cluster.stop_node(0).await;
+    cluster.stop_node(1).await;
+    cluster.clocks[2].advance_ms(6_000);
+    let is_cut_off = async || !cluster.node(2).registers().is_catching_up();
+    eventually("it sees that they are gone", Duration::from_secs(10), is_cut_off).await;
+    assert_no_quorum(cluster.authenticate(2, &token).await);
+    assert_no_quorum(cluster.broker(2).objects.get_queue(&caller, "q").await);
+    // A name that it does not know is not said to be absent either.
+    assert_no_quorum(cluster.broker(2).objects.get_queue(&caller, "other").await);
+    let put = cluster.broker(2).objects.put_queue(&caller, "r", QueueChange::default()).await;
+    assert_eq!(put.err(), Some(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }));
+    cluster.start_node(0).await;
+    // Its connection to the other node is back within the pause between two attempts.
+    let is_serving = async || cluster.authenticate(2, &token).await.is_ok();
+    eventually("it serves again", Duration::from_secs(10), is_serving).await;
+    cluster.broker(2).objects.put_queue(&caller, "r", QueueChange::default()).await.unwrap();
+}
+
+/// [R41] A node that was away is told what it missed, and asks the homes until then.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r41_returning_node_queries_acceptors_before_rejecting() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(1, "ana").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    // The node is asked at once. It may have been told everything before that once, but not three times.
+    for round in 0..3 {
+        cluster.stop_node(2).await;
+        for n in 0..20 {
+            let name = format!("q{round}-{n}");
+            cluster
+                .broker(n % 2)
+                .objects
+                .put_queue(&caller, &name, QueueChange::default())
+                .await
+                .unwrap();
+        }
+        cluster.start_node(2).await;
+        cluster.send_as(2, &caller, &format!("q{round}-7")).await.unwrap();
+    }
+    let catalog = cluster.node(2).registers().catalog().clone();
+    let mut changed = catalog.watch_changes();
+    let sync_all = async {
+        while catalog.streams().len() < 60 {
+            changed.changed().await.unwrap();
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), sync_all).await.expect("it is told the rest");
+}
+
+/// [R41] A node that was away does not call an API key or a session absent either: a user who revokes one
+/// through it would believe that it cannot be used any more.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r41_revocation_by_id_queries_other_nodes() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let caller = cluster.authenticate(0, &cluster.log_in(1, "ana").await).await.unwrap();
+    let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
+    // The node is asked at once. It may have been told everything before that once, but not three times.
+    for _ in 0..3 {
+        cluster.stop_node(2).await;
+        let mut keys = Vec::new();
+        for _ in 0..20 {
+            keys.push(
+                cluster.broker(0).access.create_api_key(&caller, "ci", None, None).await.unwrap(),
+            );
+        }
+        let session =
+            cluster.broker(1).access.log_in("ana", PASSWORD, options, LOCALHOST).await.unwrap();
+        cluster.start_node(2).await;
+        let (key, api_key) = keys.swap_remove(7);
+        let ids = (api_key.id.to_string(), session.session.id.to_string());
+        let results = tokio::join!(
+            cluster.broker(2).access.delete_api_key(&caller, &ids.0),
+            cluster.broker(2).access.delete_session(&caller, &ids.1),
+        );
+        assert_eq!(results, (Ok(()), Ok(())));
+        for token in [&key, &session.token] {
+            let result = cluster.authenticate(0, token.as_str()).await;
+            assert_eq!(result.err(), Some(BrokerError::Unauthenticated));
+        }
+    }
+    let result =
+        cluster.broker(2).access.delete_session(&caller, &SessionId([7; 16]).to_string()).await;
+    assert_eq!(result, Err(BrokerError::SessionNotFound));
+}
+
+/// [R41] A node that was away does not take a receipt or an id for one of an earlier queue of that name.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
+    // A node hears of names in the order of their hashes: of this one last.
+    let jobs = "jobs228";
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    cluster.broker(0).objects.put_queue(&caller, jobs, QueueChange::default()).await.unwrap();
+    cluster.stop_node(2).await;
+    cluster.create_many_queues(&caller).await;
+    cluster
+        .broker(0)
+        .objects
+        .delete_queue(&caller, jobs, MessagePolicy::Discard, None)
+        .await
+        .unwrap();
+    cluster.broker(0).objects.put_queue(&caller, jobs, QueueChange::default()).await.unwrap();
+    for _ in 0..2 {
+        cluster.send(0, &token, jobs).await.unwrap();
+    }
+    let request = ReceiveRequest { max_messages: 2, ..ReceiveRequest::default() };
+    let source = Source::Queue(jobs);
+    let deliveries =
+        cluster.broker(0).messages.receive(&caller, source, request, || {}).await.unwrap();
+    cluster.start_node(2).await;
+    let broker = cluster.broker(2);
+    let ack = Settlement::new(deliveries[0].receipt.clone().unwrap(), Action::Ack);
+    let (settled, message) = tokio::join!(
+        broker.messages.settle(&caller, source, vec![ack]),
+        broker.messages.get_message(&caller, source, &deliveries[1].id),
+    );
+    assert!(matches!(settled.unwrap()[..], [SettleStatus::Done { .. }]));
+    assert_eq!(message.unwrap().id, deliveries[1].id);
+}
+
+/// [R41] A node that was away refuses nothing because of what was there before: a name that came free, a
+/// version that was replaced, a queue that a user owned.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r41_returning_node_does_not_reject_based_on_stale_records() {
+    // A node hears of names in the order of their hashes: of these last.
+    let (eva, leo, jobs, old) = ("eva211", "leo52", "jobs228", "old21");
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    cluster.register(0, eva).await;
+    cluster.register(0, leo).await;
+    let caller = cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap();
+    let leo_caller = cluster.authenticate(0, &cluster.log_in(0, leo).await).await.unwrap();
+    cluster.broker(0).objects.put_queue(&caller, jobs, QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_queue(&leo_caller, old, QueueChange::default()).await.unwrap();
+    cluster.stop_node(2).await;
+    cluster.create_many_queues(&caller).await;
+    cluster.broker(0).objects.delete_user(&caller, eva, OwnershipPolicy::Fail, None).await.unwrap();
+    cluster
+        .broker(0)
+        .objects
+        .delete_queue(&caller, old, MessagePolicy::Discard, None)
+        .await
+        .unwrap();
+    let lease =
+        |lease_seconds| QueueChange { lease_seconds: Some(lease_seconds), ..Default::default() };
+    let changed =
+        cluster.broker(0).objects.update_queue(&caller, jobs, lease(7), None).await.unwrap();
+    let tag = etag(&changed.record);
+    cluster.start_node(2).await;
+    let broker = cluster.broker(2);
+    let update = broker.objects.update_queue(&caller, jobs, lease(8), Some(&tag));
+    let results = tokio::join!(
+        update,
+        broker.objects.delete_user(&caller, leo, OwnershipPolicy::Fail, None),
+        broker.access.register(None, LOCALHOST, eva, PASSWORD),
+    );
+    assert!(results.0.is_ok(), "{:?}", results.0.err());
+    assert_eq!(results.1, Ok(()));
+    assert!(results.2.is_ok(), "{:?}", results.2.err());
+}
+
+/// [R40] A user that a node has not heard of yet is not gone: what this user made stays.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r40_returning_node_keeps_resources_of_unsynced_users() {
+    // A node hears of names in the order of their hashes: of the topic and what reads it first, then of
+    // the queue that is gone, which wakes its worker, and last of the user.
+    let (topic, deleted_queue, eva) = ("news8", "old", "eva211");
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let caller = cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap();
+    cluster
+        .broker(0)
+        .objects
+        .put_queue(&caller, deleted_queue, QueueChange::default())
+        .await
+        .unwrap();
+    cluster.stop_node(2).await;
+    cluster.register(0, eva).await;
+    let broker = cluster.broker(0);
+    let eva_caller = cluster.authenticate(0, &cluster.log_in(0, eva).await).await.unwrap();
+    broker.objects.put_topic(&eva_caller, topic, TopicChange::default()).await.unwrap();
+    broker
+        .objects
+        .put_subscription(&eva_caller, topic, "s", &SubscriptionChange::default())
+        .await
+        .unwrap();
+    let mut keys = Vec::new();
+    for n in 0..60 {
+        broker.objects.put_queue(&caller, &format!("q{n}"), QueueChange::default()).await.unwrap();
+        if n < 12 {
+            keys.push(broker.access.create_api_key(&eva_caller, "ci", None, None).await.unwrap().0);
+        }
+    }
+    broker
+        .objects
+        .delete_queue(&caller, deleted_queue, MessagePolicy::Discard, None)
+        .await
+        .unwrap();
+    cluster.start_node(2).await;
+    let catalog = cluster.node(2).registers().catalog().clone();
+    let name = UserName::parse(eva).unwrap();
+    let mut changed = catalog.watch_changes();
+    while catalog.user(&name).is_none() {
+        let _ = cluster.broker(2).access.sweep().await;
+        let _ = tokio::time::timeout(Duration::from_millis(1), changed.changed()).await;
+    }
+    cluster.broker(2).access.sweep().await.unwrap();
+    for key in &keys {
+        cluster.authenticate(0, key.as_str()).await.unwrap();
+    }
+    cluster.broker(0).objects.get_subscription(&eva_caller, topic, "s").await.unwrap();
+}
+
+/// [F5] A queue was to be deleted if it was empty, and the deletion was taken back as it was not. It is
+/// over also for a node that was away in between, and finds the queue empty now.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f5_returning_node_does_not_complete_aborted_deletion() {
+    // A node hears of names in the order of their hashes: of this one last.
+    let jobs = "jobs228";
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let caller = cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap();
+    let queue =
+        cluster.broker(0).objects.put_queue(&caller, jobs, QueueChange::default()).await.unwrap().1;
+    cluster.broker(0).objects.put_topic(&caller, "news", TopicChange::default()).await.unwrap();
+    let link = SubscriptionChange { deliver_to: Some(jobs.into()), ..Default::default() };
+    cluster.broker(0).objects.put_subscription(&caller, "news", "s", &link).await.unwrap();
+    let registers = cluster.node(0).registers().clone();
+    let set_state = async |version, state, deletion| {
+        let value = Value::Queue(Queue { deletion, ..queue.value.clone() });
+        let draft = Draft { generation: queue.record.generation, state, value };
+        registers.change(queue_key(jobs), version, draft).await.unwrap().version
+    };
+    let sealed = set_state(queue.record.version, RecordState::Sealed, DeletionState::IfEmpty).await;
+    cluster.stop_node(2).await;
+    set_state(sealed, RecordState::Live, DeletionState::NotRequested).await;
+    cluster.create_many_queues(&caller).await;
+    cluster.start_node(2).await;
+    let is_live = async |broker: &Broker| broker.objects.get_queue(&caller, jobs).await.is_ok();
+    cluster.eventually(2, is_live).await;
+    cluster.broker(0).objects.get_subscription(&caller, "news", "s").await.unwrap();
+}
+
+/// [R41] A node that was away knows of no administrator at first. A user who registers there must not be
+/// taken for the first user of the cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r41_registering_at_returning_node_does_not_grant_admin() {
+    // A node hears of names in the order of their hashes: of this one last.
+    let root = "root786";
+    let mut cluster = Cluster::start().await;
+    cluster.stop_node(2).await;
+    cluster.register(0, root).await;
+    let caller = cluster.authenticate(0, &cluster.log_in(0, root).await).await.unwrap();
+    // Node 2 will have much to catch up on.
+    cluster.create_many_queues(&caller).await;
+    cluster.start_node(2).await;
+    for n in 0..4 {
+        cluster.register(2, &format!("mallory{n}")).await;
+    }
+    for node in 0..3 {
+        let has_user =
+            async |broker: &Broker| broker.access.get_user(&caller, "mallory3").await.is_ok();
+        cluster.eventually(node, has_user).await;
+        assert_eq!(cluster.node(node).registers().catalog().count_admins(), 1, "node {node}");
+    }
+    assert!(cluster.broker(2).access.get_user(&caller, root).await.unwrap().value.admin);
+}
+
+/// [G12] [H48] A name that is made anew starts empty at once, through every node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g12_recreated_queue_is_empty_on_every_node() {
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    for round in 0..6 {
+        let (one, two, three) = (round % 3, (round + 1) % 3, (round + 2) % 3);
+        cluster.broker(one).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+        cluster.send(two, &token, "q").await.unwrap();
+        let deleted = cluster
+            .broker(three)
+            .objects
+            .delete_queue(&caller, "q", MessagePolicy::Discard, None)
+            .await;
+        assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
+        assert_eq!(cluster.send(one, &token, "q").await, Err(BrokerError::QueueNotFound));
+        cluster.broker(two).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+        let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
+        let deliveries = cluster
+            .broker(three)
+            .messages
+            .receive(&caller, Source::Queue("q"), request, || {})
+            .await
+            .unwrap();
+        assert!(deliveries.is_empty(), "round {round}");
+        let deleted = cluster
+            .broker(one)
+            .objects
+            .delete_queue(&caller, "q", MessagePolicy::IfEmpty, None)
+            .await;
+        assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
+    }
+}
+
+/// [R36] [H42] There is one set of readers per version, through whatever node a client subscribes: a
+/// publish that begins after the answer to a subscribe sees the subscription.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r36_publish_sees_subscriptions_created_through_any_node() {
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    for node in 1..3 {
+        cluster.authenticate(node, &token).await.unwrap();
+    }
+    cluster.broker(0).objects.put_topic(&caller, "news", TopicChange::default()).await.unwrap();
+    let subscribe_to = async |topic: &str, n: usize, change: SubscriptionChange| {
+        let (broker, name) = (cluster.broker(n % 3), format!("s{n}"));
+        broker.objects.put_subscription(&caller, topic, &name, &change).await.unwrap();
+    };
+    let subscribe = async |n: usize, change| subscribe_to("news", n, change).await;
+    // Nine subscribe at once, through all nodes.
+    join_all((0..9).map(|n| subscribe(n, SubscriptionChange::default()))).await;
+    let publish_to = async |topic: &str, node: usize, text: &str| {
+        let message = vec![OutgoingMessage::from_body(Body::Text(text.into()))];
+        let broker = cluster.node(node).broker();
+        let durability = Durability::Quorum;
+        let sent = broker
+            .messages
+            .publish(&caller, topic, message, durability, true, None)
+            .await
+            .unwrap()
+            .remove(0);
+        assert!(matches!(sent.result.status, SendStatus::Stored { .. }), "{sent:?}");
+        sent.matched
+    };
+    let publish = async |node: usize, text: &str| publish_to("news", node, text).await;
+    for node in 0..3 {
+        assert_eq!(publish(node, &format!("m{node}")).await, 9);
+    }
+    // A later subscription gets what is still kept, also through another node than it was made at.
+    let earliest = SubscriptionChange { start: Some(Start::Earliest), ..Default::default() };
+    subscribe(9, earliest.clone()).await;
+    subscribe(10, earliest.clone()).await;
+    // Also through nodes that are no replicas of the topic.
+    let single = TopicChange { replicas: Some(1), ..TopicChange::default() };
+    cluster.broker(0).objects.put_topic(&caller, "single", single).await.unwrap();
+    subscribe_to("single", 0, SubscriptionChange::default()).await;
+    publish_to("single", 0, "kept").await;
+    for n in 3..6 {
+        subscribe_to("single", n, earliest.clone()).await;
+    }
+    let queue =
+        cluster.broker(1).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+    assert!(queue.0);
+    let link = SubscriptionChange { deliver_to: Some("q".into()), ..Default::default() };
+    subscribe(11, link).await;
+    cluster.broker(2).objects.delete_subscription(&caller, "news", "s0", None).await.unwrap();
+    assert_eq!(publish(1, "last").await, 11);
+    for n in 1..11 {
+        let (name, broker) = (format!("s{n}"), cluster.broker((n + 1) % 3));
+        let source = Source::Subscription { topic: "news", name: &name };
+        let (mut texts, mut batch) = (Vec::new(), 1);
+        // One receive may bring fewer: the dispatcher may still lack what a majority has.
+        while texts.len() < 4 && batch > 0 {
+            let request = ReceiveRequest {
+                max_messages: 10,
+                wait_seconds: 10,
+                auto_ack: true,
+                ..Default::default()
+            };
+            let deliveries =
+                broker.messages.receive(&caller, source, request, || {}).await.unwrap();
+            texts.extend(deliveries.iter().map(|it| text(&it.content.body)));
+            batch = deliveries.len();
+        }
+        texts.sort();
+        assert_eq!(texts, ["last", "m0", "m1", "m2"], "{name}");
+    }
+    let request = ReceiveRequest { max_messages: 10, wait_seconds: 5, ..Default::default() };
+    let batch = cluster
+        .broker(0)
+        .messages
+        .receive(&caller, Source::Queue("q"), request, || {})
+        .await
+        .unwrap();
+    assert_eq!(batch.iter().map(|it| text(&it.content.body)).collect::<Vec<_>>(), ["last"]);
+}
+
+fn text(body: &Body) -> String {
+    match body {
+        Body::Text(text) => text.clone(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// What was decided survives any restart: promises and acceptances are durable [R6].
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g9_metadata_survives_power_loss_on_all_nodes() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+    for node in 0..3 {
+        cluster.nodes[node].take().unwrap().abort();
+        cluster.disks[node] = cluster.disks[node].power_loss(node as u64);
+    }
+    cluster.start_all().await;
+    cluster.send(1, &token, "q").await.unwrap();
+    let caller = cluster.authenticate(2, &token).await.unwrap();
+    let result =
+        cluster.broker(2).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+    assert!(!result.0, "it was there");
+}
+
+/// A node's statistics include the messages that it missed, and say which member is gone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_every_node_reports_majority_stats_and_offline_members() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "alice").await;
+    let token = cluster.log_in(0, "alice").await;
+    let alice = cluster.authenticate(0, &token).await.unwrap();
+    let result =
+        cluster.broker(0).objects.put_queue(&alice, "jobs", QueueChange::default()).await.unwrap();
+    assert!(result.0);
+    cluster.stop_node(2).await;
+    cluster.send(0, &token, "jobs").await.unwrap();
+    let request = ReceiveRequest {
+        max_messages: 1,
+        wait_seconds: 5,
+        lease_seconds: Some(600),
+        auto_ack: false,
+        from_dead: false,
+        key: None,
+    };
+    let source = Source::Queue("jobs");
+    let deliveries =
+        cluster.broker(1).messages.receive(&alice, source, request, || {}).await.unwrap();
+    assert_eq!(deliveries.len(), 1);
+
+    // The worker that repairs with the lost member is reported as failing.
+    let is_repair_failing = async |broker: &Broker| {
+        let tasks = broker.cluster.list_tasks(&alice).await.unwrap().items;
+        tasks.iter().any(|(name, it)| name.starts_with("repair with") && it.is_failing)
+    };
+    cluster.eventually(0, async |broker| is_repair_failing(broker).await).await;
+    // The state that shows the member as dead is kept: gossip may pass on its last heartbeat later, and it is then
+    // suspect again for some seconds.
+    let mut last_state = None;
+    let is_member_dead = async |broker: &Broker| {
+        let members = &last_state.insert(broker.cluster.state().await).members;
+        members.iter().any(|it| it.liveness == NodeLiveness::Dead && it.lag.streams > 0)
+    };
+    cluster.eventually(0, is_member_dead).await;
+    let state = last_state.unwrap();
+    assert_eq!((state.members.len(), state.layout_version), (3, 1));
+    let third = state.members.iter().find(|it| it.liveness == NodeLiveness::Dead).unwrap();
+    assert_eq!(
+        (third.node, third.role, third.replica_count),
+        (cluster.ids[2], NodeRole::Member, 1)
+    );
+    assert_eq!(third.lag.streams, 1);
+    let is_lag_problem = |problem: &String| problem.contains("does not answer and may lack");
+    assert!(state.problems.iter().any(is_lag_problem), "{:?}", state.problems);
+    let stats = cluster.stats(0, &alice, 1).await;
+    assert_eq!((stats.ready, stats.leased, stats.approximate), (0, 1, true));
+
+    // When node 2 is back, it reports what the others know, leases included.
+    cluster.start_node(2).await;
+    let is_healthy = async |broker: &Broker| broker.cluster.state().await.problems.is_empty();
+    for node in 0..3 {
+        cluster.eventually(node, is_healthy).await;
+    }
+    cluster.eventually(0, async |broker| !is_repair_failing(broker).await).await;
+    let stats = cluster.stats(2, &alice, 0).await;
+    assert_eq!((stats.ready, stats.leased), (0, 1));
+    assert!(stats.replicas.iter().all(|(_, state)| *state == SyncState::InSync));
+}
+
+fn queue_key(queue: &str) -> RecordKey {
+    RecordKey::new(Kind::Queue, queue)
+}
+
+/// [F28] Queues that were made for an hour leave nothing behind; and a node that was away, or was started
+/// again, takes no old record for a new one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    let names = ["a", "b", "c"];
+    for name in names {
+        cluster.broker(0).objects.put_queue(&caller, name, QueueChange::default()).await.unwrap();
+        cluster.send(1, &token, name).await.unwrap();
+    }
+    cluster.stop_node(2).await;
+    for name in names {
+        cluster
+            .broker(1)
+            .objects
+            .delete_queue(&caller, name, MessagePolicy::Discard, None)
+            .await
+            .unwrap();
+    }
+    let version = |node: usize, name: &str| {
+        let catalog = cluster.node(node).registers().catalog();
+        catalog.get(&queue_key(name)).map(|record| record.version)
+    };
+    let last = version(1, "a").unwrap();
+    for node in 0..2 {
+        let collected = cluster
+            .node(node)
+            .registers()
+            .collect_tombstones(&mut TombstoneGcCursor::default())
+            .await;
+        assert_eq!(collected, 0, "node 2 may believe that they live");
+    }
+    cluster.start_node(2).await;
+    for node in 0..3 {
+        let is_collected = async |_: &Broker| {
+            let streams = cluster.node(node).replication().coordinator.replica().store();
+            let rows =
+                streams.keys(Table::Messages, Bound::Unbounded, Bound::Unbounded, 1).unwrap();
+            let catalog = cluster.node(node).registers().catalog();
+            rows.is_empty() && names.iter().all(|name| catalog.get(&queue_key(name)).is_none())
+        };
+        cluster.eventually(node, is_collected).await;
+    }
+    cluster.stop_node(0).await;
+    cluster.start_node(0).await;
+    for (node, name) in names.into_iter().enumerate() {
+        let caller = cluster.authenticate(node, &token).await.unwrap();
+        let (is_new, _) = cluster
+            .broker(node)
+            .objects
+            .put_queue(&caller, name, QueueChange::default())
+            .await
+            .unwrap();
+        assert!(is_new);
+        for other in 0..3 {
+            cluster.send(other, &token, name).await.unwrap();
+            let new_version =
+                cluster.node(other).registers().catalog().get(&queue_key(name)).unwrap().version;
+            assert!(new_version > last, "{new_version}, and was {last}");
+        }
+    }
+}
+
+/// Each name asks its own homes, and each queue its own replicas: no request needs all nodes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_five_nodes_tolerate_two_failures() {
+    const NAMES: usize = 24;
+    let mut cluster = Cluster::with_nodes(5).await;
+    for n in 0..NAMES {
+        cluster.register(n % 5, &format!("user{n}")).await;
+    }
+    let token = cluster.log_in(0, "user0").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    for n in 0..NAMES {
+        let change = QueueChange::default();
+        cluster.broker(0).objects.put_queue(&caller, &format!("q{n}"), change).await.unwrap();
+    }
+    let live_nodes = [0, 2, 4];
+    for node in [1, 3] {
+        cluster.stop_node(node).await;
+    }
+    // What was only heard from the nodes that are gone is not believed any more.
+    for node in live_nodes {
+        cluster.clocks[node].advance_ms(6_000);
+    }
+    for node in live_nodes {
+        let is_ready = async || cluster.node(node).registers().knows_layout();
+        eventually("it is ready", Duration::from_secs(10), is_ready).await;
+        for n in 0..NAMES {
+            let token = cluster.log_in(node, &format!("user{n}")).await;
+            cluster.authenticate(node, &token).await.unwrap();
+        }
+        let caller = cluster.authenticate(node, &token).await.unwrap();
+        let queue_name = format!("made{node}");
+        cluster
+            .broker(node)
+            .objects
+            .put_queue(&caller, &queue_name, QueueChange::default())
+            .await
+            .unwrap();
+    }
+    // A queue can be used as long as two of its three replicas are there.
+    let stopped_ids = [1, 3].map(|node| cluster.ids[node]);
+    for n in 0..NAMES {
+        let queue = format!("q{n}");
+        let key = queue_key(&queue);
+        let record = cluster.node(0).registers().catalog().get(&key).unwrap();
+        let layout = cluster.node(0).replication().coordinator.layouts().current();
+        let replicas = layout.placement.view_of(record.generation, 3).replicas();
+        let has_majority = replicas.iter().filter(|id| stopped_ids.contains(id)).count() < 2;
+        assert_eq!(cluster.send(live_nodes[n % 3], &token, &queue).await.is_ok(), has_majority);
+    }
+}

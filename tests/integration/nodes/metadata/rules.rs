@@ -1,0 +1,278 @@
+//! What whole nodes do wrong when one of the rules of names, rights and credentials is taken out.
+
+use super::{queue_key, text};
+use crate::common::node_cluster::Cluster;
+use crate::common::single_node::{LOCALHOST, PASSWORD};
+use futures_util::future::join_all;
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use tertulia_broker::{
+    Broker, BrokerError, DeletionOutcome, MessagePolicy, OwnershipPolicy, QueueChange,
+    ReceiveRequest, Source, UserPatch,
+};
+use tertulia_protocol::record::Permission;
+use tertulia_protocol::register::Acceptor;
+use tertulia_store::{RowOp, Table, WriteClass};
+use tokio::sync::Notify;
+
+/// Otherwise a node that knows the deleted queue would keep its old record for ever.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f8_recreated_queue_has_higher_version() {
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    let mut last = 0;
+    for node in 0..3 {
+        let result = cluster
+            .broker(node)
+            .objects
+            .put_queue(&caller, "q", QueueChange::default())
+            .await
+            .unwrap();
+        assert!(result.0, "it is new");
+        let record = result.1.record;
+        assert!(record.version > last, "it has version {}, and had {last}", record.version);
+        // Its deletion takes two more versions: sealed, and free.
+        last = record.version + 2;
+        for other in 0..3 {
+            let has_record = async |broker: &Broker| {
+                broker.objects.get_queue(&caller, "q").await.unwrap().record == record
+            };
+            cluster.eventually(other, has_record).await;
+        }
+        let deleted = cluster
+            .broker(node)
+            .objects
+            .delete_queue(&caller, "q", MessagePolicy::Discard, None)
+            .await;
+        assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
+    }
+}
+
+/// A cluster that had grown from one node once took its queues for deleted, as their homes had promised
+/// nothing about them, and dropped their messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f28_queue_unknown_to_acceptors_is_not_deleted() {
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    cluster.broker(0).objects.put_queue(&caller, "precious", QueueChange::default()).await.unwrap();
+    cluster.send(0, &token, "precious").await.unwrap();
+    for node in 0..3 {
+        let store = cluster.node(node).replication().coordinator.replica().store();
+        let vote = || {
+            let rows = store.keys(Table::Acceptors, Bound::Unbounded, Bound::Unbounded, 100);
+            rows.unwrap().into_iter().map(|(key, _)| key).find(|key| key.ends_with(b"precious"))
+        };
+        // Two homes decide: the third may have only promised so far, and would write the row again.
+        let has_accepted = |key: Vec<u8>| {
+            let row = store.get(Table::Acceptors, &key).unwrap().unwrap();
+            postcard::from_bytes::<Acceptor>(&row.bytes).unwrap().accepted.is_some()
+        };
+        cluster.eventually(node, async |_| vote().is_some_and(has_accepted)).await;
+        let key = vote().unwrap();
+        let row = RowOp::Delete { table: Table::Acceptors, key };
+        let admission = store.admit(WriteClass::Reserve, row.bytes()).unwrap();
+        store.submit(admission, vec![row]).await.unwrap();
+    }
+    for node in 0..3 {
+        cluster.node(node).registers().confirm(&queue_key("precious")).await.unwrap();
+        cluster.send(node, &token, "precious").await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f21_password_change_invalidates_cached_password() {
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let basic = async |password| {
+        cluster.broker(0).access.authenticate_basic("ana", password, LOCALHOST).await
+    };
+    basic(PASSWORD).await.unwrap();
+    let caller = cluster.authenticate(1, &cluster.log_in(1, "ana").await).await.unwrap();
+    let password = Some("another horse battery".to_owned());
+    let current_password = Some(PASSWORD.to_owned());
+    let patch = UserPatch { password, current_password, ..UserPatch::default() };
+    cluster.broker(1).access.update_user(&caller, "ana", patch, None).await.unwrap();
+    assert_eq!(basic(PASSWORD).await.err(), Some(BrokerError::BadCredentials));
+    basic("another horse battery").await.unwrap();
+}
+
+/// [H48] The node comes back with messages of the old queue, and its name is in use again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let token = cluster.log_in(0, "ana").await;
+    let caller = cluster.authenticate(0, &token).await.unwrap();
+    let old =
+        cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap().1;
+    // Sent through the node that will be away, so that it has the message for certain.
+    cluster.send(2, &token, "q").await.unwrap();
+    cluster.stop_node(2).await;
+    let deleted =
+        cluster.broker(0).objects.delete_queue(&caller, "q", MessagePolicy::Discard, None).await;
+    assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
+    let new =
+        cluster.broker(1).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap().1;
+    // All data is stored under the generation.
+    assert_ne!(new.record.generation, old.record.generation);
+    cluster.start_node(2).await;
+    cluster.wait_for_peers(cluster.node(2)).await;
+    let caller = cluster.authenticate(2, &token).await.unwrap();
+    let request = ReceiveRequest { max_messages: 10, wait_seconds: 2, ..Default::default() };
+    let deliveries = cluster
+        .broker(2)
+        .messages
+        .receive(&caller, Source::Queue("q"), request, || {})
+        .await
+        .unwrap();
+    assert!(deliveries.is_empty(), "{}", text(&deliveries[0].content.body));
+}
+
+/// [H52] No change of the rights overwrites another one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r43_h52_concurrent_grant_changes_all_apply() {
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let names: Vec<String> = (0..9).map(|n| format!("user{n}")).collect();
+    for name in &names {
+        cluster.register(0, name).await;
+    }
+    let caller = cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap();
+    cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+    let (revoked, granted) = names.split_at(3);
+    for name in revoked {
+        cluster.broker(0).objects.put_grant(&caller, "q", name, [Permission::Send]).await.unwrap();
+    }
+    let changes = names.iter().enumerate().map(|(n, name)| {
+        let (broker, caller, is_revoked) = (cluster.broker(n % 3), &caller, n < revoked.len());
+        async move {
+            match is_revoked {
+                true => broker.objects.delete_grant(caller, "q", name).await,
+                false => {
+                    broker.objects.put_grant(caller, "q", name, [Permission::Send]).await.map(drop)
+                }
+            }
+        }
+    });
+    let results: Result<Vec<()>, BrokerError> = join_all(changes).await.into_iter().collect();
+    results.unwrap();
+    for node in 0..3 {
+        // A grant is answered without waiting long for a slow node.
+        cluster.node(node).registers().confirm(&queue_key("q")).await.unwrap();
+        let grants =
+            cluster.broker(node).objects.list_grants(&caller, "q", None, 100).await.unwrap().items;
+        let grantees: BTreeSet<&str> = grants.iter().map(|it| it.grantee_name.as_str()).collect();
+        assert_eq!(grantees, granted.iter().map(String::as_str).collect(), "node {node}");
+    }
+}
+
+/// [H54] The session ends while its receive request waits, and then a message comes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r45_h54_long_poll_fails_after_logout_on_another_node() {
+    let cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let (token, other_token) = (cluster.log_in(0, "ana").await, cluster.log_in(1, "ana").await);
+    let caller = cluster.authenticate(2, &token).await.unwrap();
+    cluster.broker(2).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
+    let waiting = Notify::new();
+    let request = ReceiveRequest { max_messages: 1, wait_seconds: 20, ..Default::default() };
+    let source = Source::Queue("q");
+    let receive =
+        cluster.broker(2).messages.receive(&caller, source, request, || waiting.notify_one());
+    let log_out = async {
+        waiting.notified().await;
+        let logout_caller = cluster.authenticate(0, &token).await.unwrap();
+        cluster.broker(0).access.log_out_current(&logout_caller).await.unwrap();
+        cluster.send(1, &other_token, "q").await.unwrap();
+    };
+    let (received, ()) = tokio::join!(receive, log_out);
+    assert_eq!(received.err(), Some(BrokerError::Unauthenticated));
+}
+
+/// Each finds the other administrator there when it begins: if it did not look again once its change is
+/// decided, none would be left.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_admins_removing_each_other_leaves_one() {
+    let (cluster, names) = (Cluster::start().await, ["ana", "eva"]);
+    cluster.register(0, names[0]).await;
+    cluster.register(1, names[1]).await;
+    let tokens = [cluster.log_in(0, names[0]).await, cluster.log_in(1, names[1]).await];
+    let admin = |enabled| UserPatch { admin: Some(enabled), ..UserPatch::default() };
+    let count = |node: usize| cluster.node(node).registers().catalog().count_admins();
+    let mut survivor = 0;
+    for round in 0..10 {
+        let [ana, eva] = [0, 1].map(|node| cluster.authenticate(node, &tokens[node]));
+        let callers = [ana.await.unwrap(), eva.await.unwrap()];
+        // The administrator that is left gives the right back to the other one.
+        let is_admin = async |broker: &Broker| {
+            broker
+                .access
+                .get_user(&callers[survivor], "me")
+                .await
+                .is_ok_and(|user| user.value.admin)
+        };
+        cluster.eventually(survivor, is_admin).await;
+        cluster
+            .broker(survivor)
+            .access
+            .update_user(&callers[survivor], names[1 - survivor], admin(true), None)
+            .await
+            .unwrap();
+        for node in [0, 1] {
+            cluster.eventually(node, async |_| count(node) == 2).await;
+        }
+        let (first, second) = if round < 9 {
+            let demote = |node: usize| {
+                cluster.broker(node).access.update_user(
+                    &callers[node],
+                    names[1 - node],
+                    admin(false),
+                    None,
+                )
+            };
+            let (first, second) = tokio::join!(demote(0), demote(1));
+            (first.map(drop), second.map(drop))
+        } else {
+            let delete = |node: usize| {
+                cluster.broker(node).objects.delete_user(
+                    &callers[node],
+                    names[1 - node],
+                    OwnershipPolicy::Fail,
+                    None,
+                )
+            };
+            tokio::join!(delete(0), delete(1))
+        };
+        assert!(first.is_err() || second.is_err(), "round {round}: nobody is left");
+        survivor = usize::from(second.is_ok());
+        for node in 0..3 {
+            cluster.eventually(node, async |_| count(node) > 0).await;
+        }
+    }
+}
+
+/// The queue would stay, without an owner.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn returning_node_syncs_ownership_before_deleting_user() {
+    // A node hears of names in the order of their hashes: of this one last.
+    let (mut cluster, jobs) = (Cluster::start().await, "jobs228");
+    cluster.register(0, "ana").await;
+    cluster.register(0, "eva").await;
+    let token = cluster.log_in(0, "eva").await;
+    let caller = cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap();
+    cluster.stop_node(2).await;
+    for n in 0..60 {
+        let queue = format!("q{n}");
+        cluster.broker(0).objects.put_queue(&caller, &queue, QueueChange::default()).await.unwrap();
+    }
+    let eva = cluster.authenticate(0, &token).await.unwrap();
+    cluster.broker(0).objects.put_queue(&eva, jobs, QueueChange::default()).await.unwrap();
+    cluster.start_node(2).await;
+    let deleted =
+        cluster.broker(2).objects.delete_user(&eva, "me", OwnershipPolicy::Fail, None).await;
+    assert_eq!(deleted, Err(BrokerError::UserOwnsResources { count: 1 }));
+}

@@ -1,0 +1,53 @@
+//! A replica that was away for long takes in much, and holds up no other replica meanwhile.
+
+use super::{ReplicaCluster, content, eventually, keyed};
+use std::time::Duration;
+use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn s2_keyed_messages_are_requested_in_bounded_batches() {
+    const MESSAGES: usize = 5_000;
+    let cluster = ReplicaCluster::start().await;
+    cluster.kill(2);
+    for chunk in 0..MESSAGES / 100 {
+        let message = |n: usize| keyed(&format!("k{}", chunk * 100 + n), "x");
+        cluster.send_all_at(0, (0..100).map(message).collect()).await;
+    }
+    cluster.revive(2).await;
+    cluster.catch_up(2, 0).await;
+    assert_eq!(cluster.count(2).await, MESSAGES as u64);
+    // 2,048 names of 16 bytes, and which stream.
+    let largest = cluster.max_repair_bytes(2, 0);
+    assert!(largest <= 2_048 * 16 + 64, "a question of {largest} bytes");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unresponsive_peer_does_not_block_repair_with_other_peers() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.cut(0, 1);
+    cluster.hold_between(0, 2);
+    cluster.start_repair();
+    let outcome = cluster.send_at(1, NewMessage::new(content("one")), false).await;
+    assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
+    cluster.wait_for_repair_request(0, 2).await;
+    // Node 2 does not answer until the end; node 1 can be reached again.
+    cluster.revive(0).await;
+    let has_message = async || cluster.count(0).await > 0;
+    eventually("node 1 has it", Duration::from_secs(15), has_message).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_that_learns_of_queue_late_gets_earlier_messages() {
+    let cluster = ReplicaCluster::with_missing_record().await;
+    assert!(matches!(cluster.send("one", false).await, StoreOutcome::Done { copies: 2, .. }));
+    cluster.start_repair();
+    for node in [0, 1] {
+        cluster.wait_for_repair_request(node, 2).await;
+        let has_compared = async || cluster.is_repair_done(node, 2);
+        eventually("it finds no queue there", Duration::from_secs(15), has_compared).await;
+    }
+    cluster.add_record(2).await;
+    // Nothing changes, and no client waits: only the digests of their slots tell that they differ.
+    let has_message = async || cluster.count(2).await > 0;
+    eventually("node 2 has it", Duration::from_secs(30), has_message).await;
+}

@@ -1,0 +1,133 @@
+//! Requests that are decided together keep their own senders and outcomes.
+
+use super::*;
+use futures_util::FutureExt as _;
+use futures_util::future::{Either, join_all, select};
+use std::collections::BTreeSet;
+use tertulia_base::ids::RequesterId;
+use tertulia_protocol::op::{ReplicaError, SettleItem};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g1_g8_coalesced_sends_keep_senders_keys_and_outcomes() {
+    let cluster = ReplicaCluster::start().await;
+    // The last two repeat a key from the middle: one with its content, one with another.
+    let sends = (0..20).map(|user| (user, user)).chain([(10, 10), (10, 99)]);
+    let send = |(user, text): (u8, u8)| {
+        let message = NewMessage::new(content(&format!("user-{text}")));
+        cluster.send_by(user, NewMessage { dedup: dedup_key(user, "key"), ..message })
+    };
+    let stored = join_all(sends.map(send)).await;
+    let is_new =
+        |stored: &StoreOutcome| matches!(stored, StoreOutcome::Done { is_duplicate: false, .. });
+    assert!(stored[..20].iter().all(is_new), "{stored:?}");
+    assert!(matches!(stored[20], StoreOutcome::Done { is_duplicate: true, .. }), "{stored:?}");
+    assert_eq!(stored[21], StoreOutcome::NotStored(ReplicaError::ContentConflict));
+    // The dispatcher may be the replica that no send waited for. Only an empty answer says that nothing is left [R26].
+    let mut deliveries = Vec::new();
+    while let Some(batch) =
+        Some(cluster.receive(100, LEASE_MS).await.unwrap()).filter(|it| !it.is_empty())
+    {
+        deliveries.extend(batch);
+    }
+    assert_eq!(deliveries.len(), 20);
+    assert!(deliveries.iter().all(|it| it.content == content(&it.header.sender_name)));
+}
+
+/// The two others are a majority. If they answered first, a redrive would count its messages as still dead.
+#[tokio::test]
+async fn local_replica_decides_before_peers_respond() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.send("one", true).await;
+    let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();
+    assert_eq!(cluster.count(0).await, 1);
+    let mut ack =
+        Box::pin(cluster.settle(deliveries[0].lease.to_settle_item(SettleAction::Ack), false));
+    assert_eq!(ack.as_mut().now_or_never(), None);
+    // The runtime has one thread, so no task runs until the replica has counted.
+    assert_eq!(cluster.count(0).await, 0);
+    assert_eq!(ack.await, SettleOutcome::Done);
+}
+
+/// That a lease is lost needs the word of every replica, and one is silent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_ack_does_not_wait_for_lost_lease_in_its_batch() {
+    let cluster = ReplicaCluster::start().await;
+    for _ in 0..10 {
+        cluster.send("one", true).await;
+    }
+    let deliveries = cluster.receive(10, LEASE_MS).await.unwrap();
+    let acks: Vec<_> =
+        deliveries.iter().map(|it| it.lease.to_settle_item(SettleAction::Ack)).collect();
+    let foreign = SettleItem { requester: RequesterId([9; 16]), counter: 0, ..acks[9] };
+    cluster.hold(2);
+    let valid = Box::pin(join_all(acks[..9].iter().map(|ack| cluster.settle(*ack, false))));
+    let Either::Left((valid, lost)) = select(valid, Box::pin(cluster.settle(foreign, false))).await
+    else {
+        panic!("the others have waited for the lost one");
+    };
+    cluster.release(2);
+    assert_eq!((valid, lost.await), (vec![SettleOutcome::Done; 9], SettleOutcome::Lost));
+}
+
+/// A replica knows another content under one key, so that send needs the word of the third, which is silent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_send_does_not_wait_for_conflicting_send_in_its_batch() {
+    let cluster = ReplicaCluster::start().await;
+    let send = |user: u8| {
+        cluster.send_by(
+            user,
+            NewMessage { dedup: dedup_key(user, "key"), ..NewMessage::new(content("new")) },
+        )
+    };
+    let Some(Dedup::Key(key)) = dedup_key(9, "key") else { unreachable!() };
+    cluster.occupy_key_at(1, key).await;
+    cluster.hold(2);
+    let valid = Box::pin(join_all((0..9).map(send)));
+    let Either::Left((valid, conflicting)) = select(valid, Box::pin(send(9))).await else {
+        panic!("the others have waited for the disputed one");
+    };
+    cluster.release(2);
+    let outcomes = [valid, vec![conflicting.await]].concat();
+    assert!(
+        outcomes.iter().all(|outcome| matches!(outcome, StoreOutcome::Done { .. })),
+        "{outcomes:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g3_concurrent_receives_share_a_round_but_not_messages() {
+    for node in 0..3 {
+        let cluster = ReplicaCluster::start().await;
+        for _ in 0..25 {
+            cluster.send("one", true).await;
+        }
+        // Those that want another duration must not get this one.
+        let receive = |n: u64| cluster.receive_at(node, 1, LEASE_MS + n % 2);
+        let deliveries: Vec<_> =
+            join_all((0..30).map(receive)).await.into_iter().map(Result::unwrap).collect();
+        for (n, deliveries) in (0..).zip(&deliveries) {
+            assert!(
+                deliveries.len() <= 1
+                    && deliveries.iter().all(|it| it.lease.duration_ms == LEASE_MS + n % 2)
+            );
+        }
+        let leases = || deliveries.iter().flatten().map(|it| it.lease);
+        assert_eq!(
+            (leases().count(), leases().map(|it| it.position).collect::<BTreeSet<_>>().len()),
+            (25, 25)
+        );
+        let decisions: BTreeSet<_> = leases().map(|it| it.requester).collect();
+        assert!(decisions.len() <= 10, "{}", decisions.len());
+    }
+}
+
+/// A batch gets at most the bytes of one receive: those that it leaves out look again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r26_receive_left_out_of_batch_does_not_return_empty() {
+    let cluster = ReplicaCluster::start().await;
+    for _ in 0..14 {
+        cluster.send(&"x".repeat(900_000), true).await;
+    }
+    let deliveries = join_all((0..14).map(|_| cluster.receive(1, LEASE_MS))).await;
+    assert_eq!(deliveries.into_iter().map(|it| it.unwrap().len()).collect::<Vec<_>>(), [1; 14]);
+}

@@ -1,0 +1,228 @@
+//! A disk that has lost rows, or has no room: the others go on at once, and the replica comes back by itself.
+
+use super::{LEASE_MS, ReplicaCluster, content, eventually};
+use std::time::Duration;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::limits::OPERATION_TIMEOUT;
+use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
+use tertulia_replication::operations::receive::ReceiveError;
+use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
+use tertulia_replication::operations::settle::SettleOutcome;
+use tertulia_store::Table;
+
+/// Two of three replicas have granted a lease, and one of them loses the record of that. With the third,
+/// which was away, it would be a majority that does not know the lease.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_replica_that_lost_grants_votes_only_after_resync() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    cluster.send_at(a, NewMessage::new(content("one")), true).await;
+    cluster.kill(c);
+    assert_eq!(cluster.receive_at(a, 1, 100 * LEASE_MS).await.unwrap().len(), 1);
+    cluster.revive(c).await;
+    assert_eq!(cluster.leased_count(c).await, 0, "it has missed the lease");
+    assert!(cluster.corrupt_and_unload(b, Table::Grants).await);
+    cluster.receive_at(b, 1, LEASE_MS).await.unwrap();
+    assert!(!cluster.resync_step(b).await, "it waits before it copies");
+    cluster.kill(a);
+    let second = cluster.receive_at(c, 1, LEASE_MS).await.unwrap_or_default();
+    assert!(second.is_empty(), "two hold one message");
+    cluster.revive(a).await;
+    assert!(!cluster.resync_step(b).await, "what it has voted for may be under way");
+    cluster.advance_time(OPERATION_TIMEOUT + Duration::from_secs(1));
+    assert!(cluster.resync_step(b).await);
+    cluster.kill(a);
+    assert!(cluster.receive_at(c, 1, LEASE_MS).await.unwrap().is_empty(), "it knows of the lease");
+}
+
+/// Whichever table is damaged, clients can send and receive through any node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_queue_stays_available_with_corrupt_row_in_any_table() {
+    let tables =
+        [Table::Streams, Table::Grants, Table::Attempts, Table::DeliveryMeta, Table::DedupKeys];
+    for table in tables {
+        let cluster = ReplicaCluster::start().await;
+        let dispatcher = cluster.replicas_and_others().0[0];
+
+        let delayed = NewMessage { delay_ms: 60_000, ..NewMessage::new(content("later")) };
+        let keyed_message = super::keyed("k", "named");
+        let plain = NewMessage::new(content("plain"));
+        cluster.send_all_at(dispatcher, vec![keyed_message, plain, delayed]).await;
+        // One message is leased, and one has failed.
+        let first = cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().remove(0);
+        assert_eq!(cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().len(), 1);
+        let action = SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: None };
+        let failed = first.lease.to_settle_item(action);
+        cluster.settle_at(dispatcher, failed, false).await;
+        // The answer may come before the dispatcher has written its own row.
+        let has_corrupted_rows = async || cluster.corrupt_and_unload(dispatcher, table).await;
+        eventually("the table has rows", Duration::from_secs(10), has_corrupted_rows).await;
+        for node in 0..3 {
+            let outcome = cluster.send_at(node, NewMessage::new(content("next")), false).await;
+            assert!(
+                matches!(outcome, StoreOutcome::Done { .. }),
+                "{table:?} at {node}: {outcome:?}"
+            );
+            let deliveries = cluster.receive_at(node, 1, LEASE_MS).await;
+            assert_eq!(
+                deliveries.map(|deliveries| deliveries.len()).ok(),
+                Some(1),
+                "{table:?} at {node}"
+            );
+        }
+        cluster.resync_step(dispatcher).await;
+        cluster.advance_time(OPERATION_TIMEOUT + Duration::from_secs(1));
+        assert!(cluster.resync_step(dispatcher).await, "{table:?}");
+        let count = cluster.count(dispatcher).await;
+        assert_eq!(count, cluster.count((dispatcher + 1) % 3).await, "{table:?}: it has all again");
+    }
+}
+
+/// The receive that runs into the error succeeds too, whether it was forwarded or not.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_queue_stays_available_after_dispatcher_read_error() {
+    for entry in 0..2 {
+        let cluster = ReplicaCluster::start().await;
+        let replicas = cluster.replicas_and_others().0;
+        cluster.send("one", true).await;
+        cluster.unload(replicas[0]);
+        assert_eq!(cluster.count(replicas[0]).await, 1, "it is loaded, without its payload");
+        cluster.fail_reads(replicas[0], true);
+        let deliveries = cluster.receive_at(replicas[entry], 1, 100 * LEASE_MS).await;
+        assert_eq!(deliveries.map(|deliveries| deliveries.len()), Ok(1), "through replica {entry}");
+        assert!(!cluster.resync_step(replicas[0]).await, "it is damaged");
+        cluster.fail_reads(replicas[0], false);
+        cluster.advance_time(OPERATION_TIMEOUT + Duration::from_secs(1));
+        assert!(cluster.resync_step(replicas[0]).await);
+        assert_eq!(cluster.count(replicas[0]).await, 1);
+    }
+}
+
+/// The dispatcher can store nothing, and so lacks new messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_queue_stays_available_with_one_full_disk() {
+    let cluster = ReplicaCluster::start().await;
+    let dispatcher = cluster.replicas_and_others().0[0];
+    cluster.send("before", true).await;
+    cluster.set_disk_full(dispatcher, true);
+    let is_full = async || cluster.is_full(dispatcher);
+    eventually("the store has noticed", Duration::from_secs(10), is_full).await;
+    for node in 0..3 {
+        let outcome = cluster.send_at(node, NewMessage::new(content("one")), false).await;
+        assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "at {node}: {outcome:?}");
+    }
+    let mut received = 0;
+    for node in [0, 1, 2, 0] {
+        received += cluster.receive_at(node, 1, LEASE_MS).await.unwrap().len();
+    }
+    assert_eq!(received, 4);
+    cluster.set_disk_full(dispatcher, false);
+}
+
+/// A message is stored at two replicas. One has lost it, the other is away: the queue is not empty.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_f27_corrupt_peer_does_not_confirm_empty_queue() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    cluster.kill(a);
+    cluster.send_at(b, NewMessage::new(content("one")), true).await;
+    cluster.revive(a).await;
+    cluster.lose_messages(b).await;
+    cluster.kill(c);
+    assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
+    cluster.revive(c).await;
+    assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_grouped_sends_succeed_while_dispatcher_is_corrupt() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.send("before", true).await;
+    assert!(cluster.corrupt_and_unload(cluster.replicas_and_others().0[0], Table::Streams).await);
+    let mut message = NewMessage::new(content("next"));
+    message.content.group = Some("g".into());
+    for node in 0..3 {
+        let outcome = cluster.send_at(node, message.clone(), false).await;
+        assert!(matches!(outcome, StoreOutcome::Done { .. }), "at {node}: {outcome:?}");
+    }
+}
+
+/// A message is stored at two replicas. The dispatcher has lost it, the other one is away.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_f27_corrupt_dispatcher_does_not_count_its_own_vote() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    cluster.kill(b);
+    cluster.send_at(a, NewMessage::new(content("one")), true).await;
+    cluster.revive(b).await;
+    cluster.lose_messages(a).await;
+    cluster.kill(c);
+    assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
+}
+
+/// A message is stored at two replicas and damaged at one of them. A copy from the damaged replica and the
+/// third one is a copy from a majority, and lacks the message.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r2_r13_copy_from_corrupt_replica_does_not_complete_handoff() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    cluster.kill(a);
+    cluster.send_at(b, NewMessage::new(content("one")), true).await;
+    cluster.revive(a).await;
+    cluster.corrupt_messages(b).await;
+    assert!(!cluster.take_over(a, &[b]).await);
+    assert_eq!(cluster.count(a).await, 0);
+    assert!(cluster.take_over(a, &[b, c]).await);
+    assert_eq!(cluster.count(a).await, 1);
+}
+
+/// The only intact copy of a message is at the replica whose other rows are damaged.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_g18_repairing_a_queue_keeps_its_intact_messages() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    cluster.kill(a);
+    cluster.send_at(b, NewMessage::new(content("one")), true).await;
+    cluster.revive(a).await;
+    cluster.corrupt_messages(c).await;
+    cluster.mark_corrupt(b).await;
+    cluster.resync(b).await;
+    let deliveries = cluster.receive_at(a, 10, LEASE_MS).await.unwrap();
+    assert_eq!(deliveries.into_iter().map(|it| it.content).collect::<Vec<_>>(), [content("one")]);
+}
+
+/// The damaged replica has missed an acknowledgement of one subscription, and loses the rows of the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
+    let readers @ [acked, pending] = [1, 2].map(|id| SubscriptionId([id; 16]));
+    let cluster = ReplicaCluster::with_topic().await;
+    cluster.put_set_at(0, 1, &readers).await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    cluster.send_at(a, NewMessage::new(content("one")), true).await;
+    cluster.kill(b);
+    let ack = cluster.read_at(a, acked).await[0].lease.to_settle_item(SettleAction::Ack);
+    assert_eq!(cluster.settle_as(a, acked, ack).await, SettleOutcome::Done);
+    cluster.revive(b).await;
+    assert!(cluster.lose_rows(b, Table::Pending).await > 0);
+    cluster.mark_corrupt(b).await;
+    cluster.resync(b).await;
+    cluster.catch_up(c, b as u64).await;
+    cluster.kill(a);
+    assert!(cluster.read_at(b, acked).await.is_empty());
+    assert_eq!(cluster.read_at(b, pending).await.len(), 1);
+}
+
+/// A replica that stays has unread damage. The one that leaves may hold the last intact copy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r2_g18_verification_detects_corruption_on_peer() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    cluster.send("one", true).await;
+    cluster.corrupt_messages(b).await;
+    assert_eq!(
+        [cluster.verify_on_peer(a, b).await, cluster.verify_on_peer(a, c).await],
+        [false, true]
+    );
+    cluster.catch_up(b, c as u64).await;
+    assert!(cluster.verify_on_peer(a, b).await);
+}

@@ -1,0 +1,51 @@
+//! A manager ends a lease through a node that has missed it.
+
+use super::*;
+use tertulia_base::rules::{Rule, without};
+use tertulia_protocol::op::{ReleaseOutcome, SettleItem};
+
+/// Two replicas grant a lease; the third has granted another one, which no majority did. The manager asks the third.
+/// Returns whether the consumer's lease has ended.
+fn force_release_revokes_lease() -> bool {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let cluster = ReplicaCluster::start().await;
+        cluster.send("one", true).await;
+        cluster.kill(2);
+        let lease = cluster.receive_at(0, 1, LEASE_MS).await.unwrap().remove(0).lease;
+        cluster.lease_only_at(2, lease.position, LEASE_MS).await;
+        cluster.revive(2).await;
+        let action = SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: Some(0) };
+        for attempt in cluster.active_leases_at(2, lease.position.1).await {
+            let item = SettleItem {
+                requester: attempt.requester,
+                counter: attempt.counter,
+                ..lease.to_settle_item(action)
+            };
+            cluster.settle_at(2, item, true).await;
+        }
+        let extension = lease.to_settle_item(SettleAction::Extend { duration_ms: LEASE_MS });
+        cluster.settle_at(0, extension, true).await == SettleOutcome::Lost
+    })
+}
+
+#[test]
+fn r57_force_release_works_through_node_that_missed_lease() {
+    assert!(force_release_revokes_lease());
+    assert!(!without(Rule::ForceReleaseRequiresMajority, force_release_revokes_lease));
+}
+
+/// Ending it would count a failure for a message that no consumer has seen [R28].
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r57_minority_lease_is_ignored_unless_unresponsive_replica_may_have_it() {
+    let cluster = ReplicaCluster::start().await;
+    let StoreOutcome::Done { id: MessageId::At(position), .. } = cluster.send("one", true).await
+    else {
+        panic!()
+    };
+    cluster.lease_only_at(2, position, LEASE_MS).await;
+    assert_eq!(cluster.active_leases_at(2, position.1).await, []);
+    cluster.hold_between(2, 0);
+    assert_eq!(cluster.active_leases_at(2, position.1).await.len(), 1);
+    cluster.release_between(2, 0);
+}

@@ -1,0 +1,134 @@
+//! Sends that race for one key, and sends that reuse it.
+
+use super::{LEASE_MS, ReplicaCluster, content, id_of, keyed};
+use futures_util::future::join_all;
+use std::time::Duration;
+use tertulia_protocol::op::{ReplicaError, SettleAction};
+use tertulia_replication::operations::send::StoreOutcome;
+use tertulia_replication::operations::settle::SettleOutcome;
+
+/// "yes" is acknowledged by nodes 0 and 1, "no" is at node 2 alone.
+async fn setup_conflict() -> ReplicaCluster {
+    let cluster = ReplicaCluster::start().await;
+    cluster.kill(2);
+    let outcome = cluster.send_at(0, keyed("k", "yes"), false).await;
+    assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
+    cluster.revive(2).await;
+    cluster.cut(0, 2);
+    cluster.cut(1, 2);
+    assert_eq!(cluster.send_at(2, keyed("k", "no"), false).await, StoreOutcome::Unknown);
+    cluster.revive(2).await;
+    cluster
+}
+
+/// Nodes 1 and 2 cannot tell which of the two was acknowledged.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f2_both_conflicting_messages_are_delivered_with_replica_offline() {
+    let cluster = setup_conflict().await;
+    cluster.kill(0);
+    cluster.catch_up(1, 2).await;
+    cluster.catch_up(2, 1).await;
+    let deliveries = cluster.receive_at(2, 9, LEASE_MS).await.unwrap();
+    assert_eq!(
+        deliveries.iter().map(|it| it.content.clone()).collect::<Vec<_>>(),
+        [content("yes"), content("no")]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f2_racing_sends_have_one_winner() {
+    for offline in [None, Some(0), Some(1), Some(2)] {
+        let cluster = ReplicaCluster::start().await;
+        offline.into_iter().for_each(|node| cluster.kill(node));
+        let nodes: Vec<usize> = (0..3).filter(|node| Some(*node) != offline).collect();
+        for key in (0..10).map(|key| key.to_string()) {
+            let send = |node: &usize| cluster.send_at(*node, keyed(&key, &node.to_string()), false);
+            let mut outcomes = join_all(nodes.iter().map(send)).await;
+            outcomes.retain(|it| *it != StoreOutcome::NotStored(ReplicaError::ContentConflict));
+            assert!(
+                matches!(outcomes[..], [StoreOutcome::Done { .. }]),
+                "{offline:?}: {outcomes:?}"
+            );
+        }
+        assert_eq!(cluster.count(nodes[0]).await, 10);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f2_conflict_with_minority_message_is_retryable() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.kill(2);
+    assert_eq!(cluster.send_at(2, keyed("k", "one"), false).await, StoreOutcome::Unknown);
+    let retryable = StoreOutcome::NotStored(ReplicaError::Behind);
+    assert_eq!(cluster.send_at(2, keyed("k", "two"), false).await, retryable);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g7_coordinator_drops_its_copy_before_reporting_mismatch() {
+    let cluster = ReplicaCluster::start().await;
+    let dispatcher = cluster.replicas_and_others().0[0];
+    cluster.kill(dispatcher);
+    id_of(&cluster.send_at((dispatcher + 1) % 3, keyed("k", "yes"), false).await);
+    cluster.revive(dispatcher).await;
+    let conflicting = cluster.send_at(dispatcher, keyed("k", "no"), false).await;
+    assert_eq!(conflicting, StoreOutcome::NotStored(ReplicaError::ContentConflict));
+    assert_eq!(cluster.count(dispatcher).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f1_mismatch_reported_by_majority_is_final_with_replica_offline() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.kill(2);
+    let outcome = cluster.send_at(0, keyed("k", "yes"), false).await;
+    assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
+    let conflicting = cluster.send_at(1, keyed("k", "no"), false).await;
+    assert_eq!(conflicting, StoreOutcome::NotStored(ReplicaError::ContentConflict));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f1_repair_replaces_losing_message_with_winner() {
+    let cluster = setup_conflict().await;
+    cluster.catch_up(2, 0).await;
+    let digests = cluster.digests().await;
+    assert!(digests.iter().all(|digest| *digest == digests[0]), "or they compare for ever");
+    // Any two of the three replicas are enough again.
+    cluster.kill(0);
+    let deliveries = cluster.receive_at(2, 1, LEASE_MS).await.unwrap();
+    assert_eq!(deliveries[0].content, content("yes"));
+    assert_eq!(
+        cluster.settle_at(2, deliveries[0].lease.to_settle_item(SettleAction::Ack), false).await,
+        SettleOutcome::Done
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r31_key_reused_after_its_window_gets_new_id() {
+    let cluster = ReplicaCluster::with_dedup_window(3, 60).await;
+    let first = id_of(&cluster.send_at(0, keyed("k", "one"), true).await);
+    assert_eq!(id_of(&cluster.send_at(1, keyed("k", "one"), true).await), first);
+    cluster.advance_time(Duration::from_secs(61));
+    let second = cluster.send_at(2, keyed("k", "one"), true).await;
+    assert!(matches!(second, StoreOutcome::Done { is_duplicate: false, .. }), "{second:?}");
+    assert_eq!(cluster.remove_at(2, first).await, SettleOutcome::Done);
+    let deliveries = cluster.receive(9, LEASE_MS).await.unwrap();
+    assert_eq!(
+        deliveries.iter().map(|it| it.header.dot).collect::<Vec<_>>(),
+        [id_of(&second).dot()]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f1_reloaded_stream_distinguishes_messages_with_same_key() {
+    let cluster = ReplicaCluster::with_dedup_window(3, 1).await;
+    cluster.kill(2);
+    cluster.send_at(0, keyed("k", "one"), false).await;
+    let ack =
+        cluster.receive(1, LEASE_MS).await.unwrap()[0].lease.to_settle_item(SettleAction::Ack);
+    assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
+    cluster.advance_time(Duration::from_secs(5));
+    cluster.send_at(0, keyed("k", "two"), false).await;
+    cluster.unload(0);
+    cluster.unload(1);
+    assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
+    assert_eq!((cluster.count(0).await, cluster.count(1).await), (1, 1));
+}

@@ -1,0 +1,95 @@
+//! A node was away, and its replica does not know what became of messages since. It is the first of the
+//! stream's replicas, so that it dispatches again as soon as it is back.
+
+use super::{LEASE_MS, NewMessage, SettleOutcome};
+use crate::common::replica_cluster::{ReplicaCluster, content};
+use std::time::Duration;
+use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
+use tertulia_replication::operations::receive::Delivery;
+
+/// More messages than one receive request tries one after another.
+const MISSED: usize = 40;
+
+/// The cluster, the node that was away, another node, and the messages that were received through that one
+/// meanwhile: all but a last one.
+async fn setup_returning_replica() -> (ReplicaCluster, usize, usize, Vec<Delivery>) {
+    let cluster = ReplicaCluster::start().await;
+    let (replicas, _) = cluster.replicas_and_others();
+    let (returning, other) = (replicas[0], replicas[1]);
+    for n in 0..MISSED {
+        cluster.send_at(other, NewMessage::new(content(&n.to_string())), true).await;
+    }
+    cluster.kill(returning);
+    let deliveries = cluster.receive_at(other, MISSED, LEASE_MS).await.unwrap();
+    assert_eq!(deliveries.len(), MISSED);
+    cluster.revive(returning).await;
+    cluster.send_at(other, NewMessage::new(content("last")), true).await;
+    (cluster, returning, other, deliveries)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r26_messages_leased_elsewhere_do_not_hide_later_ones() {
+    let (cluster, returning, _, _) = setup_returning_replica().await;
+    let deliveries = cluster.receive_at(returning, 1, LEASE_MS).await.unwrap();
+    assert_eq!(deliveries[0].content, content("last"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r26_messages_settled_elsewhere_do_not_hide_later_ones() {
+    let (cluster, returning, other, deliveries) = setup_returning_replica().await;
+    cluster.kill(returning);
+    for delivery in deliveries {
+        let ack = delivery.lease.to_settle_item(SettleAction::Ack);
+        assert_eq!(cluster.settle_at(other, ack, false).await, SettleOutcome::Done);
+    }
+    cluster.revive(returning).await;
+    let deliveries = cluster.receive_at(returning, 1, LEASE_MS).await.unwrap();
+    assert_eq!(deliveries[0].content, content("last"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn long_poll_rechecks_message_leased_through_another_node() {
+    let (cluster, returning, _, _) = setup_returning_replica().await;
+    let listener = cluster.listen_at(returning).await;
+    // The holder may give the message back without this node hearing of it.
+    let notified = listener.notify().notified();
+    cluster.start_repair();
+    tokio::time::timeout(Duration::from_secs(20), notified).await.expect("the bell rings");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r26_messages_delayed_elsewhere_do_not_hide_later_ones() {
+    let (cluster, returning, other, deliveries) = setup_returning_replica().await;
+    cluster.kill(returning);
+    for delivery in deliveries {
+        let (outcome, delay_ms) = (ReleaseOutcome::Requeue, Some(3_600_000));
+        let release = delivery.lease.to_settle_item(SettleAction::Release { outcome, delay_ms });
+        assert_eq!(cluster.settle_at(other, release, false).await, SettleOutcome::Done);
+    }
+    cluster.revive(returning).await;
+    let deliveries = cluster.receive_at(returning, 1, LEASE_MS).await.unwrap();
+    assert_eq!(deliveries[0].content, content("last"));
+}
+
+/// Otherwise the message stays hidden until its lease ends, which may be in twelve hours.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f10_node_discovers_missed_release() {
+    let cluster = ReplicaCluster::start().await;
+    let (replicas, _) = cluster.replicas_and_others();
+    let (first, other) = (replicas[0], replicas[1]);
+    let send = |text| cluster.send_at(other, NewMessage::new(content(text)), true);
+    send("kept").await;
+    send("given back").await;
+    let deliveries = cluster.receive_at(first, 2, 12 * 3_600_000).await.unwrap();
+    cluster.check_grants(first).await;
+    cluster.kill(first);
+    let action = SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
+    let release = cluster.settle_at(other, deliveries[1].lease.to_settle_item(action), false).await;
+    assert_eq!(release, SettleOutcome::Done);
+    cluster.revive(first).await;
+    assert!(cluster.receive_at(first, 2, LEASE_MS).await.unwrap().is_empty(), "it does not know");
+    cluster.check_grants(first).await;
+    let deliveries = cluster.receive_at(first, 2, LEASE_MS).await.unwrap();
+    let bodies: Vec<_> = deliveries.iter().map(|delivery| &delivery.content).collect();
+    assert_eq!(bodies, [&content("given back")], "the other one is somebody's");
+}

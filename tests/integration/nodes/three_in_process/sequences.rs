@@ -1,0 +1,98 @@
+//! The numbers that messages get.
+
+use super::{LEASE_MS, ReplicaCluster, content, eventually};
+use std::time::Duration;
+use tertulia_base::ids::{Incarnation, NodeId};
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::op::Response;
+use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
+
+/// By a bug, or a forged message, two nodes believe that they know a thousand messages that node 0 has not
+/// sent yet [H15].
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r14_replica_claiming_unallocated_sequences_has_no_vote() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.send("before", true).await;
+    for node in [1, 2] {
+        cluster.mark_settled(node, (0, 1), 1_000).await;
+    }
+    assert_eq!(cluster.send("lost on them", false).await, StoreOutcome::Unknown);
+    // Node 0 skips these numbers from then on.
+    let outcome = cluster.send_at(0, NewMessage::new(content("after")), true).await;
+    assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
+    assert_eq!((cluster.count(1).await, cluster.count(2).await), (2, 2));
+}
+
+/// A node that is restarted each week must not leave an entry for each boot in a stream.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f16_fully_settled_incarnations_are_pruned() {
+    let cluster = ReplicaCluster::start().await;
+    let add_incarnations = async |incarnations: std::ops::RangeInclusive<u64>| {
+        for incarnation in incarnations {
+            for node in 0..3 {
+                cluster.mark_settled(node, (1, incarnation), 5).await;
+            }
+        }
+    };
+    add_incarnations(2..=9).await;
+    assert_eq!(cluster.origin_counts().await, [8; 3]);
+    cluster.kill(2);
+    assert_eq!(cluster.prune_incarnations_at(0).await, None, "one of them cannot tell");
+    cluster.revive(2).await;
+    cluster.prune_incarnations_at(0).await.unwrap();
+    assert_eq!(cluster.origin_counts().await, [1; 3]);
+    // One replica alone has a message of the next boot.
+    let dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(10), seq: 1 };
+    assert!(matches!(cluster.store_only_at(2, dot).await, Response::Stored(_)));
+    add_incarnations(11..=14).await;
+    cluster.prune_incarnations_at(0).await.unwrap();
+    assert_eq!(cluster.origin_counts().await, [4, 4, 5]);
+    cluster.catch_up(2, 0).await;
+    assert_eq!(cluster.count(2).await, 1, "it is not over");
+}
+
+/// [R13] Found by the simulation: a send reached one disk alone, and was damaged there. No other replica
+/// could give it, and it held up its group for ever.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_corrupt_message_without_other_copies_is_dropped() {
+    let cluster = ReplicaCluster::start().await;
+    let dispatcher = cluster.replicas_and_others().0[0];
+    let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
+    // The payload that is stored here does not open.
+    assert!(matches!(cluster.store_only_at(dispatcher, dot).await, Response::Stored(_)));
+    assert!(cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().is_empty());
+    assert_eq!((cluster.count(dispatcher).await, cluster.corrupt_count(dispatcher).await), (1, 1));
+    cluster.start_repair();
+    let is_dropped = async || cluster.count(dispatcher).await == 0;
+    eventually("it is given up", Duration::from_secs(60), is_dropped).await;
+}
+
+/// [R13] Found by the simulation: a dead letter that was damaged at its dispatcher never left its queue, as
+/// the link took a message that does not open for nothing to move.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_link_marks_corrupt_message_for_repair() {
+    let cluster = ReplicaCluster::start().await;
+    let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
+    assert!(matches!(cluster.store_only_at(0, dot).await, Response::Stored(_)));
+    assert_eq!((cluster.forward_at(0).await, cluster.corrupt_count(0).await), (Ok(0), 1));
+}
+
+/// Browsing a queue left out the damaged message, and the damage was not noted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_browse_marks_corrupt_message_for_repair() {
+    let cluster = ReplicaCluster::start().await;
+    let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
+    assert!(matches!(cluster.store_only_at(0, dot).await, Response::Stored(_)));
+    assert!(cluster.browse_at(0).await.is_err(), "the listing would be incomplete");
+    assert_eq!(cluster.corrupt_count(0).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f27_browse_through_returning_replica_is_complete_or_fails() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.kill(2);
+    cluster.send("one", false).await;
+    assert!(cluster.browse_at(2).await.is_err());
+    cluster.revive(2).await;
+    assert_eq!(cluster.browse_at(2).await, Ok(1));
+}

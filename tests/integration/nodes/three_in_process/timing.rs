@@ -1,0 +1,45 @@
+//! A delay goes on from where it stands when a message is repaired to another replica.
+
+use super::{LEASE_MS, ReplicaCluster, content, keyed};
+use std::time::Duration;
+use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f11_late_repair_preserves_remaining_delay() {
+    let cluster = ReplicaCluster::start().await;
+    let delay_ms = 12 * 3_600_000;
+    let message = NewMessage { delay_ms, ..NewMessage::new(content("later")) };
+    cluster.kill(2);
+    let outcome = cluster.send_at(0, message, false).await;
+    assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
+    cluster.revive(2).await;
+    cluster.advance_time(11 * HOUR);
+    cluster.catch_up(2, 0).await;
+    cluster.kill(1);
+    cluster.advance_time(HOUR / 2);
+    assert!(cluster.receive_at(2, 1, LEASE_MS).await.unwrap().is_empty(), "early is not allowed");
+    // The age that one replica reports counts but for a fiftieth, by which its clock may be fast.
+    cluster.advance_time(HOUR);
+    let deliveries = cluster.receive_at(2, 1, LEASE_MS).await.unwrap();
+    assert_eq!(deliveries.len(), 1, "two replicas have it, and it is due at both");
+}
+
+/// A repeat could arrive after a short window has ended, and would be stored as a second message.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g7_keyed_send_is_retried_after_lost_response_only_with_long_window() {
+    for (dedup_window_seconds, is_retried) in [(1, false), (600, true)] {
+        let cluster = ReplicaCluster::with_dedup_window(3, dedup_window_seconds).await;
+        let [dispatcher, other, _] = cluster.replicas_and_others().0[..] else {
+            panic!("three replicas")
+        };
+        cluster.drop_next_response(other, dispatcher);
+        let outcome = cluster.send_at(other, keyed("k", "one"), false).await;
+        match is_retried {
+            true => assert!(matches!(outcome, StoreOutcome::Done { .. }), "{outcome:?}"),
+            false => assert_eq!(outcome, StoreOutcome::Unknown),
+        }
+        assert_eq!(cluster.count(dispatcher).await, 1);
+    }
+}

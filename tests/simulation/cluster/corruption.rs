@@ -1,0 +1,58 @@
+//! Damaged rows and failed reads. In a run they all strike the same machine, so two copies of everything stay intact.
+
+use super::Cluster;
+use crate::common::fault_disk::READ_ERROR;
+use crate::disk::{Corruption, METADATA_TABLES, select_table};
+use crate::sometimes;
+
+impl Cluster {
+    /// Damages a row on a machine's disk. A single node has each piece of metadata twice and messages once: it
+    /// loses nothing as long as the damage of a run keeps to one table of metadata.
+    pub(super) fn corrupt_row(&self, index: usize, selector: u64, corruption: Corruption) {
+        let table = match self.machines.len() {
+            1 => METADATA_TABLES[(self.seed / 4) as usize % METADATA_TABLES.len()],
+            _ => select_table(selector),
+        };
+        if let Some(table) =
+            self.machines[index].disk.borrow_mut().corrupt_row(table, selector, corruption)
+        {
+            self.shared.hit(sometimes::for_corrupt_row(table), 1);
+            self.shared
+                .hit(sometimes::PAGE_ZEROED, u64::from(corruption == Corruption::ZeroedPage));
+        }
+    }
+
+    /// Fails the next reads of a node that is up. Errors during a start come from bad sectors.
+    pub(super) fn fail_reads(&self, index: usize, count: u64) {
+        if self.machines[index].up_since_ms.get().is_some() {
+            self.machines[index].disk.borrow().current().fail_next_reads(count);
+        }
+    }
+
+    pub(super) fn count_failed_reads(&self, index: usize) {
+        let failed = self.machines[index].disk.borrow().current().take_failed_reads();
+        for (point, count) in [
+            (sometimes::READ_FAILED, failed.transient),
+            (sometimes::BAD_SECTOR_READ, failed.bad_sector),
+        ] {
+            if count > 0 {
+                self.shared.hit(point, count);
+            }
+        }
+    }
+
+    /// A bad sector in an open segment of the journal keeps a node from starting, so the operator replaces the node.
+    /// When the run can no longer afford that, the sector becomes readable instead. A single node gets no such
+    /// help, because only rows that it has twice are damaged.
+    pub(super) fn handle_unreadable_store(&self, index: usize, reason: &str) {
+        let has_failed_to_start = self.machines[index].up_since_ms.get().is_none();
+        if !has_failed_to_start || !reason.contains(READ_ERROR) || self.machines.len() == 1 {
+            return;
+        }
+        if self.shared.may_lose_one.get() && !self.shared.is_healed.get() {
+            self.machines[index].is_store_unusable.set(true);
+        } else {
+            self.machines[index].disk.borrow().current().clear_bad_sectors();
+        }
+    }
+}

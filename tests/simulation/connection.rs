@@ -1,0 +1,192 @@
+//! How a client reaches the nodes: one request at a time, over HTTP, through the node that it is connected
+//! to. Each request and its answer go into the trace.
+
+use crate::clock::sim_now;
+use crate::common::fault_disk::Xorshift;
+pub use crate::common::reply::Reply;
+use crate::workload::Shared;
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use serde_json::Value;
+use std::rc::Rc;
+use std::time::Duration;
+use tertulia_api::spec::routes::route;
+use turmoil::net::TcpStream;
+
+pub const HTTP_PORT: u16 = 7420;
+/// How long a client waits for an answer, beside the `wait_s` of the request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub fn now_ns() -> u64 {
+    sim_now().as_nanos() as u64
+}
+
+/// A request.
+pub struct ApiRequest<'a> {
+    pub method: Method,
+    /// Below `/v1`.
+    pub path: &'a str,
+    /// A session token; empty: none.
+    pub token: &'a str,
+    pub key: Option<&'a str>,
+    pub body: Option<Value>,
+    /// For how many seconds longer than usual the client waits for an answer.
+    pub wait_s: u64,
+}
+
+fn build_request(
+    ApiRequest { method, path, token, key, body, .. }: ApiRequest<'_>,
+) -> Request<Full<Bytes>> {
+    let mut request = Request::builder().method(method).uri(format!("/v1{path}"));
+    request = request.header("host", "node");
+    if !token.is_empty() {
+        request = request.header("authorization", format!("Bearer {token}"));
+    }
+    if let Some(key) = key {
+        request = request.header("idempotency-key", key);
+    }
+    if body.is_some() {
+        request = request.header("content-type", "application/json");
+    }
+    let bytes = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
+    request.body(Full::new(bytes)).unwrap()
+}
+
+/// Server-sent events. Dropping the stream closes its connection.
+pub struct EventStream {
+    body: Incoming,
+    buffer: Vec<u8>,
+    _sender: SendRequest<Full<Bytes>>,
+}
+
+impl EventStream {
+    /// The data of the next `message` event; `None` when the stream has ended.
+    pub async fn next_message(&mut self) -> Option<Value> {
+        loop {
+            let Some(end) = self.buffer.windows(2).position(|pair| pair == b"\n\n") else {
+                self.buffer.extend(self.body.frame().await?.ok()?.into_data().ok()?);
+                continue;
+            };
+            let event = String::from_utf8(self.buffer.drain(..end + 2).collect()).unwrap();
+            if event.starts_with("event: message\n") {
+                return Some(
+                    serde_json::from_str(event.split_once("\ndata: ").unwrap().1).unwrap(),
+                );
+            }
+        }
+    }
+}
+
+/// A client's connection to the nodes.
+pub struct Connection {
+    shared: Rc<Shared>,
+    process: u64,
+    nodes: usize,
+    /// The node that it is connected to.
+    pub node: u64,
+    is_pinned: bool,
+    rng: Xorshift,
+    sender: Option<SendRequest<Full<Bytes>>>,
+}
+
+impl Connection {
+    pub fn new(shared: &Rc<Shared>, seed: u64, process: u64, nodes: usize) -> Self {
+        let rng = Xorshift::new(seed.wrapping_mul(2_003).wrapping_add(process));
+        let (shared, sender) = (shared.clone(), None);
+        Self { shared, process, nodes, node: 0, is_pinned: false, rng, sender }
+    }
+
+    /// Drops the connection: the next request goes to any node.
+    pub fn disconnect(&mut self) {
+        self.sender = None;
+    }
+
+    pub fn is_pinned(&self) -> bool {
+        self.is_pinned
+    }
+
+    /// From now on all requests go to the first node, or to any.
+    pub fn pin_to_first_node(&mut self, is_pinned: bool) {
+        (self.is_pinned, self.sender) = (is_pinned, None);
+    }
+
+    async fn connect(&mut self) -> Option<SendRequest<Full<Bytes>>> {
+        if let Some(existing) = self.sender.take().filter(|existing| !existing.is_closed()) {
+            return Some(existing);
+        }
+        let node_index = if self.is_pinned { 0 } else { self.rng.below(self.nodes as u64) };
+        self.node = node_index;
+        let host = format!("n{node_index}");
+        let tcp = TcpStream::connect((host.as_str(), HTTP_PORT));
+        let tcp = tokio::time::timeout(Duration::from_secs(1), tcp).await.ok()?.ok()?;
+        let (sender, driver) = handshake(TokioIo::new(tcp)).await.ok()?;
+        tokio::spawn(driver);
+        Some(sender)
+    }
+
+    pub async fn call(&mut self, api_request: ApiRequest<'_>) -> Reply {
+        self.shared.operations.set(self.shared.operations.get() + 1);
+        let label = format!("c{} {} {}", self.process, api_request.method, api_request.path);
+        let body = api_request.body.as_ref().map_or_else(String::new, Value::to_string);
+        self.shared.log(sim_now(), &format!("{label} {body}"));
+        let (method, path) = (api_request.method.clone(), api_request.path);
+        let reply = self.try_call(api_request).await;
+        if let Reply::Response(200..300, _) = reply {
+            self.record_success(&method, path);
+        }
+        let summary = match &reply {
+            Reply::Response(status, body) => format!("{status} {body}"),
+            Reply::NotSent => "not sent".to_owned(),
+            Reply::Lost => "lost".to_owned(),
+        };
+        self.shared.log(sim_now(), &format!("{label} -> n{} {summary}", self.node));
+        reply
+    }
+
+    /// Records the operation that the API's own router finds for a request, for `coverage`.
+    fn record_success(&self, method: &Method, path: &str) {
+        let path = format!("/v1{}", path.split_once('?').map_or(path, |(path, _)| path));
+        let operation = route(method.as_str(), &path).and_then(|matched| matched.operation);
+        self.shared.succeeded.borrow_mut().extend(operation.map(|operation| operation.id));
+    }
+
+    /// Opens a stream of server-sent events. It takes over the connection, so the next request opens a new one.
+    pub async fn open_stream(&mut self, path: &str, token: &str) -> Option<EventStream> {
+        self.shared.operations.set(self.shared.operations.get() + 1);
+        let mut sender = self.connect().await?;
+        let api_request =
+            ApiRequest { method: Method::GET, path, token, key: None, body: None, wait_s: 0 };
+        let response =
+            tokio::time::timeout(RESPONSE_TIMEOUT, sender.send_request(build_request(api_request)))
+                .await;
+        let response = response.ok().and_then(Result::ok);
+        let (process, status) = (self.process, response.as_ref().map(Response::status));
+        self.shared.log(sim_now(), &format!("c{process} GET {path} -> n{} {status:?}", self.node));
+        let body = response.filter(|response| response.status() == 200)?.into_body();
+        self.record_success(&Method::GET, path);
+        Some(EventStream { body, buffer: Vec::new(), _sender: sender })
+    }
+
+    async fn try_call(&mut self, api_request: ApiRequest<'_>) -> Reply {
+        let Some(mut sender) = self.connect().await else { return Reply::NotSent };
+        let timeout = RESPONSE_TIMEOUT + Duration::from_secs(api_request.wait_s);
+        let request = build_request(api_request);
+        let exchange = async {
+            let response = sender.send_request(request).await.ok()?;
+            let status = response.status().as_u16();
+            let body = response.into_body().collect().await.ok()?.to_bytes();
+            Some(Reply::Response(status, serde_json::from_slice(&body).unwrap_or(Value::Null)))
+        };
+        match tokio::time::timeout(timeout, exchange).await {
+            Ok(Some(reply)) => {
+                self.sender = Some(sender);
+                reply
+            }
+            Ok(None) | Err(_) => Reply::Lost,
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Queues and topics that the cluster reported as damaged, as two of three replicas are lost. What was sent
+//! or settled last may be gone, but nothing else: they must take and give messages again, and run empty.
+
+use crate::common::check::invariants::{self, Bounds};
+use crate::common::check::{Line, Op, Outcome};
+use crate::dead_letters::{DEAD_LETTER_QUEUE, SOURCE_QUEUE};
+use crate::topics::INBOX;
+use std::collections::BTreeSet;
+
+/// Whether a queue, or a topic that delivers into it, may have lost messages.
+fn is_lossy(queue: &str, lossy_streams: &BTreeSet<String>) -> bool {
+    let is_listed = |name: &str| lossy_streams.contains(name);
+    match queue {
+        // The laws judge the two as one queue.
+        SOURCE_QUEUE | DEAD_LETTER_QUEUE => {
+            is_listed("queues/mortal") || is_listed("queues/morgue")
+        }
+        INBOX => {
+            is_listed("queues/inbox")
+                || lossy_streams.iter().any(|name| name.starts_with("topics/"))
+        }
+        _ => match queue.split_once("/subscriptions/") {
+            Some((topic, _)) => is_listed(topic),
+            None => is_listed(&format!("queues/{queue}")),
+        },
+    }
+}
+
+/// Whether a line belongs to a queue that may have lost messages.
+pub fn is_for_lossy_queue(line: &Line, lossy_streams: &BTreeSet<String>) -> bool {
+    !lossy_streams.is_empty() && is_lossy(line.queue.as_deref().unwrap_or_default(), lossy_streams)
+}
+
+/// What must hold even after a loss: queues run empty again, and fences rise.
+pub fn violations(lines: &[Line], bounds: Bounds) -> Vec<String> {
+    let stuck = lines.iter().filter(|line| line.op == Op::Drain && line.outcome != Outcome::Done);
+    let stuck = stuck.map(|line| format!("C-LOSS: {:?} does not run empty again", line.queue));
+    // A redriven dead letter has fences of both queues, which are not in order.
+    let comparable =
+        lines.iter().filter(|line| line.queue.as_deref() != Some(SOURCE_QUEUE)).cloned();
+    let regressed = invariants::check(&comparable.collect::<Vec<_>>(), bounds).fence_regressed;
+    stuck.chain(regressed.iter().map(|body| format!("C-LOSS: the fence of {body} fell"))).collect()
+}

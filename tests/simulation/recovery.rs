@@ -1,0 +1,68 @@
+//! The end of some runs: all members but one lose their disks at once, and the one that is left goes on as a
+//! cluster of its own, whatever the cluster went through before.
+
+use crate::clock::sim_now;
+use crate::common::reply::Reply;
+use crate::sometimes;
+use crate::workload::{Client, DRAIN_TIMEOUT, Shared};
+use hyper::Method;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// This client's number.
+const CLIENT_ID: u64 = 91;
+const QUEUE: &str = "queues/kept";
+const MESSAGES: usize = 5;
+
+/// Whether a run ends this way: every sixteenth, with three members.
+pub fn is_enabled(seed: u64) -> bool {
+    seed % 16 == 3
+}
+
+/// Takes some messages under lease, or for good.
+async fn receive(client: &mut Client, request: Value) -> Vec<Value> {
+    client.log_in().await;
+    match client.call(Method::POST, &format!("/{QUEUE}/leases"), None, Some(request), 1).await {
+        Reply::Response(200, response) => response["messages"].as_array().unwrap().clone(),
+        _ => Vec::new(),
+    }
+}
+
+/// Checks that the messages which every member acknowledged are still there, and that fences have risen.
+pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize) {
+    let mut client = Client::new(&shared, seed, CLIENT_ID, nodes);
+    client.log_in().await;
+    client.put(QUEUE, &json!({})).await;
+    let deadline = sim_now() + DRAIN_TIMEOUT;
+    let messages: Vec<Value> = (0..MESSAGES).map(|n| json!({ "body": n.to_string() })).collect();
+    let (path, request) =
+        (format!("/{QUEUE}/messages?durability=all"), json!({ "messages": messages }));
+    while !matches!(
+        client.call(Method::POST, &path, Some("kept"), Some(request.clone()), 0).await,
+        Reply::Response(201, _)
+    ) {
+        assert!(sim_now() < deadline, "all members answer");
+        client.pause(300).await;
+        client.log_in().await;
+    }
+    let mut fence = 0;
+    while fence == 0 {
+        assert!(sim_now() < deadline, "a message can be leased");
+        let leased = receive(&mut client, json!({ "max_messages": 1, "lease_seconds": 1 })).await;
+        fence = leased.first().map_or(0, |message| message["fence"].as_u64().unwrap());
+    }
+
+    shared.survivor.set(Some(0));
+    let (deadline, mut recovered) = (sim_now() + DRAIN_TIMEOUT, BTreeSet::new());
+    while recovered.len() < MESSAGES {
+        assert!(sim_now() < deadline, "only {recovered:?} came of what one member had");
+        client.pause(300).await;
+        let request = json!({ "max_messages": 10, "lease_seconds": 60, "wait_seconds": 1 });
+        for message in receive(&mut client, request).await {
+            assert!(message["fence"].as_u64().unwrap() > fence, "fences rise");
+            recovered.insert(message["body"].as_str().unwrap().to_owned());
+        }
+    }
+    shared.hit(sometimes::RECOVERED, 1);
+}
