@@ -82,7 +82,7 @@ fn buffered_body_bytes(request: &Request, ctx: &RequestContext) -> usize {
 }
 
 pub(super) fn memory_full_problem(error: MemoryFull) -> Problem {
-    metrics::counter!("tertulia_http_refused_total", "reason" => "memory_full").increment(1);
+    metrics::counter!("tertulia_http_rejected_total", "reason" => "memory_full").increment(1);
     BrokerError::from(error).into()
 }
 

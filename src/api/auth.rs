@@ -166,7 +166,9 @@ mod tests {
         assert!(matches!(parse("Bearer tts_x"), Some(Credentials::Bearer(t)) if *t == "tts_x"));
         assert!(matches!(parse("bEARER  x "), Some(Credentials::Bearer(t)) if *t == "x"));
         let basic = format!("Basic {}", STANDARD.encode("alice:pass:word"));
-        let Some(Credentials::Basic { name, password }) = parse(&basic) else { panic!("basic") };
+        let Some(Credentials::Basic { name, password }) = parse(&basic) else {
+            panic!("expected Basic credentials")
+        };
         assert_eq!((name.as_str(), password.as_str()), ("alice", "pass:word"));
         for invalid in ["", "Bearer", "Bearer ", "Basic !!", "Basic YWxpY2U=", "Digest x"] {
             assert!(parse(invalid).is_none(), "{invalid}");

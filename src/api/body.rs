@@ -66,7 +66,10 @@ impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for J
 }
 
 fn unsupported_media_type() -> Problem {
-    Problem::new(codes::UNSUPPORTED_MEDIA_TYPE, "the body must be application/json, in UTF-8")
+    Problem::new(
+        codes::UNSUPPORTED_MEDIA_TYPE,
+        "the request body must be UTF-8 JSON; set `Content-Type: application/json`",
+    )
 }
 
 /// Whether a content type is JSON in UTF-8.
@@ -108,13 +111,13 @@ fn decode_with<T: DeserializeOwned + Validate>(bytes: &[u8], nulls: Nulls) -> Re
 fn check_json(bytes: &[u8]) -> Result<&str, Problem> {
     let malformed = |detail: String| Problem::new(codes::MALFORMED_REQUEST, detail);
     if bytes.is_empty() {
-        return Err(malformed("the body is empty".to_owned()));
+        return Err(malformed("the request body is empty; send a JSON object".to_owned()));
     }
-    let text =
-        std::str::from_utf8(bytes).map_err(|_| malformed("the body is not UTF-8".to_owned()))?;
+    let text = std::str::from_utf8(bytes)
+        .map_err(|_| malformed("the request body is not valid UTF-8".to_owned()))?;
     match serde_json::from_str::<IgnoredAny>(text) {
         Ok(_) => Ok(text),
-        Err(error) => Err(malformed(format!("the body is not JSON: {error}"))),
+        Err(error) => Err(malformed(format!("the request body is not valid JSON: {error}"))),
     }
 }
 
@@ -127,8 +130,8 @@ fn parse_leniently<T: DeserializeOwned>(json: &str, nulls: Nulls) -> Result<T, P
     // In a PATCH some mean "clear it" by null, and others "leave it": neither is guessed.
     parse_with_path(&normalize(json, Nulls::Keep)).map_err(|problem| {
         let field = problem.errors.into_iter().flatten().next().map(|error| error.field);
-        let message = "null is not taken here: leave the field out to keep its value; to clear it, \
-            give \"\" for a name and 0 for a limit";
+        let message = "must not be null; omit the field to keep its value, or clear it with \
+                       \"\" for a name and 0 for a limit";
         Problem::invalid(field.unwrap_or_default(), message, "type")
     })
 }
@@ -158,13 +161,21 @@ fn field_error(path: &str, message: &str) -> Problem {
         parent => format!("{parent}.{name}"),
     };
     if let Some(name) = name_after("missing field `") {
-        return Problem::invalid(qualify(name), "it is required", "required");
+        return Problem::invalid(qualify(name), "this field is required", "required");
     }
     if let Some(name) = name_after("unknown field `") {
-        return Problem::invalid(qualify(name), "there is no such field", "unknown");
+        return Problem::invalid(
+            qualify(name),
+            "unknown field; check the spelling or remove it",
+            "unknown",
+        );
     }
     if let Some(name) = name_after("duplicate field `") {
-        return Problem::invalid(qualify(name), "it is given twice", "repeated");
+        return Problem::invalid(
+            qualify(name),
+            "duplicate field; specify it only once",
+            "repeated",
+        );
     }
     Problem::invalid(path, message, "type")
 }
@@ -214,7 +225,7 @@ impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
         // A buffer that grows by doubling would hold twice the bytes that the answer is charged.
         let mut body = Vec::with_capacity(self.payload_bytes + RESPONSE_METADATA_BYTES);
         run_cpu_bound(self.payload_bytes, || {
-            serde_json::to_writer(&mut body, &self.value).expect("answers are plain data");
+            serde_json::to_writer(&mut body, &self.value).expect("response types always serialize");
             if body.len() > RESPONSE_OVERHEAD_BYTES {
                 body.shrink_to_fit();
             }

@@ -21,15 +21,18 @@ fn assert_rejected<T: DeserializeOwned + Validate>(body: &str, code: &str, field
 #[test]
 fn invalid_json_is_malformed() {
     for body in ["", "{", "{]", "nul", "{\"messages\": []} x", "{\"messages\": [\"\\x\"]}"] {
-        assert_rejected::<SendRequest>(body, "malformed", "");
+        assert_rejected::<SendRequest>(body, "malformed-request", "");
     }
-    assert_eq!(decode_error::<SendRequest>(b"{\"messages\": \"\xff\"}").unwrap().0, "malformed");
-    assert_rejected::<SendRequest>(&"[".repeat(10_000), "malformed", "");
+    assert_eq!(
+        decode_error::<SendRequest>(b"{\"messages\": \"\xff\"}").unwrap().0,
+        "malformed-request"
+    );
+    assert_rejected::<SendRequest>(&"[".repeat(10_000), "malformed-request", "");
     // A lone surrogate is JSON, but no text.
     let body = r#"{"messages": [{"body": "\ud800"}]}"#;
-    assert_rejected::<SendRequest>(body, "validation", "messages[0].body");
+    assert_rejected::<SendRequest>(body, "validation-failed", "messages[0].body");
     // A field is wrong, but the rest is no JSON either.
-    assert_rejected::<SendRequest>(r#"{"messages": 5, "#, "malformed", "");
+    assert_rejected::<SendRequest>(r#"{"messages": 5, "#, "malformed-request", "");
 }
 
 #[test]
@@ -50,51 +53,55 @@ fn schema_error_names_the_field() {
         (r#"{"messages": [{"body": "a", "attributes": {"k": 1}}]}"#, "messages[0].attributes.k"),
     ];
     for (body, field) in cases {
-        assert_rejected::<SendRequest>(body, "validation", field);
+        assert_rejected::<SendRequest>(body, "validation-failed", field);
     }
-    assert_rejected::<SessionRequest>(r#"{"username": "a"}"#, "validation", "password");
-    assert_rejected::<ReceiveRequest>(r#"{"max_messages": 1.5}"#, "validation", "max_messages");
+    assert_rejected::<SessionRequest>(r#"{"username": "a"}"#, "validation-failed", "password");
     assert_rejected::<ReceiveRequest>(
-        r#"{"max_messages": 4294967297}"#,
-        "validation",
+        r#"{"max_messages": 1.5}"#,
+        "validation-failed",
         "max_messages",
     );
-    assert_rejected::<ReceiveRequest>(r#"{"auto_ack": "yes"}"#, "validation", "auto_ack");
-    assert_rejected::<QueueConfig>(r#"{"delay": 1}"#, "validation", "delay");
-    assert_rejected::<QueueConfig>(r#"{"ordering": "fifo"}"#, "validation", "ordering");
+    assert_rejected::<ReceiveRequest>(
+        r#"{"max_messages": 4294967297}"#,
+        "validation-failed",
+        "max_messages",
+    );
+    assert_rejected::<ReceiveRequest>(r#"{"auto_ack": "yes"}"#, "validation-failed", "auto_ack");
+    assert_rejected::<QueueConfig>(r#"{"delay": 1}"#, "validation-failed", "delay");
+    assert_rejected::<QueueConfig>(r#"{"ordering": "fifo"}"#, "validation-failed", "ordering");
     let repeated = r#"{"paused": true, "paused": false}"#;
-    assert_rejected::<QueueConfig>(repeated, "validation", "paused");
-    assert_rejected::<SubscriptionConfig>(repeated, "validation", "paused");
+    assert_rejected::<QueueConfig>(repeated, "validation-failed", "paused");
+    assert_rejected::<SubscriptionConfig>(repeated, "validation-failed", "paused");
     assert_rejected::<SubscriptionConfig>(
         r#"{"start": "new", "start": "new"}"#,
-        "validation",
+        "validation-failed",
         "start",
     );
     assert_rejected::<SubscriptionConfig>(
         r#"{"filter": {"key": "a"}}"#,
-        "validation",
+        "validation-failed",
         "filter.key",
     );
-    assert_rejected::<SubscriptionConfig>(r#"{"replicas": 1}"#, "validation", "replicas");
+    assert_rejected::<SubscriptionConfig>(r#"{"replicas": 1}"#, "validation-failed", "replicas");
     assert_rejected::<QueueConfig>(
         r#"{"lease_seconds": 4294967297}"#,
-        "validation",
+        "validation-failed",
         "lease_seconds",
     );
-    assert_rejected::<QueueConfig>(r#"{"paused": 1}"#, "validation", "paused");
-    assert_rejected::<QueueConfig>(r#"{"max_bytes": 1e-3}"#, "validation", "max_bytes");
+    assert_rejected::<QueueConfig>(r#"{"paused": 1}"#, "validation-failed", "paused");
+    assert_rejected::<QueueConfig>(r#"{"max_bytes": 1e-3}"#, "validation-failed", "max_bytes");
 }
 
 #[test]
 fn messages_have_one_body_and_bounded_attributes() {
     let batch = |message: &str| format!(r#"{{"messages": [{{"body": ""}}, {message}]}}"#);
-    assert_rejected::<SendRequest>(&batch("{}"), "validation", "messages[1].body");
+    assert_rejected::<SendRequest>(&batch("{}"), "validation-failed", "messages[1].body");
     let conflicting = batch(r#"{"body": "a", "body_base64": "YQ=="}"#);
-    assert_rejected::<SendRequest>(&conflicting, "validation", "messages[1].body_base64");
+    assert_rejected::<SendRequest>(&conflicting, "validation-failed", "messages[1].body_base64");
     let key = batch(r#"{"body": "a", "attributes": {"a b": ""}}"#);
-    assert_rejected::<SendRequest>(&key, "validation", "messages[1].attributes");
+    assert_rejected::<SendRequest>(&key, "validation-failed", "messages[1].attributes");
     let value = format!(r#"{{"body": "a", "attributes": {{"k": "{}"}}}}"#, "é".repeat(513));
-    assert_rejected::<SendRequest>(&batch(&value), "validation", "messages[1].attributes.k");
+    assert_rejected::<SendRequest>(&batch(&value), "validation-failed", "messages[1].attributes.k");
     let valid = format!(r#"{{"body_base64": "", "attributes": {{"k": "{}"}}}}"#, "é".repeat(512));
     assert_eq!(decode_error::<SendRequest>(batch(&valid).as_bytes()), None);
 }
@@ -104,9 +111,9 @@ fn message_is_scheduled_by_delay_or_timestamp() {
     use tertulia_broker::messages::send::Due;
     let batch = |schedule: &str| format!(r#"{{"messages": [{{"body": "a"{schedule}}}]}}"#);
     let conflicting = batch(r#", "delay_seconds": 5, "deliver_at": "2026-01-02T03:04:05Z""#);
-    assert_rejected::<SendRequest>(&conflicting, "validation", "messages[0].deliver_at");
+    assert_rejected::<SendRequest>(&conflicting, "validation-failed", "messages[0].deliver_at");
     let invalid_time = batch(r#", "deliver_at": "soon""#);
-    assert_rejected::<SendRequest>(&invalid_time, "validation", "messages[0].deliver_at");
+    assert_rejected::<SendRequest>(&invalid_time, "validation-failed", "messages[0].deliver_at");
     let deliver_at = r#", "deliver_at": "2026-01-02T04:04:05.678+01:00""#;
     for (schedule, due) in [
         ("", Due::Default),
@@ -137,8 +144,8 @@ fn body_may_be_omitted_if_all_fields_are_optional() {
     assert_eq!(decode_error::<ReceiveRequest>(b""), None);
     assert_eq!(decode_error::<QueueConfig>(b""), None);
     assert_eq!(decode_error::<QueueConfig>(b" null\n"), None);
-    assert_rejected::<SettlementRequest>("", "validation", "ack");
-    assert_rejected::<SessionRequest>("", "malformed", "");
+    assert_rejected::<SettlementRequest>("", "validation-failed", "ack");
+    assert_rejected::<SessionRequest>("", "malformed-request", "");
 }
 
 #[test]
@@ -158,9 +165,9 @@ fn settlements_keep_order_and_allow_duplicate_receipts() {
     let ack_batch =
         |n| serde_json::json!({ "ack": (0..n).map(|i| format!("r{i}")).collect::<Vec<_>>() });
     assert_eq!(decode_error::<SettlementRequest>(ack_batch(1_000).to_string().as_bytes()), None);
-    assert_rejected::<SettlementRequest>(&ack_batch(1_001).to_string(), "validation", "ack");
+    assert_rejected::<SettlementRequest>(&ack_batch(1_001).to_string(), "validation-failed", "ack");
     let item = r#"{"extend": [{"receipt": "b", "lease_seconds": 0}]}"#;
-    assert_rejected::<SettlementRequest>(item, "validation", "extend[0].lease_seconds");
+    assert_rejected::<SettlementRequest>(item, "validation-failed", "extend[0].lease_seconds");
 }
 
 #[test]

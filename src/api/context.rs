@@ -57,7 +57,7 @@ impl RequestContext {
     /// When the request did not pass the outermost middleware.
     #[must_use]
     pub fn from_extensions(request: &Request) -> Self {
-        request.data::<Self>().expect("requests come through the front door").clone()
+        request.data::<Self>().expect("the middleware attaches a context to every request").clone()
     }
 }
 

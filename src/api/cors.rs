@@ -42,7 +42,8 @@ pub fn check_origin(request: &Request, ctx: &RequestContext) -> Option<Problem> 
     {
         return None;
     }
-    let detail = "web pages of this origin may not call this node; see http.cors_origins";
+    let detail =
+        "cross-origin requests from this origin are not allowed; add it to `http.cors_origins`";
     Some(Problem::new(codes::FORBIDDEN, detail))
 }
 

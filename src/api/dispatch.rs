@@ -34,7 +34,7 @@ impl HandlerTable {
                 let method = Method::from_bytes(op.method.as_bytes()).ok();
                 let path_handlers = routes.get_mut(&number_params(op.path)).zip(method);
                 let handler = path_handlers.and_then(|(handlers, method)| handlers.remove(&method));
-                (op.id, handler.unwrap_or_else(|| panic!("`{}` has no handler", op.id)))
+                (op.id, handler.unwrap_or_else(|| panic!("operation `{}` has no handler", op.id)))
             };
             let fallback = legacy::routes(docs::routes(console::routes(Route::new())))
                 .at(WEBSOCKET_PATH, get(make(push::websocket::connect)));

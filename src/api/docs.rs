@@ -50,7 +50,7 @@ fn content_security_policy(scripts: &[String]) -> HeaderValue {
         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
         if hashes.is_empty() { " 'none'" } else { &hashes }
     );
-    HeaderValue::try_from(policy).expect("base64 is fine in a header")
+    HeaderValue::try_from(policy).expect("base64 is valid in a header value")
 }
 
 /// Adds the document's and the UI's routes.
@@ -126,7 +126,8 @@ fn swagger_page(title: &str, spec_json: &str) -> (String, [String; 2]) {
     let bundle = OpenApiService::new((), "", "").swagger_ui_html();
     let style = between(&bundle, "<style charset=\"UTF-8\">", "</style>");
     let script = between(&bundle, "<script charset=\"UTF-8\">", "</script>\n</head>");
-    let (style, script) = style.zip(script).expect("the bundle has a style and a script");
+    let (style, script) =
+        style.zip(script).expect("the Swagger UI bundle contains a stylesheet and a script");
     // A closing tag inside the script would end it.
     let spec = display::adapt_for_ui(spec_json).replace("</", "<\\/");
     let init_script = format!(

@@ -139,33 +139,36 @@ async fn anonymous_requests_are_rejected_before_the_body_is_read() {
     let reply = call(&endpoint, builder.header("authorization", "Digest x").finish()).await;
     assert_eq!(reply.problem().0, "unauthenticated");
     let public = send(Method::POST, "/v1/users", "application/json", "{}");
-    assert_eq!(call(&endpoint, public).await.problem(), ("validation".into(), "username".into()));
+    assert_eq!(
+        call(&endpoint, public).await.problem(),
+        ("validation-failed".into(), "username".into())
+    );
 }
 
 #[tokio::test]
 async fn bodies_are_validated() {
     let endpoint = endpoint(ApiDeps { max_body_bytes: 100, ..api(Readiness::Ready) });
     let cases = [
-        (login("{"), 400, "malformed", ""),
-        (login(""), 400, "malformed", ""),
-        (login("{}"), 422, "validation", "username"),
+        (login("{"), 400, "malformed-request", ""),
+        (login(""), 400, "malformed-request", ""),
+        (login("{}"), 422, "validation-failed", "username"),
         (
             login(r#"{"username": "a", "password": "b", "bind_ip": 1}"#),
             422,
-            "validation",
+            "validation-failed",
             "bind_ip",
         ),
-        (login(r#"{"username": null, "password": "b"}"#), 422, "validation", "username"),
+        (login(r#"{"username": null, "password": "b"}"#), 422, "validation-failed", "username"),
         (
             login(r#"{"username": "a", "password": "b", "ttl_seconds": 60.5}"#),
             422,
-            "validation",
+            "validation-failed",
             "ttl_seconds",
         ),
         (
             login(r#"{"username": "a", "password": "b", "ttl_seconds": 59}"#),
             422,
-            "validation",
+            "validation-failed",
             "ttl_seconds",
         ),
         (login(&" ".repeat(101)), 413, "too-large", ""),
@@ -184,7 +187,7 @@ async fn bodies_are_validated() {
 async fn unknown_query_parameters_are_rejected() {
     let endpoint = endpoint(api(Readiness::Ready));
     let reply = call(&endpoint, get("/v1/queues?limit=5&limmit=6")).await;
-    assert_eq!(reply.problem(), ("validation".into(), "query.limmit".into()));
+    assert_eq!(reply.problem(), ("validation-failed".into(), "query.limmit".into()));
     // Probes may add any parameters.
     assert_eq!(call(&endpoint, get("/livez?x=1")).await.status, 200);
 }
@@ -267,16 +270,20 @@ async fn panics_and_bare_statuses_become_problems() {
     let reply = call(&panicking, authenticated(get("/v1/queues"))).await;
     assert_eq!((reply.status, reply.problem().0.as_str()), (500, "internal"));
     assert!(!reply.body.contains("secret"));
-    let cases =
-        [(413, "too-large"), (408, "body-timeout"), (503, "overloaded"), (400, "malformed")];
+    let cases = [
+        (413, "too-large"),
+        (408, "body-timeout"),
+        (503, "overloaded"),
+        (400, "malformed-request"),
+    ];
     for (status, code) in cases {
         let status = StatusCode::from_u16(status).unwrap();
         let failing =
-            with_handler(move |_| async move { Err(poem::Error::from_string("why", status)) })
+            with_handler(move |_| async move { Err(poem::Error::from_string("reason", status)) })
                 .await;
         let reply = call(&failing, authenticated(get("/v1/queues"))).await;
         assert_eq!((reply.status, reply.problem().0.as_str()), (status.as_u16(), code));
-        assert_eq!(reply.json()["detail"], "why");
+        assert_eq!(reply.json()["detail"], "reason");
         let bare =
             with_handler(move |_| async move { Ok(Response::builder().status(status).finish()) })
                 .await;
@@ -286,9 +293,11 @@ async fn panics_and_bare_statuses_become_problems() {
 
 #[tokio::test]
 async fn invalid_request_head_does_not_reach_the_handler() {
-    let endpoint = with_handler(|_| async { panic!("a refused head came in") }).await;
+    let endpoint =
+        with_handler(|_| async { panic!("a request with an invalid head reached the handler") })
+            .await;
     for (error, status, code) in
-        [(HeadError::TooLarge, 431, "too-large"), (HeadError::Malformed, 400, "malformed")]
+        [(HeadError::TooLarge, 431, "too-large"), (HeadError::Malformed, 400, "malformed-request")]
     {
         for mut request in [Request::default(), authenticated(get("/v1/queues")), get("/livez")] {
             request.set_data(error);
@@ -342,7 +351,7 @@ async fn disconnect_cancels_a_receive_but_not_a_write() {
 }
 
 #[tokio::test]
-#[should_panic(expected = "`get_queue` answers `draining`")]
+#[should_panic(expected = "`get_queue` returned `draining`")]
 async fn undocumented_error_code_panics() {
     let endpoint = with_handler(|_| async {
         Err(problem::Problem::from(tertulia_broker::error::BrokerError::Draining).into())
@@ -359,7 +368,8 @@ fn authenticated(mut request: Request) -> Request {
 
 #[tokio::test]
 async fn an_unauthenticated_request_does_not_reach_the_handler() {
-    let endpoint = with_handler(|_| async { panic!("a stranger came in") }).await;
+    let endpoint =
+        with_handler(|_| async { panic!("an unauthenticated request reached the handler") }).await;
     let reply = call(&endpoint, send(Method::PUT, "/v1/queues/a", "application/json", "{}")).await;
     assert_eq!((reply.status, reply.problem().0.as_str()), (401, "unauthenticated"));
     assert_eq!(reply.header("www-authenticate"), "Bearer");
@@ -373,7 +383,8 @@ async fn only_authenticated_callers_may_send_large_bodies() {
         let request = request.body(vec![0; limits::PUBLIC_BODY_BYTES_MAX + extra_bytes]);
         assert_eq!(call(&endpoint, request).await.status, status);
     }
-    let endpoint = with_handler(|_| async { panic!("a stranger came in") }).await;
+    let endpoint =
+        with_handler(|_| async { panic!("an unauthenticated request reached the handler") }).await;
     for (path, status) in [("/v1/queues/a/messages", 401), ("/sendMessage", 401)] {
         let mut request = send(Method::POST, path, "application/json", "{}");
         request.headers_mut().insert("authorization", "Bearer of_something".parse().unwrap());
@@ -388,12 +399,13 @@ async fn too_many_query_parameters_are_rejected() {
     let query = |count| get(&format!("/livez?{}", vec!["a"; count].join("&")));
     assert_eq!(call(&endpoint, query(limits::PARAMETERS_MAX)).await.status, 200);
     let reply = call(&endpoint, query(limits::PARAMETERS_MAX + 1)).await;
-    assert_eq!(reply.problem(), ("validation".into(), "query".into()));
+    assert_eq!(reply.problem(), ("validation-failed".into(), "query".into()));
 }
 
 #[tokio::test]
 async fn cross_origin_requests_are_rejected_on_every_route() {
-    let endpoint = with_handler(|_| async { panic!("a foreign page came in") }).await;
+    let endpoint =
+        with_handler(|_| async { panic!("a cross-origin request reached the handler") }).await;
     let api_routes = spec::operations::OPERATIONS.iter().filter(|op| op.is_versioned());
     let api_routes = api_routes.map(|op| (op.method, op.path.replace(['{', '}'], "")));
     let mom_routes = legacy::ROWS.iter().map(|op| (op.method, op.path.to_owned()));

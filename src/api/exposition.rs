@@ -46,15 +46,22 @@ fn gauge_header(name: &str, help: &str) -> String {
 /// The series of the queues and subscriptions that the caller may see. Each of their replicas tells them.
 fn queue_series(broker: &Broker, caller: &Caller) -> String {
     let (depths, omitted) = broker.messages.visible_depths(caller);
-    let mut messages =
-        gauge_header("tertulia_queue_messages", "Messages of a queue or subscription.");
-    let mut bytes = gauge_header("tertulia_queue_bytes", "Bytes of its messages, as kept.");
+    let mut messages = gauge_header(
+        "tertulia_queue_messages",
+        "Number of messages in the queue or subscription, by state.",
+    );
+    let mut bytes = gauge_header(
+        "tertulia_queue_bytes",
+        "Stored size of the messages in the queue or subscription, in bytes.",
+    );
     let mut ages = gauge_header(
         "tertulia_queue_oldest_age_seconds",
-        "Time since its oldest ready or leased message was sent.",
+        "Age of the oldest ready or leased message in the queue or subscription.",
     );
-    let mut replicas_behind =
-        gauge_header("tertulia_queue_replicas_behind", "Its replicas that are away or behind.");
+    let mut replicas_behind = gauge_header(
+        "tertulia_queue_replicas_behind",
+        "Number of replicas that are offline or lagging.",
+    );
     for depth in depths {
         // A name has no character that a label would have to escape.
         let queue = format!("queue=\"{}\"", depth.name);
@@ -76,7 +83,7 @@ fn queue_series(broker: &Broker, caller: &Caller) -> String {
     }
     let omitted_header = gauge_header(
         "tertulia_queues_left_out",
-        "Queues and subscriptions with fewer messages, which have no series.",
+        "Number of queues and subscriptions omitted from the per-queue series, which cover only those with the most messages.",
     );
     format!(
         "{messages}{bytes}{ages}{replicas_behind}{omitted_header}tertulia_queues_left_out {omitted}\n"
@@ -90,8 +97,8 @@ async fn quota_series(broker: &Broker, caller: &Caller) -> String {
         return String::new();
     }
     let usages = join_all(users.iter().map(|user| broker.messages.user_usage(user.id))).await;
-    let mut limits = gauge_header("tertulia_user_quota", "The value of a user's quota.");
-    let mut used = gauge_header("tertulia_user_usage", "How much of a user's quota is used.");
+    let mut limits = gauge_header("tertulia_user_quota", "Configured limit of a user's quota.");
+    let mut used = gauge_header("tertulia_user_usage", "Current usage of a user's quota.");
     for (user, usage) in users.iter().zip(usages) {
         for quota in Quota::ALL {
             let Some(limit) = quota.limit_in(&user.quotas) else { continue };

@@ -32,7 +32,7 @@ impl EncodedFile {
     fn new(bytes: Bytes) -> Self {
         let digest = Sha256::digest(&bytes);
         let etag = format!("\"{:032x}\"", u128::from_be_bytes(std::array::from_fn(|i| digest[i])));
-        let etag = HeaderValue::try_from(etag).expect("hexadecimal digits are fine in a header");
+        let etag = HeaderValue::try_from(etag).expect("hex digits are valid in a header value");
         Self { bytes, etag }
     }
 }

@@ -162,13 +162,13 @@ impl ApiEndpoint {
             Ok(Err(error)) => {
                 let problem = problem::from_error(&error);
                 if problem.status >= 500 && problem.code == codes::INTERNAL.id {
-                    tracing::error!(request_id = ctx.request_id, %error, "internal error");
+                    tracing::error!(request_id = ctx.request_id, %error, "request failed with an internal error");
                 }
                 respond_checked(problem, ctx, route)
             }
             Err(panic) => {
                 let reason = panic_message(panic.as_ref());
-                tracing::error!(request_id = ctx.request_id, reason, "a handler panicked");
+                tracing::error!(request_id = ctx.request_id, reason, "request handler panicked");
                 respond_checked(Problem::new(codes::INTERNAL, "internal error"), ctx, route)
             }
         }
@@ -199,7 +199,7 @@ fn check_request(
         return Some(problem::from_head_error(*error));
     }
     if has_too_many_parameters(request) {
-        let message = format!("at most {PARAMETERS_MAX} parameters");
+        let message = format!("too many query parameters; the limit is {PARAMETERS_MAX}");
         return Some(Problem::invalid("query", message, "length"));
     }
     check_path(request.uri().path(), route).or_else(|| cors::check_origin(request, ctx))
@@ -232,10 +232,20 @@ fn check_path(path: &str, route: Option<MatchedPath>) -> Option<Problem> {
         invalid_index.zip(route).and_then(|(index, route)| route.template.split('/').nth(index));
     let name = parameter.and_then(|name| name.strip_prefix('{')?.strip_suffix('}'));
     Some(match name {
-        Some("receipt") => Problem::new(codes::INVALID_RECEIPT, "this is no receipt"),
-        Some("message_id") => Problem::new(codes::MESSAGE_NOT_FOUND, "this is no message's id"),
-        Some(name) => Problem::invalid(format!("path.{name}"), "it is no text", "name"),
-        None => Problem::new(codes::NOT_FOUND, "there is no such route"),
+        Some("receipt") => Problem::new(
+            codes::INVALID_RECEIPT,
+            "the receipt is malformed; use the receipt returned with the message",
+        ),
+        Some("message_id") => {
+            Problem::new(codes::MESSAGE_NOT_FOUND, "message not found: the message id is malformed")
+        }
+        Some(name) => {
+            Problem::invalid(format!("path.{name}"), "must be percent-encoded UTF-8", "name")
+        }
+        None => Problem::new(
+            codes::NOT_FOUND,
+            "no route matches the request path; see /docs/ for the available routes",
+        ),
     })
 }
 
@@ -275,7 +285,11 @@ fn check_query(op: &Operation, ctx: &RequestContext) -> Option<Problem> {
     let known = spec::query_parameters(op.id);
     let (name, _) = ctx.query.iter().find(|(name, _)| !known.contains(name))?;
     let field = format!("query.{:.64}", name);
-    Some(Problem::invalid(field, "there is no such parameter", "unknown"))
+    Some(Problem::invalid(
+        field,
+        "unknown query parameter; check the spelling or remove it",
+        "unknown",
+    ))
 }
 
 /// An operation whose time is over [R54]. A write may have happened.
@@ -285,7 +299,7 @@ fn timeout_problem(ctx: &RequestContext) -> Problem {
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no text")
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("non-string panic payload")
 }
 
 /// A problem as it leaves. One that its operation's row does not have is a mistake of ours.
@@ -293,7 +307,7 @@ fn respond_checked(problem: Problem, ctx: &RequestContext, route: Option<Matched
     if let Some(op) = ctx.operation.filter(|_| cfg!(feature = "checks")) {
         assert!(
             op.declares_code(&problem.code),
-            "`{}` answers `{}`, which its row does not list",
+            "`{}` returned `{}`, which is not listed in the operations table",
             op.id,
             problem.code
         );
@@ -330,7 +344,7 @@ fn check_success(response: Response, ctx: &RequestContext, route: Option<Matched
     if let Some(op) = ctx.operation.filter(|_| cfg!(feature = "checks")) {
         assert!(
             op.success.iter().any(|(listed, _)| *listed == status.as_u16()),
-            "`{}` answers {status}, which its row does not list",
+            "`{}` returned {status}, which is not listed in the operations table",
             op.id
         );
     }
@@ -378,7 +392,7 @@ fn observe(
         "method" => method, "route" => route, "status" => status.to_string()
     )
     .increment(1);
-    metrics::histogram!("tertulia_http_request_seconds", "route" => route)
+    metrics::histogram!("tertulia_http_request_duration_seconds", "route" => route)
         .record(elapsed.as_secs_f64());
     let user = ctx.user.get().map_or("-", String::as_str);
     let duration_us = elapsed.as_micros();

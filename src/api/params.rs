@@ -108,7 +108,9 @@ fn name_error(field: &str, error: tertulia_base::names::NameError) -> Problem {
 }
 
 fn check_id(field: &str, text: &str) -> Result<(), Problem> {
-    let error = || Problem::invalid(field, "this is no id", "pattern");
+    let error = || {
+        Problem::invalid(field, "must be an id of 1 to 128 letters, digits, `_` or `-`", "pattern")
+    };
     is_opaque(text, ID_CHARS_MAX).then_some(()).ok_or_else(error)
 }
 
@@ -177,7 +179,7 @@ macro_rules! numbers {
             fn read(text: &str) -> Result<Self, String> {
                 match text.parse::<i32>() {
                     Ok(number @ 1..=$max) => Ok(Self(number)),
-                    _ => Err(format!("a number from 1 to {}", $max)),
+                    _ => Err(format!("must be an integer from 1 to {}", $max)),
                 }
             }
 
@@ -246,9 +248,12 @@ impl<'a, T: QueryValue> ApiExtractor<'a> for Query<T> {
                 Ok(value) => Ok(Self(Some(value))),
                 Err(message) => Err(Problem::invalid(field(), message, "invalid").into()),
             },
-            (Some(_), Some(_)) => {
-                Err(Problem::invalid(field(), "it is given twice", "repeated").into())
-            }
+            (Some(_), Some(_)) => Err(Problem::invalid(
+                field(),
+                "duplicate parameter; specify it only once",
+                "repeated",
+            )
+            .into()),
         }
     }
 }
@@ -261,7 +266,7 @@ impl QueryValue for RequireRoute {
         match text {
             "true" => Ok(Self(true)),
             "false" => Ok(Self(false)),
-            _ => Err("true or false".to_owned()),
+            _ => Err("must be `true` or `false`".to_owned()),
         }
     }
 
@@ -285,7 +290,7 @@ impl QueryValue for Limit {
     fn read(text: &str) -> Result<Self, String> {
         match text.parse::<i32>() {
             Ok(limit @ 1..=limits::PAGE_MAX) => Ok(Self(limit)),
-            _ => Err(format!("a number from 1 to {}", limits::PAGE_MAX)),
+            _ => Err(format!("must be an integer from 1 to {}", limits::PAGE_MAX)),
         }
     }
 
@@ -334,19 +339,19 @@ macro_rules! text_values {
 
 text_values! {
     /// Where the page before ended.
-    Cursor, |text| is_opaque(text, CURSOR_CHARS_MAX), "this is no cursor of ours",
+    Cursor, |text| is_opaque(text, CURSOR_CHARS_MAX), "invalid cursor; use the `next_cursor` of the previous page",
         string_schema(OPAQUE_PATTERN, 1, CURSOR_CHARS_MAX);
     /// What names begin with.
-    Prefix, |text| text.is_empty() || QueueName::parse(text).is_ok(), "no name begins so",
+    Prefix, |text| text.is_empty() || QueueName::parse(text).is_ok(), "must be the start of a valid name",
         string_schema("^([A-Za-z0-9][A-Za-z0-9._-]{0,127})?$", 0, 128);
     /// A part of a name.
     Search, |text| text.len() <= 257 && text.bytes().all(|b| b.is_ascii_graphic() || b == b' '),
-        "names have at most 257 characters, all of them ASCII", string_schema("^[ -~]*$", 0, 257);
+        "must be at most 257 printable ASCII characters", string_schema("^[ -~]*$", 0, 257);
     /// A user's name, or `me`.
-    Owner, |text| QueueName::parse(text).is_ok(), "a user's name, or me",
+    Owner, |text| QueueName::parse(text).is_ok(), "must be a username or `me`",
         string_schema(NAME_PATTERN, 1, 128);
     /// A user's name.
-    NewOwner, |text| UserName::parse(text).is_ok(), "a user's name", string_schema(NAME_PATTERN, 1, 128);
+    NewOwner, |text| UserName::parse(text).is_ok(), "must be a valid username", string_schema(NAME_PATTERN, 1, 128);
 }
 
 /// Makes an enum a query parameter.
@@ -354,7 +359,7 @@ macro_rules! enum_values {
     ($($name:ty),*) => {$(
         impl QueryValue for $name {
             fn read(text: &str) -> Result<Self, String> {
-                let to_message = |_| "none of the values it may have".to_owned();
+                let to_message = |_| "unsupported value; see /docs/ for the allowed values".to_owned();
                 Self::parse_from_parameter(text).map_err(to_message)
             }
 
@@ -409,7 +414,11 @@ fn parse_if_match(header: &str) -> Result<Option<String>, Problem> {
     if is_opaque(bare, ID_CHARS_MAX) {
         Ok(Some(bare.to_owned()))
     } else {
-        Err(Problem::invalid("header.If-Match", "one etag, as an answer gave it", "pattern"))
+        Err(Problem::invalid(
+            "header.If-Match",
+            "must be a single etag from a previous response, or `*`",
+            "pattern",
+        ))
     }
 }
 
@@ -446,7 +455,7 @@ impl IdempotencyKey {
 
     /// What a key has to be.
     pub(super) fn error_message() -> String {
-        format!("one key of 1 to {} visible ASCII characters", limits::KEY_CHARS_MAX)
+        format!("must be a single key of 1 to {} visible ASCII characters", limits::KEY_CHARS_MAX)
     }
 }
 
@@ -505,7 +514,7 @@ mod tests {
             let problem = parse_key(&[invalid]).unwrap_err();
             assert_eq!(problem.errors.unwrap()[0].field, "header.Idempotency-Key", "{invalid:?}");
         }
-        assert!(parse_key(&[b"a", b"a"]).is_err(), "which of the two?");
+        assert!(parse_key(&[b"a", b"a"]).is_err(), "a repeated header is ambiguous");
     }
 
     #[test]
@@ -515,7 +524,7 @@ mod tests {
         }
         assert_eq!(parse_if_match("*").unwrap(), None);
         for text in ["", "\"a\", \"b\"", "\"", "a b"] {
-            assert_eq!(parse_if_match(text).unwrap_err().code, "validation", "{text}");
+            assert_eq!(parse_if_match(text).unwrap_err().code, "validation-failed", "{text}");
         }
     }
 }

@@ -108,7 +108,7 @@ impl Problem {
             violation.message = truncate(&violation.message, 300);
         }
         let detail = violations.first().map_or_else(
-            || "the request is not valid".to_owned(),
+            || "the request is invalid".to_owned(),
             |first| match first.field.as_str() {
                 "" => first.message.clone(),
                 field => format!("{field}: {}", first.message),
@@ -123,13 +123,13 @@ impl Problem {
     pub fn not_enough_replicas(outcome: Option<Outcome>) -> Self {
         let detail = match outcome {
             Some(Outcome::NotStored) => {
-                "nothing was done: not enough replicas can be reached; GET /v1/cluster says who is away, or /readyz if that fails, too"
+                "nothing was stored because not enough replicas are reachable; check GET /v1/cluster for offline nodes, or /readyz if that also fails"
             }
             Some(Outcome::Unknown) => {
-                "it may or may not have happened: no majority confirmed it in time; repeat it"
+                "the operation may or may not have taken effect because a quorum did not confirm it in time; retry the request"
             }
             None => {
-                "not enough replicas answered in time; GET /v1/cluster says who is away, or /readyz if that fails, too"
+                "not enough replicas responded in time; check GET /v1/cluster for offline nodes, or /readyz if that also fails"
             }
         };
         Self {
@@ -148,7 +148,7 @@ impl Problem {
     /// The answer, with the headers that its status needs.
     #[must_use]
     pub fn to_response(&self) -> Response {
-        let body = serde_json::to_vec(self).expect("a problem is plain text");
+        let body = serde_json::to_vec(self).expect("a problem always serializes");
         let status = u16::try_from(self.status).ok().and_then(|s| StatusCode::from_u16(s).ok());
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = Response::builder().status(status).content_type(CONTENT_TYPE).body(body);
@@ -217,47 +217,61 @@ impl poem_openapi::ApiResponse for Problem {
 impl From<BrokerError> for Problem {
     fn from(error: BrokerError) -> Self {
         match error {
-            BrokerError::Unauthenticated => {
-                Self::new(codes::UNAUTHENTICATED, "the credentials are unknown, expired or revoked")
-            }
+            BrokerError::Unauthenticated => Self::new(
+                codes::UNAUTHENTICATED,
+                "the credentials are unknown, expired or revoked; log in again or use a valid API key",
+            ),
             BrokerError::BadCredentials => {
-                Self::new(codes::BAD_CREDENTIALS, "the user name or the password is wrong")
+                Self::new(codes::BAD_CREDENTIALS, "incorrect username or password")
             }
-            BrokerError::Forbidden { required } => {
-                Self::new(codes::FORBIDDEN, format!("this needs the right or role `{required}`"))
-            }
+            BrokerError::Forbidden { required } => Self::new(
+                codes::FORBIDDEN,
+                format!(
+                    "this operation requires the `{required}` permission or role; ask the owner or an administrator for access"
+                ),
+            ),
             BrokerError::OutOfScope { .. } => Self::new(codes::FORBIDDEN, error.to_string()),
             BrokerError::NotOwner { kind } => {
-                let detail = format!("only the owner of this {kind} or an administrator may");
+                let detail = format!(
+                    "only the owner of this {kind} or an administrator can perform this operation"
+                );
                 Self::new(codes::NOT_OWNER, detail)
             }
             BrokerError::RegistrationClosed => Self::new(
                 codes::REGISTRATION_CLOSED,
-                "registration is closed: an administrator registers users; the first administrator \
-                 registers with `setup_token`, which is in the file setup-token of a node's data folder",
+                "registration is closed; ask an administrator to create the user, or register the first \
+                 administrator with the `setup_token` from the setup-token file in a node's data directory",
             ),
             BrokerError::SetupTokenRejected => {
                 Self::new(codes::REGISTRATION_CLOSED, error.to_string())
             }
-            BrokerError::UserNotFound => Self::new(codes::USER_NOT_FOUND, "there is no such user"),
-            BrokerError::SessionNotFound => {
-                Self::new(codes::SESSION_NOT_FOUND, "you have no such session")
+            BrokerError::UserNotFound => {
+                Self::new(codes::USER_NOT_FOUND, "user not found; check the username")
             }
-            BrokerError::ApiKeyNotFound => {
-                Self::new(codes::API_KEY_NOT_FOUND, "you have no such API key")
-            }
-            BrokerError::QueueNotFound => {
-                Self::new(codes::QUEUE_NOT_FOUND, "there is no such queue")
-            }
-            BrokerError::TopicNotFound => {
-                Self::new(codes::TOPIC_NOT_FOUND, "there is no such topic")
-            }
-            BrokerError::SubscriptionNotFound => {
-                Self::new(codes::SUBSCRIPTION_NOT_FOUND, "the topic has no such subscription")
-            }
-            BrokerError::MessageNotFound => {
-                Self::new(codes::MESSAGE_NOT_FOUND, "there is no such message here (any more)")
-            }
+            BrokerError::SessionNotFound => Self::new(
+                codes::SESSION_NOT_FOUND,
+                "session not found; list your sessions to check the id",
+            ),
+            BrokerError::ApiKeyNotFound => Self::new(
+                codes::API_KEY_NOT_FOUND,
+                "API key not found; list your API keys to check the id",
+            ),
+            BrokerError::QueueNotFound => Self::new(
+                codes::QUEUE_NOT_FOUND,
+                "queue not found; check the name or create the queue",
+            ),
+            BrokerError::TopicNotFound => Self::new(
+                codes::TOPIC_NOT_FOUND,
+                "topic not found; check the name or create the topic",
+            ),
+            BrokerError::SubscriptionNotFound => Self::new(
+                codes::SUBSCRIPTION_NOT_FOUND,
+                "subscription not found; check the name or create the subscription",
+            ),
+            BrokerError::MessageNotFound => Self::new(
+                codes::MESSAGE_NOT_FOUND,
+                "message not found; check the id, and that the message has not been settled or expired",
+            ),
             other => from_state_error(other),
         }
     }
@@ -266,12 +280,13 @@ impl From<BrokerError> for Problem {
 /// Refusals that depend on what state things are in.
 fn from_state_error(error: BrokerError) -> Problem {
     match error {
-        BrokerError::AlreadyExists { kind } => {
-            Problem::new(codes::ALREADY_EXISTS, format!("another {kind} has this name"))
-        }
+        BrokerError::AlreadyExists { kind } => Problem::new(
+            codes::ALREADY_EXISTS,
+            format!("a {kind} with this name already exists; choose another name"),
+        ),
         BrokerError::ConfigConflict(differences) => {
             let message = |d: &tertulia_broker::Difference| {
-                format!("wanted {}, is {}", d.requested, d.actual)
+                format!("requested {}, but the current value is {}", d.requested, d.actual)
             };
             let errors = differences
                 .iter()
@@ -281,48 +296,55 @@ fn from_state_error(error: BrokerError) -> Problem {
                     code: "differs".to_owned(),
                 })
                 .collect();
-            let problem = Problem::new(codes::CONFIG_CONFLICT, "it exists with other settings");
+            let problem = Problem::new(
+                codes::CONFIG_CONFLICT,
+                "the resource already exists with different settings; use PATCH to change them",
+            );
             Problem { errors: Some(errors), ..problem }
         }
         BrokerError::LeaseLost => Problem::new(
             codes::LEASE_LOST,
-            "the lease has ended; nothing was recorded, and somebody else may have the message",
+            "the lease is no longer valid and nothing was recorded; stop processing the message, as another consumer may have it",
         ),
-        BrokerError::NotEmpty => {
-            Problem::new(codes::NOT_EMPTY, "it still has messages, leased ones counted")
-        }
+        BrokerError::NotEmpty => Problem::new(
+            codes::NOT_EMPTY,
+            "the queue or topic still has messages (including leased ones); consume or purge them first",
+        ),
         BrokerError::UserOwnsResources { count } => {
-            let detail =
-                format!("the user owns {count} queues or topics; see the parameter `owned`");
+            let detail = format!(
+                "the user still owns {count} queues or topics; delete or transfer them, or set the `owned` parameter"
+            );
             Problem::new(codes::USER_OWNS_RESOURCES, detail)
         }
-        BrokerError::Draining => {
-            Problem::new(codes::DRAINING, "the queue is being drained: it takes no messages")
-        }
+        BrokerError::Draining => Problem::new(
+            codes::DRAINING,
+            "the queue is draining and accepts no new messages; send to another queue",
+        ),
         BrokerError::NotDelayed => Problem::new(
             codes::NOT_DELAYED,
-            "it is due, or was received before; to put it off, receive it and release it with delay_seconds",
+            "the message is already due or has been received before; to postpone it, receive it and release it with `delay_seconds`",
         ),
         BrokerError::NotLeased => Problem::new(
             codes::NOT_LEASED,
-            "no consumer holds it now; look at the message to see its state",
+            "the message is not leased by any consumer; get the message to check its state",
         ),
         BrokerError::LayoutChangeInProgress => Problem::new(
             codes::LAYOUT_CHANGE_IN_PROGRESS,
-            "another change is under way, or the layout has changed meanwhile; look at it again",
+            "another layout change is in progress or has just completed; check GET /v1/cluster/layout and retry",
         ),
         BrokerError::WouldLoseData(AtRisk { count, names }) => Problem::new(
             codes::WOULD_LOSE_DATA,
             format!(
-                "the latest messages of {}{} may be lost: most of their copies are on nodes \
-                 that do not answer; start these nodes again, or accept the loss with accept_loss",
+                "the latest messages of {}{} may be lost because most of their replicas are on \
+                 unreachable nodes; restart those nodes, or set `accept_loss` to accept the loss",
                 names[..names.len().min(3)].join(", "),
                 if count > 3 { format!(" and {} more", count - 3) } else { String::new() }
             ),
         ),
-        BrokerError::PreconditionFailed => {
-            Problem::new(codes::PRECONDITION_FAILED, "its etag is another by now; nothing changed")
-        }
+        BrokerError::PreconditionFailed => Problem::new(
+            codes::PRECONDITION_FAILED,
+            "`If-Match` does not match the current etag, so nothing was changed; get the resource again and retry",
+        ),
         other => from_request_error(other),
     }
 }
@@ -334,34 +356,38 @@ fn from_request_error(error: BrokerError) -> Problem {
         BrokerError::TooLarge { limit } => Problem::new(
             codes::TOO_LARGE,
             format!(
-                "body, attributes and content type of one message may have {limit} bytes together \
-                 (the queue's max_message_bytes)"
+                "the message's body, attributes and content type exceed {limit} bytes in total; \
+                 send a smaller message or raise `max_message_bytes`"
             ),
         ),
-        BrokerError::InvalidReceipt => {
-            Problem::new(codes::INVALID_RECEIPT, "the receipt is none of this queue")
-        }
+        BrokerError::InvalidReceipt => Problem::new(
+            codes::INVALID_RECEIPT,
+            "the receipt is not valid for this queue or subscription; use the receipt returned with the message",
+        ),
         BrokerError::RateLimited { retry_after_seconds } => {
-            Problem::new(codes::RATE_LIMITED, "too many attempts; come back later")
+            Problem::new(codes::RATE_LIMITED, "too many attempts; retry in {retry_after_seconds} s")
                 .retry_after(retry_after_seconds)
         }
         BrokerError::DeliversToQueue => Problem::new(
             codes::DELIVERS_TO_QUEUE,
-            "its messages go into the queue named by deliver_to: receive them there",
+            "the subscription delivers to a queue; receive from the queue named in `deliver_to`",
         ),
-        BrokerError::Unroutable => {
-            Problem::new(codes::UNROUTABLE, "no subscription of the topic matches; nothing is kept")
-        }
+        BrokerError::Unroutable => Problem::new(
+            codes::UNROUTABLE,
+            "no subscription matches the message, so it was not stored; check the routing key and the filters",
+        ),
         BrokerError::IdempotencyMismatch => Problem::new(
             codes::IDEMPOTENCY_MISMATCH,
-            "this key is known with another message; use a new key, or send the same message",
+            "the idempotency key was already used for a different message; use a new key, or resend the original message",
         ),
-        BrokerError::InFlightLimit => {
-            Problem::new(codes::IN_FLIGHT_LIMIT, "too many messages of this queue are under lease")
-        }
-        BrokerError::QuotaExceeded { resource, limit } => {
-            Problem::new(codes::QUOTA_EXCEEDED, format!("at most {limit} {resource}"))
-        }
+        BrokerError::InFlightLimit => Problem::new(
+            codes::IN_FLIGHT_LIMIT,
+            "too many messages are leased; settle some of them or raise `max_in_flight`",
+        ),
+        BrokerError::QuotaExceeded { resource, limit } => Problem::new(
+            codes::QUOTA_EXCEEDED,
+            format!("limit of {limit} {resource} reached; free some capacity and retry"),
+        ),
         BrokerError::UserQuotaExceeded { quota, .. } => {
             let is_rate = quota == Quota::RequestsPerSecond;
             let violation = FieldViolation::new(
@@ -391,10 +417,16 @@ pub fn from_error(error: &poem::Error) -> Problem {
         return problem.clone();
     }
     if error.is::<NotFoundError>() {
-        return Problem::new(codes::NOT_FOUND, "there is no such route");
+        return Problem::new(
+            codes::NOT_FOUND,
+            "no route matches the request path; see /docs/ for the available routes",
+        );
     }
     if error.is::<MethodNotAllowedError>() {
-        return Problem::new(codes::METHOD_NOT_ALLOWED, "the header Allow lists what it takes");
+        return Problem::new(
+            codes::METHOD_NOT_ALLOWED,
+            "the route does not support this method; use one listed in the `Allow` header",
+        );
     }
     if error.is::<openapi::AuthorizationError>() {
         return BrokerError::Unauthenticated.into();
@@ -412,18 +444,18 @@ pub fn from_error(error: &poem::Error) -> Problem {
 #[must_use]
 pub fn from_status(status: StatusCode, detail: &str) -> Problem {
     let (code, default_detail) = match status.as_u16() {
-        400 => (codes::MALFORMED_REQUEST, "the body cannot be read"),
-        401 => (codes::UNAUTHENTICATED, "no valid credentials"),
-        403 => (codes::FORBIDDEN, "this is not allowed"),
-        404 => (codes::NOT_FOUND, "there is no such route"),
-        405 => (codes::METHOD_NOT_ALLOWED, "the header Allow lists what it takes"),
-        408 => (codes::BODY_TIMEOUT, "the body did not arrive in time"),
-        412 => (codes::PRECONDITION_FAILED, "it has changed"),
-        413 => (codes::TOO_LARGE, "the body is too large"),
-        415 => (codes::UNSUPPORTED_MEDIA_TYPE, "the body must be application/json"),
-        422 => (codes::VALIDATION_FAILED, "the request is not valid"),
-        429 => (codes::RATE_LIMITED, "too many requests"),
-        503 => (codes::OVERLOADED, "too much work at once; come back later"),
+        400 => (codes::MALFORMED_REQUEST, "the request body could not be read"),
+        401 => (codes::UNAUTHENTICATED, "credentials are missing or invalid"),
+        403 => (codes::FORBIDDEN, "permission denied"),
+        404 => (codes::NOT_FOUND, "no route matches the request path; see /docs/"),
+        405 => (codes::METHOD_NOT_ALLOWED, "unsupported method; see the `Allow` header"),
+        408 => (codes::BODY_TIMEOUT, "timed out reading the request body; retry"),
+        412 => (codes::PRECONDITION_FAILED, "the resource has changed; get it again and retry"),
+        413 => (codes::TOO_LARGE, "the request body is too large"),
+        415 => (codes::UNSUPPORTED_MEDIA_TYPE, "the request body must be application/json"),
+        422 => (codes::VALIDATION_FAILED, "the request is invalid"),
+        429 => (codes::RATE_LIMITED, "too many requests; retry later"),
+        503 => (codes::OVERLOADED, "the node is overloaded; retry later"),
         _ => return Problem::new(codes::INTERNAL, "internal error"),
     };
     // Texts of our own HTTP layer say more than ours here; a framework's bare status says less.
@@ -440,7 +472,7 @@ pub(super) fn from_head_error(error: HeadError) -> Problem {
             ..Problem::new(
                 codes::TOO_LARGE,
                 format!(
-                    "request line and header may have {} bytes and {} fields",
+                    "the request line and headers exceed the limit of {} bytes or {} header fields",
                     limits::HEADER_BYTES_MAX,
                     limits::HEADER_FIELDS_MAX
                 ),
@@ -448,14 +480,14 @@ pub(super) fn from_head_error(error: HeadError) -> Problem {
         },
         HeadError::Malformed => Problem::new(
             codes::MALFORMED_REQUEST,
-            "request line or header cannot be read as HTTP/1.1, or do not name one Host",
+            "the request line or headers are not valid HTTP/1.1, or there is not exactly one `Host` header",
         ),
     }
 }
 
 /// What a request without credentials is told.
 pub fn no_credentials() -> Problem {
-    let detail = "this needs HTTP Basic, or a session token or API key as Bearer";
+    let detail = "authentication is required; use HTTP Basic, or send a session token or API key as a Bearer token";
     Problem::new(codes::UNAUTHENTICATED, detail)
 }
 

@@ -106,7 +106,7 @@ mod tests {
 
     #[tokio::test]
     async fn reports_startup_status_until_the_api_is_set() {
-        let (_ready, receiver) = watch::channel(Readiness::Starting("b:1 does not answer".into()));
+        let (_ready, receiver) = watch::channel(Readiness::Starting("b:1 is unreachable".into()));
         let endpoint = Arc::new(StartupEndpoint {
             node: NodeId(7).into(),
             ready: receiver,
@@ -120,7 +120,7 @@ mod tests {
             let (status, body) = get(&app, path).await;
             assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
             assert!(body.contains(r#""code":"starting""#), "{body}");
-            assert!(body.contains("b:1 does not answer"), "{body}");
+            assert!(body.contains("b:1 is unreachable"), "{body}");
             assert!(!body.contains(r#""request_id":"""#), "{body}");
         }
         assert_eq!(get(&app, "/livez").await.0, StatusCode::OK);

@@ -24,7 +24,7 @@ pub trait Clock: Send + Sync {
 pub struct SystemClock;
 
 impl Clock for SystemClock {
-    #[expect(clippy::disallowed_methods, reason = "the seam to the system's clock")]
+    #[expect(clippy::disallowed_methods, reason = "wraps the system clock")]
     fn wall_ms(&self) -> u64 {
         let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
         elapsed.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))

@@ -231,20 +231,20 @@ mod tests {
         local.0.store(NOW + DAY, Ordering::Relaxed);
         assert_eq!((clock.wall_ms(), clock.local_wall_ms()), (NOW + 3, NOW + DAY));
         clock.retain_members(&BTreeSet::new());
-        assert_eq!(clock.wall_ms(), NOW + DAY, "whoever has left has no vote");
+        assert_eq!(clock.wall_ms(), NOW + DAY, "removed members are left out of the median");
     }
 
     #[test]
     fn slow_response_adjusts_estimate_minimally() {
         let clock = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(NOW + DAY))));
         clock.observe(NodeId(1), NOW, &(0..=2_000));
-        assert_eq!(clock.wall_ms(), NOW, "the middle of what it can be");
+        assert_eq!(clock.wall_ms(), NOW, "the estimate starts at the midpoint of the range");
         clock.observe(NodeId(1), NOW + 500, &(0..=2_000));
-        assert_eq!(clock.wall_ms(), NOW, "it may have been read half a second later");
+        assert_eq!(clock.wall_ms(), NOW, "the reading is consistent with the estimate");
         clock.observe(NodeId(1), NOW + 7, &(1_000..=1_000));
         assert_eq!(clock.wall_ms(), NOW + 7);
         clock.observe(NodeId(1), NOW + 5_000, &(0..=2_000));
-        assert_eq!(clock.wall_ms(), NOW + 4_000, "the clock was set");
+        assert_eq!(clock.wall_ms(), NOW + 4_000, "the estimate follows a clock jump");
     }
 
     /// Else a node that was started while a member is away would go by its own clock, which is a day behind,

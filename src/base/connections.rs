@@ -199,7 +199,7 @@ mod tests {
         assert_eq!(eviction_flags(&permits), [false, false, true]);
         let _all_busy = (first, permits[1].start_request(), fourth.start_request());
         assert!(table.admit(address(1), false).is_none());
-        assert!(table.admit(address(2), false).is_some(), "other addresses find room");
+        assert!(table.admit(address(2), false).is_some(), "other addresses are still admitted");
     }
 
     #[tokio::test]
@@ -228,7 +228,7 @@ mod tests {
             (vec![false, false, true], ALL / 2)
         );
         assert_eq!(permits[0].charge(&account, ALL / 2), Err(MemoryFull));
-        assert_eq!(permits[2].charge(&account, 1), Err(MemoryFull), "it is evicted");
+        assert_eq!(permits[2].charge(&account, 1), Err(MemoryFull), "the connection was evicted");
         let proxy = table.admit(address(2), true).unwrap();
         proxy.charge(&memory.connection_account(address(2), true), ALL / 8 * 3).unwrap();
         assert!(memory.connection_account(address(3), false).reserve(ALL / 64).is_ok());

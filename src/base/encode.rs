@@ -11,7 +11,7 @@ use serde::Serialize;
 #[must_use]
 pub fn encode<T: Serialize + ?Sized>(value: &T, capacity: usize) -> Vec<u8> {
     postcard::serialize_with_flavor(value, EncodedBytes(Vec::with_capacity(capacity)))
-        .expect("the value has a known length")
+        .expect("all sequences have a known length")
 }
 
 /// The buffer of [`encode`]. That of `postcard::to_extend` takes a payload byte by byte.

@@ -41,7 +41,9 @@ pub trait DatagramSocket: Send + Sync {
 pub trait Net: Send + Sync {
     /// The addresses of a host and port. A network without names knows addresses only.
     fn resolve<'a>(&'a self, host_port: &'a str) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
-        let unsupported = || io::Error::new(io::ErrorKind::NotFound, "this network has no names");
+        let unsupported = || {
+            io::Error::new(io::ErrorKind::NotFound, "this network does not support name resolution")
+        };
         Box::pin(async move {
             let address = host_port.parse().map_err(|_| unsupported())?;
             Ok(vec![address])
@@ -162,7 +164,7 @@ pub async fn blocking<T: Send + 'static>(
     spawn.blocking(Box::new(move || {
         let _ = sender.send(work());
     }));
-    result.await.expect("blocking work ends with a result")
+    result.await.expect("blocking task panicked or was dropped")
 }
 
 /// Starts a task from a destructor, which may run after the runtime has ended: the task is dropped then.
@@ -276,7 +278,7 @@ impl Net for SystemNet {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemSpawn;
 
-#[expect(clippy::disallowed_methods, reason = "the seam to tasks and threads")]
+#[expect(clippy::disallowed_methods, reason = "wraps task and thread spawning")]
 impl Spawn for SystemSpawn {
     fn task(&self, task: BoxFuture<'static, ()>) {
         tokio::spawn(task);
@@ -291,6 +293,6 @@ impl Spawn for SystemSpawn {
         std::thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || runtime.block_on(task))
-            .expect("the operating system starts a thread");
+            .expect("failed to spawn a thread");
     }
 }

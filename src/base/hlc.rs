@@ -22,7 +22,7 @@ pub struct Hlc {
 
 /// A stamp lies too far ahead to be merged [R44, F24].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the stamp is {ahead_ms} ms ahead of this node's clock")]
+#[error("timestamp is {ahead_ms} ms ahead of this node's clock")]
 pub struct TooFarAhead {
     /// By how much, in ms.
     pub ahead_ms: u64,
@@ -50,7 +50,10 @@ impl HlcClock {
         let floor = stored.map_or((0, 0), |it| (it.wall_ms, it.logical));
         let mut last = floor;
         if floor.0 > clock.wall_ms() + limits::HLC_SKEW_MS_MAX {
-            tracing::warn!(stored_ms = floor.0, "the stored clock is ahead [F24]");
+            tracing::warn!(
+                stored_ms = floor.0,
+                "found a stored timestamp ahead of the wall clock [F24]"
+            );
             last = (0, 0);
         }
         Self { clock, node, state: Mutex::new(State { last, floor }) }
@@ -72,7 +75,7 @@ impl HlcClock {
         let last = &mut self.state().last;
         let ahead_ms = last.0.saturating_sub(wall);
         if ahead_ms > limits::HLC_SKEW_MS_MAX {
-            tracing::warn!(ahead_ms, "the wall clock was set back: messages may change places");
+            tracing::warn!(ahead_ms, "wall clock jumped backwards; messages may be reordered");
             *last = (wall, 0);
         } else {
             *last = if wall > last.0 { (wall, 0) } else { (last.0, last.1 + 1) };
@@ -172,11 +175,11 @@ mod tests {
             let next = hlc.monotonic();
             assert!(next > previous);
             previous = next;
-            assert_eq!(hlc.now().wall_ms, 1_000, "other stamps follow the wall clock");
+            assert_eq!(hlc.now().wall_ms, 1_000, "regular timestamps follow the wall clock");
             hlc = HlcClock::new(wall.clone(), NodeId(1), Some(hlc.last()));
         }
         assert_eq!(hlc.observe(Hlc { wall_ms: 1_000, logical: 0, node: NodeId(2) }), Ok(()));
-        assert_eq!(hlc.last().wall_ms, 1_000, "a member of a cluster drops the wrong time");
+        assert_eq!(hlc.last().wall_ms, 1_000, "a node with peers discards the wrong time");
     }
 
     #[test]

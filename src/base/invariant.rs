@@ -6,7 +6,7 @@
 macro_rules! invariant {
     ($cond:expr, $rule:literal, $($message:tt)+) => {
         if !$cond {
-            panic!("invariant [{}] broken: {}", $rule, format_args!($($message)+));
+            panic!("invariant [{}] violated: {}", $rule, format_args!($($message)+));
         }
     };
 }

@@ -20,7 +20,7 @@ pub struct MemoryFull;
 impl MemoryFull {
     /// What the client is told.
     pub const MESSAGE: &str =
-        "your requests and unread answers take their whole share of this node's memory";
+        "your pending requests and unread responses exceed your share of this node's memory";
 }
 
 /// Bytes that a node takes beside the pools for clients: the program, its caches, hashes of passwords, and the rows
@@ -302,10 +302,13 @@ mod tests {
         let anonymous = exhaust(&memory.anonymous_account(address(1)));
         let greedy = exhaust(&user(1, 1));
         assert_eq!((anonymous.len(), greedy.len()), (50, 500));
-        assert!(user(1, 2).reserve(1).is_err(), "another address gives a user no more");
+        assert!(
+            user(1, 2).reserve(1).is_err(),
+            "a second address does not increase a user's share"
+        );
         assert!(memory.anonymous_account(address(2)).reserve(10).is_ok());
         let neighbors: Vec<_> = (2..100).flat_map(|id| exhaust(&user(id, 1))).collect();
-        assert_eq!(neighbors.len(), 250, "an address has three quarters at most");
+        assert_eq!(neighbors.len(), 250, "an address gets at most three quarters");
         assert!(user(100, 2).reserve(50).is_ok());
         drop((anonymous, greedy, neighbors));
         assert_eq!(memory.used_bytes(), 0);

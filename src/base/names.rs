@@ -11,19 +11,19 @@ pub const NAME_PATTERN: &str = "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// Not 1 to 128 characters.
-    #[error("a name has 1 to 128 characters")]
+    #[error("name must be 1 to 128 characters long")]
     Length,
     /// Not a zone's 1 to 32 characters.
-    #[error("a zone has 1 to 32 characters")]
+    #[error("zone must be 1 to 32 characters long")]
     ZoneLength,
     /// Does not begin with a letter or digit.
-    #[error("a name begins with a letter or a digit")]
+    #[error("name must start with a letter or a digit")]
     FirstCharacter,
     /// Has a character outside `A–Z a–z 0–9 . _ -`.
-    #[error("a name has only letters, digits, '.', '_' and '-'")]
+    #[error("name may contain only letters, digits, '.', '_' and '-'")]
     Character,
     /// `me` always means the caller.
-    #[error("'me' is no user name: it always means the caller")]
+    #[error("user name 'me' is reserved because it refers to the caller")]
     Reserved,
 }
 

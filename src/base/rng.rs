@@ -50,9 +50,9 @@ thread_local! {
 pub struct SystemRng;
 
 /// Without entropy there are no keys: nothing sensible can go on.
-#[expect(clippy::disallowed_methods, reason = "the seam to the system's entropy")]
+#[expect(clippy::disallowed_methods, reason = "wraps the system's entropy source")]
 fn fill_from_os(buffer: &mut [u8]) {
-    getrandom::fill(buffer).expect("the operating system gives random bytes");
+    getrandom::fill(buffer).expect("failed to get random bytes from the operating system");
 }
 
 impl Rng for SystemRng {

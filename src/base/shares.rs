@@ -124,7 +124,7 @@ mod tests {
         let permits: Vec<_> = (0..20).map(exhaust).collect();
         let counts: Vec<usize> = permits.iter().map(Vec::len).collect();
         assert_eq!(counts[..4], [5_000, 1_000, 800, 640]);
-        assert!(pool.try_acquire(20).is_some(), "twenty greedy holders leave room");
+        assert!(pool.try_acquire(20).is_some(), "twenty greedy holders do not exhaust the pool");
         drop(permits);
         let ledger = pool.lock();
         assert_eq!((ledger.total, ledger.allocated.len()), (0, 0));

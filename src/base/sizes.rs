@@ -7,5 +7,5 @@
 pub fn assert_size(label: &str, bytes: usize, expected: usize) {
     let tolerance = expected / 10;
     let is_within_tolerance = (expected - tolerance..=expected + tolerance).contains(&bytes);
-    assert!(is_within_tolerance, "{label}: {bytes} bytes, it was {expected}");
+    assert!(is_within_tolerance, "{label}: {bytes} bytes, expected about {expected}");
 }

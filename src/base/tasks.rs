@@ -89,15 +89,15 @@ mod tests {
         assert_eq!(state(), TaskState::default());
         task.start_run();
         assert!(state().is_busy);
-        task.finish_run(3, Some("nobody answers".to_owned()));
+        task.finish_run(3, Some("no response".to_owned()));
         let failing = state();
         assert!(failing.is_failing && !failing.is_busy && failing.last_run_ms.is_some());
-        assert_eq!((failing.backlog, failing.last_error.as_deref()), (3, Some("nobody answers")));
+        assert_eq!((failing.backlog, failing.last_error.as_deref()), (3, Some("no response")));
         task.start_run();
-        assert!(state().is_failing, "until a round went well");
+        assert!(state().is_failing, "the task is failing until a run succeeds");
         task.finish_run(0, None);
         let recovered = state();
         assert_eq!((recovered.is_failing, recovered.backlog), (false, 0));
-        assert_eq!(recovered.last_error.as_deref(), Some("nobody answers"));
+        assert_eq!(recovered.last_error.as_deref(), Some("no response"));
     }
 }

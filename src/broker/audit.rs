@@ -64,7 +64,7 @@ pub(super) fn outcome_code(error: &BrokerError) -> &'static str {
         BrokerError::BadCredentials => "bad_credentials",
         BrokerError::RateLimited { .. } => "rate_limited",
         BrokerError::RegistrationClosed => "closed",
-        BrokerError::AlreadyExists { .. } => "name_taken",
+        BrokerError::AlreadyExists { .. } => "already_exists",
         BrokerError::Invalid(_) => "invalid",
         BrokerError::Unauthenticated => "unauthenticated",
         BrokerError::Forbidden { .. }

@@ -182,11 +182,13 @@ impl ClusterControl {
             problems.extend(issues.iter().map(|problem| format!("{name}: {problem}")));
             if member.health.replicas_pending > 0 {
                 let pending = member.health.replicas_pending;
-                problems.push(format!("{name} still has to copy queues and topics: {pending}"));
+                problems.push(format!(
+                    "{name} is still copying queues and topics: {pending} remaining"
+                ));
             }
         }
         if !self.registers.knows_layout() {
-            problems.push("too few of the other members answer this node".to_owned());
+            problems.push("this node cannot reach enough members; check the network and start any offline nodes".to_owned());
         }
         ClusterState {
             cluster_id: format!("{:016x}", deps.initial_layout.id().hash),
@@ -260,25 +262,30 @@ pub fn health_problems(health: Health) -> Vec<String> {
     let Health { is_disk_full, corrupt_streams: streams, corrupt_messages, .. } = health;
     let clock = clock_problem(health.clock_offset_seconds);
     let disk = match (is_disk_full, health.is_disk_low) {
-        (true, _) => Some("its disk is full up to the reserve: it stores nothing that is sent"),
+        (true, _) => Some("the disk is full, so sends are rejected; free up or add disk space"),
         (false, true) => {
-            Some("its disk is nearly full: make room, or it soon stores nothing that is sent")
+            Some("the disk is nearly full; free up or add disk space before sends are rejected")
         }
         (false, false) => None,
     };
     let streams = match streams {
         0 => None,
-        1 => Some("a queue or topic is damaged on its disk; its log names it".to_owned()),
-        _ => {
-            Some(format!("{streams} queues and topics are damaged on its disk; its log names them"))
+        1 => {
+            Some("a queue or topic is corrupt on disk; see the node's log for its name".to_owned())
         }
+        _ => Some(format!(
+            "{streams} queues or topics are corrupt on disk; see the node's log for their names"
+        )),
     };
     let messages = match corrupt_messages {
         0 => None,
-        count => Some(format!("messages are damaged on its disk: {count}; its log names them")),
+        count => {
+            Some(format!("messages are corrupt on disk: {count}; see the node's log for details"))
+        }
     };
     let metadata = health.had_corrupt_metadata.then(|| {
-        "its tables were found damaged since it started: check its log and its disk".to_owned()
+        "the node has found corrupt metadata since it started; check its log and its disk"
+            .to_owned()
     });
     [disk.map(str::to_owned), metadata, streams, messages, clock].into_iter().flatten().collect()
 }
@@ -291,8 +298,8 @@ fn clock_problem(offset_seconds: i64) -> Option<String> {
     };
     let seconds = offset_seconds.unsigned_abs();
     Some(format!(
-        "its clock is {seconds} s {direction} the time that the cluster goes by: compare the members' clocks, and set \
-         the wrong one right"
+        "the clock is {seconds} s {direction} the cluster clock; compare the members' clocks and correct \
+         the wrong one"
     ))
 }
 
@@ -307,33 +314,33 @@ fn node_problem(state: &NodeState) -> Option<String> {
         0 => String::new(),
         streams => {
             let seconds = state.lag.oldest.as_secs();
-            format!("may lack what is new in {streams} of its queues and topics, for {seconds} s")
+            format!("may have been lagging on {streams} of its queues and topics for {seconds} s")
         }
     };
     if let Some(old) = state.replaces {
         return Some(match state.role {
             NodeRole::NonMember => format!(
-                "{node} has set the damaged store of member {old} aside, and waits to replace it; if that lasts, \
-                 `tertulia cluster replace {old} {} --dry-run` shows why",
+                "{node} has set aside the corrupt store of member {old} and is waiting to replace it; if this \
+                 persists, run `tertulia cluster replace {old} {} --dry-run` to see why",
                 state.node
             ),
             _ => format!(
-                "{node} has set the damaged store of member {old} aside, and copies its data from the others"
+                "{node} has set aside the corrupt store of member {old} and is copying its data from other members"
             ),
         });
     }
     match (state.liveness, lag.as_str()) {
-        (_, _) if state.role == NodeRole::NonMember => {
-            Some(format!("{node} is no member: it keeps no copies"))
-        }
+        (_, _) if state.role == NodeRole::NonMember => Some(format!(
+            "{node} is not a member and stores no replicas; add it with `tertulia cluster join`"
+        )),
         (NodeLiveness::Alive, _) if state.role == NodeRole::Learner => {
-            Some(format!("{node} is no member yet: it copies what it has to know"))
+            Some(format!("{node} is not a member yet and is still copying data"))
         }
         (NodeLiveness::Alive, "") => None,
         (NodeLiveness::Alive, lag) => Some(format!("{node} {lag}")),
-        (NodeLiveness::Suspect, "") => Some(format!("{node} can hardly be reached")),
-        (NodeLiveness::Suspect, lag) => Some(format!("{node} can hardly be reached and {lag}")),
-        (NodeLiveness::Dead, "") => Some(format!("{node} does not answer")),
-        (NodeLiveness::Dead, lag) => Some(format!("{node} does not answer and {lag}")),
+        (NodeLiveness::Suspect, "") => Some(format!("{node} is only partly reachable")),
+        (NodeLiveness::Suspect, lag) => Some(format!("{node} is only partly reachable and {lag}")),
+        (NodeLiveness::Dead, "") => Some(format!("{node} is unreachable")),
+        (NodeLiveness::Dead, lag) => Some(format!("{node} is unreachable and {lag}")),
     }
 }

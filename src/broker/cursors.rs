@@ -51,7 +51,7 @@ impl<'a> Paginator<'a> {
         match self.verify(keys, cursor) {
             Some(last) => Ok(Some(last)),
             None => {
-                let message = "the cursor is not one that this list gave";
+                let message = "cursor was not issued for this list and these filters; omit it to start from the first page";
                 Err(BrokerError::invalid("query.cursor", "cursor", message))
             }
         }
@@ -87,7 +87,7 @@ pub(crate) fn page_limit(limit: i32) -> BrokerResult<usize> {
     match usize::try_from(limit) {
         Ok(count) if (1..=PAGE_MAX).contains(&limit) => Ok(count),
         _ => {
-            let message = format!("a page has 1 to {PAGE_MAX} items");
+            let message = format!("limit {limit} is out of range; use 1 to {PAGE_MAX}");
             Err(BrokerError::invalid("query.limit", "range", message))
         }
     }

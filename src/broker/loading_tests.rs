@@ -47,7 +47,7 @@ async fn receive(broker: &Broker, caller: &Caller, queue: &str, wait_seconds: i3
         broker.messages.receive(caller, Source::Queue(queue), request, || {}).await.unwrap();
     let text = |body: Body| match body {
         Body::Text(text) => text,
-        Body::Binary(_) => panic!("no text"),
+        Body::Binary(_) => panic!("expected a text body"),
     };
     messages.into_iter().map(|message| text(message.content.body)).collect()
 }
@@ -79,7 +79,7 @@ async fn evicting_active_streams_causes_no_loss_or_duplicates() {
     let mut received = Vec::new();
     for task in tasks {
         let (ids, texts) = task.await.unwrap();
-        assert_eq!(ids.len(), ROUNDS, "no two messages of a sender have one name");
+        assert_eq!(ids.len(), ROUNDS, "a producer's message ids must be unique");
         received.extend(texts);
     }
     for n in 0..QUEUES {
@@ -92,8 +92,12 @@ async fn evicting_active_streams_causes_no_loss_or_duplicates() {
         }
     }
     let total = QUEUES * 2 * ROUNDS;
-    assert_eq!(received.iter().collect::<BTreeSet<_>>().len(), total, "every message came");
-    assert_eq!(received.len(), total, "and none twice");
+    assert_eq!(
+        received.iter().collect::<BTreeSet<_>>().len(),
+        total,
+        "every message must be delivered"
+    );
+    assert_eq!(received.len(), total, "no message may be delivered twice");
 }
 
 #[tokio::test]
@@ -143,14 +147,16 @@ async fn delayed_message_in_evicted_stream_is_delivered_when_due() {
     }
     let record = broker.records.catalog.queue(&QueueName::parse(&queue_name(0)).unwrap()).unwrap();
     let replica = broker.messages.coordinator.replica().clone();
-    assert_eq!(replica.loaded_message_count(record.generation), None, "it was let go");
+    assert_eq!(replica.loaded_message_count(record.generation), None, "the stream must be evicted");
     clock.advance_ms(61_000);
     let timers = tokio::spawn(replica.timers().clone().run());
     let notified = replica.maintenance_queue().signal.notified();
-    tokio::time::timeout(Duration::from_secs(20), notified).await.expect("the broker is told");
+    tokio::time::timeout(Duration::from_secs(20), notified)
+        .await
+        .expect("the maintenance task must be notified");
     assert!(
         replica.maintenance_queue().take().contains(&record.generation),
-        "the broker looks at it"
+        "the stream must be scheduled for maintenance"
     );
     timers.abort();
     assert_eq!(receive(&broker, &ana, &queue_name(0), 0).await, ["later"]);
@@ -205,7 +211,11 @@ async fn r6_evicted_stream_is_persisted_before_reload() {
             let _ = tokio::time::timeout(Duration::ZERO, load).await;
         }
     }
-    assert_eq!(replica.loaded_message_count(stream.generation), None, "it was let go");
+    assert_eq!(replica.loaded_message_count(stream.generation), None, "the stream must be evicted");
     let cell = replica.cell(stream.generation).await.unwrap();
-    assert_eq!(cell.decide(|state| state.in_flight(SubscriptionId::QUEUE)), 1, "still leased");
+    assert_eq!(
+        cell.decide(|state| state.in_flight(SubscriptionId::QUEUE)),
+        1,
+        "the lease must survive the eviction"
+    );
 }

@@ -32,14 +32,14 @@ async fn r41_queue_created_on_another_node_is_not_reported_missing() {
     nodes.block_sync(MEMBERS[0]);
     let (key, draft) = queue("q");
     other.change(key, 0, draft).await.unwrap();
-    assert!(broker.records.catalog.queue(&name).is_none(), "it has not heard of it");
+    assert!(broker.records.catalog.queue(&name).is_none(), "the node must not have the record yet");
     assert_eq!(broker.messages.translate_error(&address, sealed).await, CHANGED_CONCURRENTLY);
     nodes.stop(MEMBERS[1]);
     let unknown = Address::Queue(QueueName::parse("p").unwrap());
     assert_eq!(
         broker.messages.translate_error(&unknown, sealed).await,
         CHANGED_CONCURRENTLY,
-        "nobody can tell"
+        "without a quorum, the queue must not be reported missing"
     );
 }
 
@@ -66,7 +66,7 @@ async fn r41_no_op_update_is_confirmed_with_acceptors() {
     assert_eq!(
         broker.records.catalog.get(&key).unwrap().version,
         stale.version,
-        "it is in the dark"
+        "the node's record must be stale"
     );
     let resume = |latest: Option<&Arc<Record>>| {
         let latest = latest.unwrap();
@@ -186,7 +186,7 @@ async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
         ("token", node.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_ok()),
         ("login", node.access.log_in("login", PASSWORD, 600, CLIENT_IP).await.is_ok()),
         ("get", node.objects.get_queue(eva, "get").await.is_ok()),
-        ("right", node.objects.get_queue(eva, "old").await.is_ok()),
+        ("permission", node.objects.get_queue(eva, "old").await.is_ok()),
         ("send", node.messages.send(eva, "send", batch(), quorum, None).boxed().await.is_ok()),
         (
             "receive",

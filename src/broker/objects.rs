@@ -163,7 +163,7 @@ impl Objects {
         let (generation, version) = (record.generation, record.version);
         let stream = self.coordinator.stream(generation, version, object.data_key(), replicas);
         stream.ok_or_else(|| {
-            tracing::error!(stream = %generation, kind = T::KIND_NAME, "a data key does not unwrap");
+            tracing::error!(stream = %generation, kind = T::KIND_NAME, "failed to unwrap data key");
             BrokerError::Internal
         })
     }

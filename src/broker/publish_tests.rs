@@ -67,7 +67,7 @@ async fn create_topic(broker: &Broker) -> Caller {
 async fn g2_publish_reaches_exactly_the_matching_subscriptions() {
     let broker = broker();
     let ana = create_topic(&broker).await;
-    assert_eq!(publish(&broker, &ana, "nobody", "sports.tennis").await, 0);
+    assert_eq!(publish(&broker, &ana, "unmatched", "sports.tennis").await, 0);
     subscribe(&broker, &ana, "all", SubscriptionChange::default()).await;
     subscribe(&broker, &ana, "sports", filter("sports.*")).await;
     assert_eq!(publish(&broker, &ana, "one", "sports.tennis").await, 2);
@@ -81,7 +81,7 @@ async fn g2_publish_reaches_exactly_the_matching_subscriptions() {
     let statuses = broker.messages.settle(&ana, sub("all"), ack).await.unwrap();
     assert!(
         matches!(statuses[0], super::SettleStatus::Invalid),
-        "a receipt is of one subscription"
+        "a receipt should be valid for only one subscription"
     );
     let eva = user(&broker, "eva").await;
     let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
@@ -152,23 +152,23 @@ async fn g15_repeated_forwarding_stores_exactly_one_copy() {
 async fn g14_dead_letters_move_to_the_dead_letter_queue() {
     let broker = broker();
     let ana = create_topic(&broker).await;
-    broker.objects.put_queue(&ana, "graves", QueueChange::default()).await.unwrap();
+    broker.objects.put_queue(&ana, "dlq", QueueChange::default()).await.unwrap();
     let change = SubscriptionChange {
         delivery: DeliveryChange {
             max_failures: Some(1),
-            dead_letter_queue: Some("graves".into()),
+            dead_letter_queue: Some("dlq".into()),
             ..Default::default()
         },
         ..SubscriptionChange::default()
     };
-    subscribe(&broker, &ana, "mortal", change).await;
-    publish(&broker, &ana, "ill", "x").await;
-    let received = receive(&broker, &ana, sub("mortal")).await;
+    subscribe(&broker, &ana, "failing", change).await;
+    publish(&broker, &ana, "bad", "x").await;
+    let received = receive(&broker, &ana, sub("failing")).await;
     let action = Action::Release { outcome: ReleaseOutcome::Failed, delay_seconds: None };
     let receipt = received[0].receipt.clone().unwrap();
-    let reason = Some(Reason("too ill".to_owned()));
+    let reason = Some(Reason("bad input".to_owned()));
     let settlement = Settlement { reason: reason.clone(), ..Settlement::new(receipt, action) };
-    broker.messages.settle(&ana, sub("mortal"), vec![settlement]).await.unwrap();
+    broker.messages.settle(&ana, sub("failing"), vec![settlement]).await.unwrap();
     let name = tertulia_base::names::TopicName::parse("news").unwrap();
     let record = broker.records.catalog.topic(&name).unwrap();
     let key = tertulia_protocol::record::RecordKey::new(
@@ -179,11 +179,11 @@ async fn g14_dead_letters_move_to_the_dead_letter_queue() {
     for _ in 0..2 {
         broker.messages.move_dead_letters(&key, &record, &stream).await;
     }
-    let received = receive(&broker, &ana, Source::Queue("graves")).await;
-    assert_eq!(texts(&received), ["ill"]);
+    let received = receive(&broker, &ana, Source::Queue("dlq")).await;
+    assert_eq!(texts(&received), ["bad"]);
     let dead_letter = received[0].content.dead_letter.clone().unwrap();
-    assert_eq!((dead_letter.source.as_str(), dead_letter.detail), ("news/mortal", reason));
-    assert!(receive(&broker, &ana, sub("mortal")).await.is_empty());
+    assert_eq!((dead_letter.source.as_str(), dead_letter.detail), ("news/failing", reason));
+    assert!(receive(&broker, &ana, sub("failing")).await.is_empty());
 }
 
 #[tokio::test]
@@ -210,7 +210,7 @@ async fn topic_stats_count_each_message_once_across_subscriptions() {
     let before = topic_stats().await;
     assert_eq!((before.messages, before.approximate), (3, false));
     let (ready, _, _, bytes) = subscription_stats("all").await;
-    assert_eq!((ready, bytes), (3, before.bytes), "all of them are its own");
+    assert_eq!((ready, bytes), (3, before.bytes), "the subscription should count all messages");
     let received = receive(&broker, &ana, sub("sports")).await;
     let action = Action::Release { outcome: ReleaseOutcome::Poison, delay_seconds: None };
     let poison = Settlement::new(received[0].receipt.clone().unwrap(), action);
@@ -220,14 +220,18 @@ async fn topic_stats_count_each_message_once_across_subscriptions() {
     assert!(0 < bytes && bytes < before.bytes);
     broker.messages.purge(&ana, sub("all")).await.unwrap();
     assert_eq!(subscription_stats("all").await, (0, 0, 0, 0));
-    assert!(topic_stats().await.approximate, "the rows are still being removed");
+    assert!(topic_stats().await.approximate, "the purge should still be in progress");
     let name = tertulia_base::names::TopicName::parse("news").unwrap();
     let record = broker.records.catalog.topic(&name).unwrap();
     let stream = broker.objects.stream_ref(&record, record.topic().unwrap()).unwrap();
     let reader = tertulia_base::ids::SubscriptionId::from_generation(record.generation);
     broker.messages.maintenance.maintain(&stream, reader).await.unwrap();
     let after = topic_stats().await;
-    assert_eq!((after.messages, after.approximate), (2, false), "the other one holds two");
+    assert_eq!(
+        (after.messages, after.approximate),
+        (2, false),
+        "the other subscription should retain two messages"
+    );
     assert!(after.bytes < before.bytes);
 }
 
@@ -240,16 +244,16 @@ async fn r33_queue_forwards_dead_letters_and_cycles_are_rejected() {
         dead_letter_queue: Some(name.to_owned()),
         ..QueueChange::default()
     };
-    broker.objects.put_queue(&ana, "graves", QueueChange::default()).await.unwrap();
-    broker.objects.put_queue(&ana, "work", with_dlq("graves")).await.unwrap();
+    broker.objects.put_queue(&ana, "dlq", QueueChange::default()).await.unwrap();
+    broker.objects.put_queue(&ana, "work", with_dlq("dlq")).await.unwrap();
     let cycle_error =
-        broker.objects.update_queue(&ana, "graves", with_dlq("work"), None).await.unwrap_err();
+        broker.objects.update_queue(&ana, "dlq", with_dlq("work"), None).await.unwrap_err();
     assert!(
-        matches!(cycle_error, BrokerError::Invalid(faults) if faults[0].field == "dead_letter")
+        matches!(cycle_error, BrokerError::Invalid(faults) if faults[0].field == "dead_letter_queue")
     );
     assert!(broker.objects.put_queue(&ana, "self", with_dlq("self")).await.is_err());
     assert!(broker.objects.put_queue(&ana, "lost", with_dlq("nowhere")).await.is_err());
-    let message = vec![OutgoingMessage::from_body(Body::Text("ill".into()))];
+    let message = vec![OutgoingMessage::from_body(Body::Text("bad".into()))];
     broker.messages.send(&ana, "work", message, Durability::Quorum, None).await.unwrap();
     let received = receive(&broker, &ana, Source::Queue("work")).await;
     let action = Action::Release { outcome: ReleaseOutcome::Failed, delay_seconds: None };
@@ -264,8 +268,8 @@ async fn r33_queue_forwards_dead_letters_and_cycles_are_rejected() {
     let key = super::objects::queues::queue_key(&name);
     let stream = broker.objects.stream_ref(&record, record.queue().unwrap()).unwrap();
     broker.messages.move_dead_letters(&key, &record, &stream).await;
-    let received = receive(&broker, &ana, Source::Queue("graves")).await;
-    assert_eq!(texts(&received), ["ill"]);
+    let received = receive(&broker, &ana, Source::Queue("dlq")).await;
+    assert_eq!(texts(&received), ["bad"]);
     assert_eq!(received[0].content.dead_letter.clone().unwrap().source, "work");
     let no_dead_letter_queue =
         QueueChange { dead_letter_queue: Some(String::new()), ..QueueChange::default() };
@@ -321,7 +325,7 @@ async fn f17_stuck_messages_do_not_block_later_ones() {
         dead_letter_queue: Some(name.to_owned()),
         ..QueueChange::default()
     };
-    broker.objects.put_queue(&ana, "graves", QueueChange::default()).await.unwrap();
+    broker.objects.put_queue(&ana, "dlq", QueueChange::default()).await.unwrap();
     broker.objects.put_queue(&ana, &names[last], QueueChange::default()).await.unwrap();
     for pair in names.windows(2).rev() {
         broker.objects.put_queue(&ana, &pair[0], with_dlq(&pair[1])).await.unwrap();
@@ -336,10 +340,10 @@ async fn f17_stuck_messages_do_not_block_later_ones() {
         dead_letter_all(&broker, &ana, name).await;
     }
     broker.objects.update_queue(&ana, &names[last - 1], with_dlq(""), None).await.unwrap();
-    broker.objects.update_queue(&ana, &names[last], with_dlq("graves"), None).await.unwrap();
+    broker.objects.update_queue(&ana, &names[last], with_dlq("dlq"), None).await.unwrap();
     send(&names[last], "behind", 1).await;
     dead_letter_all(&broker, &ana, &names[last]).await;
-    assert_eq!(texts(&receive(&broker, &ana, Source::Queue("graves")).await), ["behind"]);
+    assert_eq!(texts(&receive(&broker, &ana, Source::Queue("dlq")).await), ["behind"]);
 }
 
 /// If only all or nothing could move, the link would be blocked while the messages do not fit together.

@@ -19,8 +19,9 @@ use tertulia_protocol::record::{Record, RecordKey, RecordState, Value};
 /// How many attempts a change has before the client is told to try again later.
 const ATTEMPTS_MAX: usize = 16;
 
-const CONTENDED: BrokerError =
-    BrokerError::Overloaded { reason: "others keep changing the same record" };
+const CONTENDED: BrokerError = BrokerError::Overloaded {
+    reason: "too many concurrent updates to the same resource; retry the request",
+};
 
 /// What a rule makes of a record's latest version.
 // A step is short-lived and never stored, so boxing the large variant would save nothing.

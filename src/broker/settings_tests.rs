@@ -106,7 +106,7 @@ const FAILED: Action = Action::Release { outcome: ReleaseOutcome::Failed, delay_
 fn texts<'a>(messages: &'a [ReceivedMessage]) -> Vec<&'a str> {
     let text = |message: &'a ReceivedMessage| match &message.content.body {
         Body::Text(text) => &**text,
-        Body::Binary(_) => panic!("no text"),
+        Body::Binary(_) => panic!("expected a text body"),
     };
     messages.iter().map(text).collect()
 }
@@ -291,7 +291,10 @@ async fn send_over_max_bytes_is_rejected_until_space_is_freed() {
         setup_queue(QueueChange { max_bytes: Some(2_000), ..empty_change() }).await;
     let text = "a".repeat(1_000);
     assert!(matches!(send(&broker, &ana, &text).await, SendStatus::Stored { .. }));
-    let full = BrokerError::QuotaExceeded { resource: "bytes (max_bytes)", limit: 2_000 };
+    let full = BrokerError::QuotaExceeded {
+        resource: "bytes in this queue or topic; consume or purge messages, or raise max_bytes",
+        limit: 2_000,
+    };
     assert!(matches!(send(&broker, &ana, &text).await, SendStatus::Failed(it) if it == full));
     let received = receive(&broker, &ana).await;
     settle(&broker, &ana, &received[0], Action::Ack).await;
@@ -347,7 +350,7 @@ async fn failures_cause_backoff_then_dead_lettering() {
     send(&broker, &ana, "bad").await;
     let received = receive(&broker, &ana).await;
     settle(&broker, &ana, &received[0], FAILED).await;
-    assert!(receive(&broker, &ana).await.is_empty(), "the pause has just begun");
+    assert!(receive(&broker, &ana).await.is_empty(), "the message should be in backoff");
     // With jitter the pause may be shorter, and is never longer than twice its length.
     clock.advance_ms(200_000);
     let redelivered = receive(&broker, &ana).await;
@@ -405,7 +408,7 @@ async fn long_poll_gets_messages_when_queue_resumes() {
     broker.objects.update_queue(&ana, "q", resume, None).await.unwrap();
     for wait in tasks {
         let result = tokio::time::timeout(std::time::Duration::from_secs(10), wait).await;
-        assert_eq!(result.expect("nobody woke it").unwrap().unwrap().len(), 1);
+        assert_eq!(result.expect("the receive was not woken").unwrap().unwrap().len(), 1);
     }
 }
 
@@ -423,7 +426,7 @@ async fn full_queue_rejects_only_messages_that_do_not_fit() {
         let label = |it: SendResult| match it.status {
             SendStatus::Stored { is_duplicate, .. } => {
                 if is_duplicate {
-                    "known"
+                    "duplicate"
                 } else {
                     "stored"
                 }
@@ -435,7 +438,7 @@ async fn full_queue_rejects_only_messages_that_do_not_fit() {
     };
     assert_eq!(send(vec![message(1_000, "a")]).await, ["stored"]);
     let batch = vec![message(1_000, "a"), message(1_500, "b"), message(100, "c")];
-    assert_eq!(send(batch).await, ["known", "full", "stored"]);
+    assert_eq!(send(batch).await, ["duplicate", "full", "stored"]);
 }
 
 #[tokio::test]
@@ -491,5 +494,5 @@ async fn f26_receive_retry_respects_max_messages() {
     let received = receive(1).await;
     assert_eq!(texts(&received), ["a"]);
     settle(&broker, &ana, &received[0], Action::Ack).await;
-    assert_eq!(texts(&receive(2).await), ["b", "c"], "the rest is still held");
+    assert_eq!(texts(&receive(2).await), ["b", "c"], "the other messages should still be leased");
 }

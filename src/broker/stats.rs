@@ -248,7 +248,8 @@ impl StatsCollector {
     /// # Errors
     /// `Overloaded`: the caller has its share of watchers.
     pub fn watch(self: &Arc<Self>, caller: Caller) -> BrokerResult<Watcher> {
-        let reason = "you have your share of the streams of counts that may be open";
+        let reason =
+            "too many stats streams are open for this user or node; close one or retry later";
         let permit =
             self.watchers.try_acquire(caller.user).ok_or(BrokerError::Overloaded { reason })?;
         let mut rounds = self.rounds.subscribe();
@@ -269,7 +270,7 @@ impl StatsCollector {
         };
         let Ok(Some(permits)) = tokio::time::timeout(OPERATION_TIMEOUT / 2, acquire).await else {
             return Err(BrokerError::Overloaded {
-                reason: "too many requests for counts are waiting",
+                reason: "too many stats requests are queued on this node; retry later",
             });
         };
         let (collector, caller) = (self.clone(), caller.clone());

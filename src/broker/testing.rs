@@ -215,6 +215,6 @@ pub fn subscription_set(
         .map(|it| it.value.clone())
     {
         Some(Value::Readers(set)) => set,
-        other => panic!("no set of readers: {other:?}"),
+        other => panic!("expected a subscription set, got {other:?}"),
     }
 }

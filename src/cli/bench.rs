@@ -35,8 +35,8 @@ fn in_range(min: usize, max: usize) -> RangedU64ValueParser<usize> {
 /// is as late as it is. An existing queue should be empty: messages of others are not
 /// acknowledged, but leased.
 #[derive(Debug, Args)]
-#[command(after_help = "Exit codes: 0 done and nothing lost, 1 failure or nothing sent, \
-                        2 messages were lost (or the command line is wrong).")]
+#[command(after_help = "Exit codes: 0 success, 1 failure or nothing sent, \
+                        2 messages were lost or the command line is invalid.")]
 pub(super) struct BenchFlags {
     /// A broker; several share the connections
     #[arg(long = "endpoint", value_name = "URL", default_value = "https://127.0.0.1:7420")]
@@ -114,7 +114,7 @@ fn credentials(flags: &BenchFlags) -> anyhow::Result<BenchLogin> {
         let Some(password) =
             secret_from_file_or_env(flags.password_file.as_deref(), BENCH_PASSWORD_VARIABLE)?
         else {
-            bail!("--username needs {BENCH_PASSWORD_VARIABLE} or --password-file");
+            bail!("--username requires {BENCH_PASSWORD_VARIABLE} or --password-file");
         };
         return Ok(BenchLogin::Password { username, password });
     }
@@ -128,11 +128,14 @@ fn build_plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
         .unwrap_or(DEFAULT_PRODUCERS.min(flags.in_flight.unwrap_or(DEFAULT_PRODUCERS)));
     let in_flight = flags.in_flight.unwrap_or(producers);
     if in_flight < producers {
-        bail!("--in-flight {in_flight} leaves none for some of {producers} --producers");
+        bail!("--in-flight ({in_flight}) must be at least --producers ({producers})");
     }
     let body_bytes = flags.batch * (flags.size + 16);
     if body_bytes > limits::BODY_BYTES_MAX {
-        bail!("--batch times --size is more than a request may hold ({})", limits::BODY_BYTES_MAX);
+        bail!(
+            "--batch times --size exceeds the request size limit of {} bytes",
+            limits::BODY_BYTES_MAX
+        );
     }
     Ok(Plan {
         endpoints: flags.endpoints.clone(),
@@ -141,7 +144,7 @@ fn build_plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
         } else {
             std::fs::read(&flags.ca)
         }
-        .with_context(|| format!("{}: the certificate to trust (--ca)", flags.ca.display()))?,
+        .with_context(|| format!("cannot read CA certificate {} (--ca)", flags.ca.display()))?,
         credentials: credentials(flags)?,
         queue: flags.queue.clone(),
         producers,
@@ -190,12 +193,15 @@ pub(super) fn bench(flags: &BenchFlags) -> Result<(), CliError> {
         eprintln!("tertulia bench: {warning}");
     }
     print(&if flags.json { report.to_json() } else { report.to_text() })?;
-    output.history.context("the history is cut off").map_err(fail)?;
+    output.history.context("the history file is incomplete").map_err(fail)?;
     if !report.guarantees_held() {
-        return Err(CliError::new(USAGE, anyhow!("the broker broke its promise; see `lost`")));
+        return Err(CliError::new(
+            USAGE,
+            anyhow!("the broker violated its delivery guarantees; see `lost`"),
+        ));
     }
     if report.sent == 0 {
-        return Err(CliError::new(FAILURE, anyhow!("nothing was sent; see `errors`")));
+        return Err(CliError::new(FAILURE, anyhow!("no messages were sent; see `errors`")));
     }
     Ok(())
 }

@@ -35,8 +35,8 @@ struct Cli {
     serve: ServeFlags,
 }
 
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 failure, 2 usage, 3 settings, 4 data folder in \
-                          use or made with another secret, 5 no message to receive.";
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 invalid \
+    configuration, 4 data directory in use or created with another secret, 5 no messages.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -130,8 +130,8 @@ mod tests {
     #[test]
     fn ids_and_keys_may_start_with_a_hyphen() {
         let parse = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
-        assert!(parse("tertulia key delete -hXy_1"));
-        assert!(parse("tertulia send orders one --key -order"));
-        assert!(!parse("tertulia key delete"));
+        assert!(parse("tertulia api-key delete -hXy_1"));
+        assert!(parse("tertulia send orders one --idempotency-key -order"));
+        assert!(!parse("tertulia api-key delete"));
     }
 }

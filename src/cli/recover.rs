@@ -23,27 +23,30 @@ const LISTED_MAX: usize = 20;
 
 /// The warning after other copies were taken in.
 const MERGE_WARNING: &str = "\
-Users, API keys, queues and topics that were deleted after those copies were made may be back, and acknowledged
-messages may come again: check the users and their API keys before clients connect.
+Users, API keys, queues and topics that were deleted after those stores were copied may have been
+restored, and acknowledged messages may be redelivered. Review the users and their API keys before
+clients connect.
 ";
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-For when most members are lost for good. Stop the node, and run this where it runs, with its settings. Of several \
-copies that are left take the one to which the last message was sent, and name the others with --with: what only they \
-have is taken in. Their nodes begin anew: start them with an empty data folder, and have them join.
+Use this command when a majority of the members is permanently lost. Stop the node, then run the
+command on its machine with its configuration. If several stores survive, recover the one that
+received the latest message, and merge the rest with --merge-from. Then start the other nodes
+with empty data directories and join them to the cluster.
 
-Name all copies in the first run if you can. A recovered node forgets what was deleted or acknowledged, so a copy that \
-is taken in later may bring back deleted users, API keys, queues and topics, and acknowledged messages.
+Pass all stores in the first run if you can. A recovered node forgets deletions and
+acknowledgments, so a later merge may restore deleted users, API keys, queues and topics, and
+acknowledged messages.
 
 Example:
-  TERTULIA_DATA_DIR=/var/lib/tertulia tertulia cluster recover --with from-node-2/store")]
+  TERTULIA_DATA_DIR=/var/lib/tertulia tertulia cluster recover --merge-from from-node-2/store")]
 pub(super) struct RecoverFlags {
     #[command(flatten)]
     node: ServeFlags,
     /// Take in what the store of another member has, its folder `store`, copied to this machine; may be given
     /// several times, and later too, as long as this node is the only member
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     merge_from: Vec<PathBuf>,
     /// Do not ask
     #[arg(long)]
@@ -92,21 +95,23 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
     let result = merge::merge_stores(deps()?, &settings, stores).await;
     let MergeReport { names, messages, skipped, deleted_elsewhere } =
         result.map_err(|error| to_cli_error(error.into()))?;
-    print(format!("\nTaken in from the other copies: {names} names, {messages} messages.\n"))?;
+    print(format!("\nMerged from the other stores: {names} objects, {messages} messages.\n"))?;
     if names > 0 || messages > 0 {
         print(MERGE_WARNING)?;
     }
     if !deleted_elsewhere.is_empty() {
         let deleted_elsewhere = deleted_elsewhere.join(", ");
         print(format!(
-            "Another copy says that these were deleted; they are here: {deleted_elsewhere}\n"
+            "Deleted according to another store, but still present here: {deleted_elsewhere}\n"
         ))?;
     }
     match skipped.is_empty() {
         true => Ok(()),
         false => {
             let skipped = skipped.join("\n  ");
-            let error = anyhow!("keep the other copies; this was left out:\n  {skipped}");
+            let error = anyhow!(
+                "the following could not be merged, so keep the other stores:\n  {skipped}"
+            );
             Err(CliError::new(FAILURE, error))
         }
     }
@@ -141,7 +146,7 @@ async fn confirm_and_recover(
     print(format_summary(&copy.summary()))?;
     if !yes {
         if !confirm()? {
-            return Err(CliError::new(FAILURE, anyhow!("nothing was changed")));
+            return Err(CliError::new(FAILURE, anyhow!("aborted; nothing was changed")));
         }
         // That may have taken a while.
         copy.check_peers(deps, settings).await.map_err(to_cli_error)?;
@@ -149,11 +154,12 @@ async fn confirm_and_recover(
     let (node, unreadable) =
         copy.recover(deps).await.map_err(|error| to_cli_error(error.into()))?;
     let mut text = format!(
-        "\nIt is a cluster of its own now, of node {node}. Start it, and check that nothing is missing. Then empty the data folders of the other nodes, also \
-         where that was done before this, start them, and have them join.\n"
+        "\nRecovered as a single-node cluster with node id {node}. Start the node and verify its data. \
+         Then empty the data directories of the other nodes, even if you emptied them before the \
+         recovery, start the nodes, and join them to the cluster.\n"
     );
     if !unreadable.is_empty() {
-        text += &format!("These could not be read, and are gone: {}\n", unreadable.join(", "));
+        text += &format!("Unreadable and lost: {}\n", unreadable.join(", "));
     }
     print(text)
 }
@@ -173,10 +179,10 @@ fn format_summary(summary: &CopySummary) -> String {
         OffsetDateTime::from_unix_timestamp_nanos(last_sent).ok().filter(|_| last_sent > 0);
     let last_sent = last_sent.and_then(|at| at.replace_nanosecond(0).ok()?.format(&Rfc3339).ok());
     let last_sent_text = last_sent
-        .map_or_else(String::new, |at| format!(" The last message sent to it came at {at}."));
+        .map_or_else(String::new, |at| format!(" It received its latest message at {at}."));
     let mut text = format!(
-        "This is the copy of node {}.{last_sent_text}\nUsers: {}; queues and topics: {}.\n\nThe other members, which are \
-         lost:\n",
+        "This is the store of node {}.{last_sent_text}\nUsers: {}; queues and topics: {}.\n\n\
+         Other members, considered lost:\n",
         summary.node, summary.users, summary.streams
     );
     for (node, at) in &summary.others {
@@ -184,9 +190,9 @@ fn format_summary(summary: &CopySummary) -> String {
         text += &format!("  {node}  {at}\n");
     }
     text += "
-What only they had is lost, but for what is taken in from their stores. That may be what was sent last; and what was
-done last may be undone: an acknowledged message may come again, a deleted queue or a right that was taken away may be
-back. All sessions end.
+Data that only these members had is lost, unless you merge their stores. The latest messages may be
+missing, and the latest changes may be undone: acknowledged messages may be redelivered, and deleted
+queues or revoked permissions may be restored. All sessions are revoked.
 ";
     if !summary.missing_streams.is_empty() {
         let (names, count) =
@@ -198,7 +204,7 @@ back. All sessions end.
             String::new()
         };
         text += &format!(
-            "This node had no copy of these, or not yet a whole one; they will lack messages: {}{more}\n",
+            "This node has no complete replica of the following, so they will lack messages: {}{more}\n",
             names.join(", ")
         );
     }
@@ -210,10 +216,10 @@ fn confirm() -> Result<bool, CliError> {
     if !stdin.is_terminal() {
         return Err(CliError::new(
             FAILURE,
-            anyhow!("nobody can be asked here; say --yes if you are sure"),
+            anyhow!("standard input is not a terminal; pass --yes to confirm"),
         ));
     }
-    print("\nMake this copy a cluster of its own? Type yes: ")?;
+    print("\nRecover this node as a single-node cluster? Type yes to confirm: ")?;
     let mut input = String::new();
     stdin.lock().read_line(&mut input).map_err(|error| CliError::new(FAILURE, error))?;
     Ok(input.trim() == "yes")

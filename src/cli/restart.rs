@@ -33,7 +33,7 @@ pub(super) fn with_new_store(data_dir: &Path, error: &StartError) -> Option<CliE
         return Some(CliError::new(DATA_DIR, error));
     }
     let reason = error.cause();
-    tracing::error!(reason, backup = %backup.display(), "the store is set aside; starting as a new node");
+    tracing::error!(reason, backup = %backup.display(), "moved the store aside; restarting as a new node");
     Some(restart())
 }
 
@@ -42,7 +42,7 @@ pub(super) fn restart() -> CliError {
     let program = std::env::current_exe().unwrap_or_else(|_| "tertulia".into());
     telemetry::flush_log("");
     let error = Command::new(program).args(std::env::args_os().skip(1)).exec();
-    CliError::new(FAILURE, anyhow!("the node cannot restart itself: {error}; start it again"))
+    CliError::new(FAILURE, anyhow!("failed to restart the node: {error}; start it manually"))
 }
 
 /// Keeps the file `member` up to date. Runs for ever.
@@ -61,7 +61,7 @@ pub(super) async fn maintain_member_file(data_dir: &Path, node: &Node) {
                 MemberState::Pending => Ok(()),
             };
             if let Err(error) = blocking(&SystemSpawn, write).await {
-                tracing::warn!(%error, "without this file, a damaged store needs an operator");
+                tracing::warn!(%error, "failed to write the member file; a corrupt store will need manual replacement");
             }
             written = Some(state);
         }

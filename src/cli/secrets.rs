@@ -42,8 +42,8 @@ fn trim_newline(text: &str) -> Zeroizing<String> {
 /// What a person types twice at the terminal.
 pub(super) fn prompt_new_password(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let password = prompt_password(prompt)?;
-    if password != prompt_password("Once more: ")? {
-        bail!("these are two passwords; nothing was changed");
+    if password != prompt_password("Confirm password: ")? {
+        bail!("the passwords do not match; nothing was changed");
     }
     Ok(password)
 }
@@ -51,7 +51,7 @@ pub(super) fn prompt_new_password(prompt: &str) -> anyhow::Result<Zeroizing<Stri
 /// What a person types at the terminal, which does not show it.
 pub(super) fn prompt_password(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else {
-        bail!("there is no terminal to ask for the password; see --password-file");
+        bail!("cannot prompt for a password without a terminal; use --password-file");
     };
     // Echo goes off before the prompt appears, or a script that types at once would expose the password.
     // The `rpassword` crate (8.0) prompts first. After Ctrl-C the shell restores the terminal.
@@ -65,7 +65,7 @@ pub(super) fn prompt_password(prompt: &str) -> anyhow::Result<Zeroizing<String>>
     let read = written.and_then(|()| BufReader::new(&terminal).read_line(&mut text));
     tcsetattr(&terminal, OptionalActions::Now, &original)?;
     if read? == 0 {
-        bail!("no password was given");
+        bail!("no password was entered");
     }
     Ok(trim_newline(&text))
 }

@@ -119,7 +119,7 @@ pub(super) fn ca(flags: &ServeFlags) -> Result<(), CliError> {
     let has_external_secret =
         settings.secret_file.is_some() || std::env::var_os(SECRET_VARIABLE).is_some();
     if !has_external_secret && !path.exists() {
-        let hint = anyhow!("{} does not exist; start the node once first", path.display());
+        let hint = anyhow!("{} does not exist; start the node once to create it", path.display());
         return Err(CliError::new(FAILURE, hint));
     }
     let keys = Keys::derive(&load_secret(&settings)?, &settings.cluster.name);
@@ -136,7 +136,7 @@ pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
     let store = open_disk(&settings)?;
     Store::compact(&store, &StoreSettings { cache_bytes: COMPACT_CACHE_BYTES, ..settings.store })
         .map_err(|error| CliError::new(FAILURE, error))?;
-    print(format!("{}: {before} bytes before, {} now\n", path.display(), bytes()?))
+    print(format!("{}: {before} bytes before, {} after\n", path.display(), bytes()?))
 }
 
 /// The files of the store, for this process alone.
@@ -171,7 +171,7 @@ pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
 fn check_machine() -> Result<(), CliError> {
     let now_ms = tertulia_base::clock::SystemClock.wall_ms();
     if now_ms < BUILD_YEAR_MS {
-        let error = anyhow!("the machine's clock is before this release was built; set it right");
+        let error = anyhow!("the system clock is earlier than this release; set the correct time");
         return Err(CliError::new(FAILURE, error));
     }
     let limits = rustix::process::getrlimit(Resource::Nofile);
@@ -183,7 +183,7 @@ fn check_machine() -> Result<(), CliError> {
     };
     if let Some(files) = current.filter(|files| *files < DESCRIPTORS_MIN) {
         let error = anyhow!(
-            "the process may open {files} files, a node needs {DESCRIPTORS_MIN}; raise `ulimit -n`"
+            "the open file limit is {files}, but a node needs {DESCRIPTORS_MIN}; raise `ulimit -n`"
         );
         return Err(CliError::new(FAILURE, error));
     }
@@ -228,7 +228,7 @@ fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, CliE
     match std::fs::read_to_string(&admin.password_file).map(Zeroizing::new) {
         Ok(text) => Ok(Some(Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned()))),
         Err(error) if error.kind() == ErrorKind::NotFound && has_run => {
-            tracing::info!(%file, "auth.admin_password_file is gone: no administrator is made");
+            tracing::info!(%file, "skipped creating the administrator: auth.admin_password_file not found");
             Ok(None)
         }
         Err(error) => Err(CliError::new(CONFIGURATION, anyhow!("{file}: {error}"))),
@@ -340,7 +340,7 @@ async fn unless_signaled<T>(
     tokio::select! {
         output = shutdown => Ok(output),
         () = shutdown_signal(terminate, interrupt) => {
-            Err(CliError::new(FAILURE, anyhow!("told twice: ended at once")))
+            Err(CliError::new(FAILURE, anyhow!("received a second signal; exiting immediately")))
         }
     }
 }
@@ -380,7 +380,7 @@ pub(super) fn parse_api_url(line: &str) -> Option<String> {
 async fn clean_up_setup_token(settings: &Settings, node: &Node) {
     let file = settings.data_dir.join(data_dir::SETUP_TOKEN);
     if node.needs_first_admin() {
-        tracing::info!(file = %file.display(), "the first administrator may register with the setup token");
+        tracing::info!(file = %file.display(), "wrote the setup token for registering the first administrator");
     }
     while node.needs_first_admin() {
         tokio::time::sleep(SETUP_POLL_INTERVAL).await;
@@ -414,15 +414,17 @@ fn banner(settings: &Settings, node: &Node) -> String {
     let ca_flag =
         if uses_builtin_ca { format!("--cacert {} ", ca.display()) } else { String::new() };
     let mut text = match node.readiness() {
-        Readiness::NotAMember(reason) => format!("Tertulia {VERSION} runs, but {reason}.\n\n"),
+        Readiness::NotAMember(reason) => {
+            format!("Tertulia {VERSION} is running, but {reason}.\n\n")
+        }
         Readiness::NotReady(reason) | Readiness::Starting(reason) => {
-            format!("Tertulia {VERSION} runs, and is not ready yet: {reason}.\n\n")
+            format!("Tertulia {VERSION} is running but not ready yet: {reason}.\n\n")
         }
         Readiness::Ready | Readiness::Stopping => format!("Tertulia {VERSION} is ready.\n\n"),
     };
     text += &format!("  Console     {url}/\n  API         {url}/v1\n  Swagger UI  {url}/docs/\n");
     if uses_builtin_ca {
-        text += &format!("  CA file     {}  (what clients trust)\n", ca.display());
+        text += &format!("  CA file     {}  (for clients to trust)\n", ca.display());
     }
     text += &format!("  Data        {}\n\n", settings.data_dir.display());
     if let Some(reason) = certificate_warning(settings) {
@@ -435,7 +437,7 @@ fn banner(settings: &Settings, node: &Node) -> String {
             true => ("The first user", String::new()),
             false => {
                 let field = format!(",\"setup_token\":\"'\"$(cat {})\"'\"", file.display());
-                ("Whoever registers with the setup token", field)
+                ("The user who registers with the setup token", field)
             }
         };
         text += &format!(
@@ -443,7 +445,7 @@ fn banner(settings: &Settings, node: &Node) -> String {
              -d '{{\"username\":\"alice\",\"password\":\"correct horse\"{token}}}' {url}/v1/users\n"
         );
     } else {
-        text += &format!("Is it there?\n\n  curl {ca_flag}{url}/readyz\n");
+        text += &format!("To check that the node is ready:\n\n  curl {ca_flag}{url}/readyz\n");
     }
     text
 }

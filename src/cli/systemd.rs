@@ -25,7 +25,7 @@ pub(super) async fn report(mut readiness: watch::Receiver<Readiness>) {
             socket.send_to_addr(text.as_bytes(), &address)
         };
         if let Err(error) = send() {
-            tracing::warn!(%error, "the service manager at NOTIFY_SOCKET cannot be told the node's state");
+            tracing::warn!(%error, "failed to notify the service manager at NOTIFY_SOCKET");
         }
         if readiness.changed().await.is_err() {
             return;

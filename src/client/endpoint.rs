@@ -21,7 +21,7 @@ pub struct Endpoint {
 /// Why a text is no endpoint.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{0:?} is no endpoint; it looks like https://host:7420, and only one on this machine may begin with http://"
+    "invalid endpoint {0:?}: expected a URL such as https://host:7420; http:// is allowed only for loopback hosts"
 )]
 pub struct InvalidEndpoint(String);
 

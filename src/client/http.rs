@@ -29,7 +29,7 @@ const RESPONSE_BYTES_MAX: usize = 4 * limits::RECEIVE_BYTES_MAX;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The certificates to trust are not readable.
-    #[error("the file with the certificates to trust holds none, or a broken one")]
+    #[error("the CA file is malformed or contains no certificates")]
     Ca,
     /// TLS cannot be set up with them.
     #[error("TLS: {0}")]

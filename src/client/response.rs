@@ -16,22 +16,22 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// The host's name has no address.
-    #[error("there is no such host")]
+    #[error("no such host")]
     UnknownHost,
     /// The system says no.
     #[error("{0}")]
     Io(io::ErrorKind),
     /// There was no connection within [`super::CONNECT_TIMEOUT`].
-    #[error("it does not answer")]
+    #[error("connection timed out")]
     Timeout,
     /// Nobody who is trusted vouches for its certificate.
-    #[error("its certificate is not trusted")]
+    #[error("the server's certificate is not trusted")]
     UntrustedCertificate,
     /// The certificate is another host's.
-    #[error("its certificate is for another host name")]
+    #[error("the server's certificate does not match the hostname")]
     HostnameMismatch,
     /// What answers speaks something else.
-    #[error("what answers there is no broker")]
+    #[error("protocol error; the server is not a Tertulia broker")]
     Protocol,
 }
 
@@ -56,10 +56,10 @@ pub enum TransportError {
     #[error("{0}")]
     Connect(ConnectError),
     /// The connection ended before the answer: the request may have had its effect.
-    #[error("the connection ended before the answer")]
+    #[error("connection closed before the response arrived")]
     Disconnected,
     /// There was no answer in time: the request may have had its effect.
-    #[error("there was no answer in time")]
+    #[error("request timed out")]
     Timeout,
 }
 
@@ -188,7 +188,7 @@ mod tests {
         for result in [&unknown, &Err(TransportError::Disconnected), &Err(TransportError::Timeout)]
         {
             assert_eq!(delay(result), None);
-            assert!(retry_delay(result, true).is_some(), "it is idempotent");
+            assert!(retry_delay(result, true).is_some(), "the request is idempotent");
         }
         for result in [&response(201, None, "{}"), &response(403, None, "{}")] {
             assert_eq!(retry_delay(result, true), None);
@@ -197,11 +197,11 @@ mod tests {
 
     #[test]
     fn problem_is_parsed_with_field_errors() {
-        let text = "{\"code\":\"validation\",\"detail\":\"a \\\"b\\\"\",\"request_id\":\"r\",\
+        let text = "{\"code\":\"validation-failed\",\"detail\":\"a \\\"b\\\"\",\"request_id\":\"r\",\
                     \"errors\":[{\"field\":\"messages\",\"message\":\"none\",\"code\":\"size\"}]}";
         let response = response(422, None, text).unwrap();
         let problem = Problem::parse(&response);
-        assert_eq!((&*problem.code, &*problem.detail), ("validation", "a \"b\""));
+        assert_eq!((&*problem.code, &*problem.detail), ("validation-failed", "a \"b\""));
         assert_eq!((&*problem.errors[0].field, &*problem.errors[0].code), ("messages", "size"));
     }
 }

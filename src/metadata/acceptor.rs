@@ -43,7 +43,7 @@ impl From<NoSpace> for Unavailable {
 
 /// The write that stores the state of an acceptor for a name.
 pub(super) fn put(key: Vec<u8>, state: &Acceptor) -> RowOp {
-    let bytes = postcard::to_stdvec(state).expect("an acceptor always encodes");
+    let bytes = postcard::to_stdvec(state).expect("serializing an acceptor state cannot fail");
     RowOp::Put { table: Table::Acceptors, key, tag: FORMAT, bytes }
 }
 

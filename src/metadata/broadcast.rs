@@ -122,7 +122,7 @@ impl AcceptorClient {
             let peers = self.deps.layouts.peers();
             for node in peers.difference(&known_peers).copied() {
                 let client = Arc::clone(&self);
-                let task = self.deps.tasks.register(format!("records of {node}"));
+                let task = self.deps.tasks.register(format!("metadata_sync:{node}"));
                 self.deps.spawn.task(Box::pin(async move { client.sync_loop(node, task).await }));
             }
             self.deps.clock.retain_members(&peers);
@@ -170,7 +170,7 @@ impl AcceptorClient {
             let mode = if is_due { CompareMode::Always } else { CompareMode::IfNeeded };
             task.start_run();
             let result = self.sync_from(node, &mut cursor, mode).await;
-            task.finish_run(0, result.is_none().then(|| "the node does not answer".to_owned()));
+            task.finish_run(0, result.is_none().then(|| "the node is not responding".to_owned()));
             match result {
                 Some(true) => compared_at = Some(Instant::now()),
                 Some(false) => {}

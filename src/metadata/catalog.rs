@@ -121,7 +121,7 @@ impl Catalog {
             Ok(false) => {}
             Err(conflict) => {
                 metrics::counter!("tertulia_record_clashes_total").increment(1);
-                tracing::error!(kind = ?key.kind, %conflict, "a record was decided twice [F8]");
+                tracing::error!(kind = ?key.kind, %conflict, "conflicting records were decided for the same version [F8]");
             }
         }
     }

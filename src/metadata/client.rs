@@ -131,7 +131,7 @@ impl AcceptorClient {
             return active.placement.members().clone().decided_by_old_set();
         }
         let hash = Sha256::new().chain_update(super::rows::row_key(key)).finalize();
-        let name: [u8; 16] = hash[..16].try_into().expect("16 of 32 bytes");
+        let name: [u8; 16] = hash[..16].try_into().expect("the slice has 16 bytes");
         active.placement.acceptors_of(Generation(name))
     }
 
@@ -366,5 +366,5 @@ impl AcceptorClient {
 }
 
 fn encode(request: &Request) -> Vec<u8> {
-    postcard::to_stdvec(request).expect("a question has no part that postcard refuses")
+    postcard::to_stdvec(request).expect("serializing a request cannot fail")
 }

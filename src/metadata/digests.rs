@@ -33,7 +33,8 @@ impl Buckets {
         for version in [old, new].into_iter().flatten() {
             let hash = Sha256::new().chain_update(name).chain_update(version.to_le_bytes());
             let hash = hash.finalize();
-            bucket.digest ^= u64::from_le_bytes(hash[..8].try_into().expect("eight of 32 bytes"));
+            bucket.digest ^=
+                u64::from_le_bytes(hash[..8].try_into().expect("the slice has 8 bytes"));
         }
         match new {
             Some(_) => _ = bucket.names.insert(key.clone()),

@@ -255,13 +255,13 @@ mod tests {
         nodes.mark_down(old);
         let view = replace(&registers, old, new).await;
         let _ = new_node.client.floor.raise(Floor { version: 9, ..Floor::default() });
-        for (node, name) in [(survivor, "told"), (new_node, "known")] {
+        for (node, name) in [(survivor, "reported"), (new_node, "known")] {
             let (key, Draft { generation, state, value }) = queue(name);
             let record = Arc::new(Record { generation, version: 1, state, value });
             node.client.learn(vec![(key, record)]).await.unwrap();
         }
         new_node.copy_votes_from(second, view).await.unwrap();
-        assert!(new_node.catalog().live(&queue("told").0).is_some());
+        assert!(new_node.catalog().live(&queue("reported").0).is_some());
     }
 
     #[tokio::test]
@@ -276,6 +276,6 @@ mod tests {
     #[tokio::test]
     async fn r37_promise_binds_new_acceptor_while_lost_acceptors_still_vote() {
         let vote = copy_vote_below_promise(true).await.accepted.unwrap();
-        assert!(vote.ballot > PROMISED_BALLOT, "the record is decided in a new round");
+        assert!(vote.ballot > PROMISED_BALLOT, "the record should be decided in a new round");
     }
 }

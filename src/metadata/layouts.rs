@@ -70,7 +70,7 @@ struct CopyProgress {
 
 /// Held by a request while it runs: it counts for the layout version that was in force when it came.
 #[derive(Clone, Debug)]
-pub struct RequestGuard(#[allow(dead_code, reason = "it is there to be dropped")] Arc<()>);
+pub struct RequestGuard(#[allow(dead_code, reason = "only held until dropped")] Arc<()>);
 
 #[derive(Clone)]
 struct LayoutVersion {
@@ -232,7 +232,7 @@ impl Layouts {
             tracing::info!(
                 version = layout.version,
                 votes = next.voting_view == next.id,
-                "new layout"
+                "activated new layout"
             );
             let mut old_guards = self.old_guards.lock().unwrap_or_else(PoisonError::into_inner);
             old_guards.push(Arc::downgrade(&current.guard));
@@ -359,7 +359,7 @@ impl Registers {
     }
 
     async fn persist_progress(&self, key: &[u8], version: u64) -> Result<(), ChangeError> {
-        let bytes = postcard::to_stdvec(&version).expect("a number always encodes");
+        let bytes = postcard::to_stdvec(&version).expect("serializing an integer cannot fail");
         let row = RowOp::Put { table: Table::Node, key: key.to_vec(), tag: FORMAT, bytes };
         let overloaded = |_| ChangeError::NotStored("too many writes are waiting for the disk");
         let store = &self.client.deps.store;

@@ -175,7 +175,7 @@ impl AcceptorClient {
             Err(_) if was_proposed => "unknown",
             Err(_) => "no_quorum",
         };
-        metrics::counter!("tertulia_register_rounds_total", "outcome" => outcome).increment(1);
+        metrics::counter!("tertulia_metadata_proposals_total", "outcome" => outcome).increment(1);
         match decided {
             Ok(decided) => Ok(decided),
             Err(_) if was_proposed => Err(ChangeError::Unknown),
@@ -301,7 +301,7 @@ impl AcceptorClient {
     /// # Errors
     /// [`ChangeError::NoQuorum`] when no majority answers.
     pub(super) async fn confirm(self: &Arc<Self>, key: &RecordKey) -> Result<(), ChangeError> {
-        metrics::counter!("tertulia_register_confirms_total").increment(1);
+        metrics::counter!("tertulia_metadata_quorum_reads_total").increment(1);
         let (deadline, mut backoff_ms) = (Instant::now() + PROPOSAL_TIMEOUT, BACKOFF_MS.0);
         loop {
             let (version, view) = (self.layout_version(), self.view_of(key));

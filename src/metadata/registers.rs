@@ -42,19 +42,19 @@ impl Draft {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ChangeError {
     /// The record is at another version: this one, durable. `None`: there is none.
-    #[error("the record has changed meanwhile")]
+    #[error("the record was modified concurrently")]
     Conflict(Option<Arc<Record>>),
     /// Refused before any write; says why.
     #[error("the change was not stored: {0}")]
     NotStored(&'static str),
     /// It may or may not be stored.
-    #[error("whether the change was stored is not known")]
+    #[error("the outcome of the change is unknown")]
     Unknown,
     /// Another change of the record was decided since: after this one, or instead of it.
-    #[error("whether the change was made before others changed the same is not known")]
+    #[error("the change was superseded by a concurrent one and may or may not have been applied")]
     Superseded,
     /// Not stored: no majority of the record's homes answers.
-    #[error("no majority of the nodes that keep this name answers")]
+    #[error("a majority of the nodes that store this record is unreachable")]
     NoQuorum,
 }
 
@@ -65,13 +65,13 @@ pub enum RegistersOpenError {
     #[error(transparent)]
     Read(#[from] ReadError),
     /// A row is damaged. It is not treated as absent: a name must not come free that way.
-    #[error("a stored record of kind {kind:?} is damaged")]
+    #[error("a stored record of kind {kind:?} is corrupt")]
     Corrupt {
         /// The record's kind.
         kind: Kind,
     },
     /// A row was written by a later release.
-    #[error("a stored record of kind {kind:?} has the unknown format {format}")]
+    #[error("a stored record of kind {kind:?} has unknown format version {format}")]
     UnknownFormat {
         /// The record's kind.
         kind: Kind,
@@ -79,7 +79,7 @@ pub enum RegistersOpenError {
         format: u8,
     },
     /// A row's key names no kind of this release.
-    #[error("a stored record is of an unknown kind ({byte:?})")]
+    #[error("a stored record has an unknown kind ({byte:?})")]
     UnknownKind {
         /// The key's first byte; `None`: the key is empty.
         byte: Option<u8>,
@@ -254,7 +254,7 @@ impl Registers {
             }
             Outcome::Regressed(_) | Outcome::Absent => {
                 metrics::counter!("tertulia_record_clashes_total").increment(1);
-                tracing::error!(kind = ?key.kind, "the homes of a record know less than this node");
+                tracing::error!(kind = ?key.kind, "found acceptor state older than the locally decided record");
                 Err(ChangeError::NoQuorum)
             }
         }

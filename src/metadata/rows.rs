@@ -58,7 +58,7 @@ pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, RegistersOpenError
 
 /// A record as bytes.
 pub(super) fn encode(record: &Record) -> Vec<u8> {
-    postcard::to_stdvec(record).expect("a record has no part that postcard refuses")
+    postcard::to_stdvec(record).expect("serializing a record cannot fail")
 }
 
 /// The write that stores a decided record.

@@ -166,7 +166,8 @@ pub fn try_single_node_registers(
     store: Store,
 ) -> Result<Arc<Registers>, RegistersOpenError> {
     let layouts = Layouts::initial(node, &InitialLayout::single_node(node), true);
-    let rpc_clients = ClientPool::new(|to| panic!("node {to} is called, and there is no other"));
+    let rpc_clients =
+        ClientPool::new(|to| panic!("unexpected call to node {to} in a single-node cluster"));
     open(layouts, node, store, rpc_clients, watch::channel(Members::new()).1)
 }
 

@@ -52,7 +52,7 @@ impl Registers {
             return 0;
         }
         let collected = self.client.collect_on_all_members(free).await;
-        metrics::counter!("tertulia_names_forgotten_total").increment(collected as u64);
+        metrics::counter!("tertulia_tombstones_collected_total").increment(collected as u64);
         collected
     }
 

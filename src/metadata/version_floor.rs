@@ -50,6 +50,6 @@ pub(super) fn read(row: Option<Row>) -> Result<Floor, RegistersOpenError> {
 
 /// The write that stores a floor.
 pub(super) fn put(floor: &Floor) -> RowOp {
-    let bytes = postcard::to_stdvec(floor).expect("two numbers always encode");
+    let bytes = postcard::to_stdvec(floor).expect("serializing a floor cannot fail");
     RowOp::Put { table: Table::Node, key: KEY.to_vec(), tag: FORMAT, bytes }
 }

@@ -27,7 +27,7 @@ impl Registers {
         let record_exists = |key: &RecordKey| self.catalog().get(key).is_some();
         for key in self.client.acceptors.corrupt_keys(PROPOSAL_EXPIRY, record_exists) {
             if self.client.repair_vote(&key).await.is_some() {
-                tracing::info!(kind = ?key.kind, "a damaged vote on a record is made whole");
+                tracing::info!(kind = ?key.kind, "repaired corrupt acceptor state");
             }
         }
     }
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(acceptors.corrupt_keys(Duration::ZERO, |_| false), std::slice::from_ref(&key));
         assert!(
             acceptors.corrupt_keys(PROPOSAL_EXPIRY, |_| true).is_empty(),
-            "somebody may have its promise"
+            "a proposer may still hold a promise from this acceptor"
         );
 
         // The damaged home gets the record from the other one, which promises the same ballot.

@@ -24,8 +24,8 @@ use tokio::sync::watch;
 /// are in no cluster yet.
 pub(super) const BOOTSTRAP_CALL: u16 = 100;
 /// What a node that votes on nothing says at `/readyz`.
-pub(super) const NOT_A_MEMBER: &str = "this node is no member of the cluster: it holds no messages and votes on nothing (its data \
-     folder is a new one, or an older copy of its own)";
+pub(super) const NOT_A_MEMBER: &str = "this node is not a member of the cluster: it stores no messages and does not vote (its data \
+directory is new or outdated)";
 
 /// Obstacles named at once.
 const BLOCKERS_LISTED_MAX: usize = 8;
@@ -41,7 +41,7 @@ pub(super) async fn serve_during<T>(
 ) -> T {
     let Some(listener) = endpoint.listener() else { return work.await };
     tokio::select! {
-        () = server.run(listener) => unreachable!("doors are open for ever"),
+        () = server.run(listener) => unreachable!("the peer server never returns"),
         output = work => output,
     }
 }
@@ -80,7 +80,7 @@ pub(super) async fn check_seeds(
             Err(StartError::StaleData { node: bootstrap.report().node })
         }
         DiscoveredPeers::PreferredCluster => {
-            Err(StartError::Unused { reason: "the nodes at cluster.seeds have a cluster" })
+            Err(StartError::Unused { reason: "the nodes in cluster.seeds already form a cluster" })
         }
     }
 }
@@ -115,7 +115,7 @@ impl Bootstrapper<'_> {
             }
             match self.bootstrap.process_round(&seeds.query_all().await) {
                 BootstrapStep::Vote(layout) => {
-                    tracing::info!(members = layout.members.len(), "votes for the first layout");
+                    tracing::info!(members = layout.members.len(), "voted for the initial layout");
                     self.persist_state(BootstrapState::Voted(layout)).await?;
                     backoff = limits::BOOTSTRAP_BACKOFF_MIN;
                 }
@@ -152,10 +152,10 @@ impl Bootstrapper<'_> {
         if let Some(omitted) = blockers.len().checked_sub(BLOCKERS_LISTED_MAX).filter(|n| *n > 0) {
             reason += &format!("; and {omitted} more");
         }
-        let next = Readiness::Starting(format!("the cluster is not born yet: {reason}"));
+        let next = Readiness::Starting(format!("waiting for the cluster to bootstrap: {reason}"));
         let has_changed = *self.ready.borrow() != next;
         if has_changed {
-            tracing::warn!(reason, "the cluster is not born yet");
+            tracing::warn!(reason, "waiting for the cluster to bootstrap");
             self.ready.send_replace(next);
         }
         has_changed

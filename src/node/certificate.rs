@@ -26,7 +26,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// A file of the operator's cannot be read.
-    #[error("{}: {error}; check http.certificate_file and http.key_file", .path.display())]
+    #[error("cannot read {}: {error}; check http.certificate_file and http.key_file", .path.display())]
     Unreadable {
         /// Which.
         path: PathBuf,
@@ -35,8 +35,8 @@ pub enum CertificateError {
     },
     /// The operator's files hold nothing that can serve.
     #[error(
-        "{} and {}: {error}; put a chain (the server's own certificate first) and its own private \
-         key there, both PEM",
+        "{} and {}: {error}; provide a PEM certificate chain (server certificate first) and the \
+         matching PEM private key",
         .files.certificate_file.display(), .files.key_file.display()
     )]
     Invalid {
@@ -46,7 +46,7 @@ pub enum CertificateError {
         error: TlsError,
     },
     /// None can be issued, or TLS cannot be served at all.
-    #[error("none can be made: {0}")]
+    #[error("TLS setup failed: {0}")]
     Tls(#[from] TlsError),
 }
 
@@ -156,8 +156,11 @@ impl CertReloader {
                 let message = error.to_string();
                 // Logged once, not at every check.
                 if self.last_error.as_ref() != Some(&message) {
-                    tracing::warn!(error = message, "the certificate shown so far stays");
-                    count_reload("refused");
+                    tracing::warn!(
+                        error = message,
+                        "failed to reload certificate; keeping the current one"
+                    );
+                    count_reload("rejected");
                 }
                 self.last_error = Some(message);
             }
@@ -197,9 +200,9 @@ impl CertReloader {
             .set((not_after_ms / 1_000) as f64);
         let expires = format_timestamp(not_after_ms);
         if not_after_ms <= self.clock.wall_ms() {
-            tracing::warn!(expires, "clients see a certificate that has expired: replace it");
+            tracing::warn!(expires, "loaded an expired certificate; replace it");
         } else {
-            tracing::info!(expires, "clients see this certificate from now on");
+            tracing::info!(expires, "loaded certificate");
         }
     }
 }
@@ -267,7 +270,9 @@ fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, CertificateError> {
         // Reserved at once: growing would leave copies of a key behind.
         let len = file.metadata()?.len();
         if len > FILE_BYTES_MAX {
-            return Err(io::Error::other(format!("{len} bytes, more than {FILE_BYTES_MAX}")));
+            return Err(io::Error::other(format!(
+                "file has {len} bytes, exceeding the limit of {FILE_BYTES_MAX}"
+            )));
         }
         bytes.reserve_exact(usize::try_from(len).unwrap_or(0) + 1);
         file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)

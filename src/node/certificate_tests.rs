@@ -186,7 +186,11 @@ async fn issued_certificate_is_renewed_at_half_its_lifetime() {
     let second = test_node.served_cert().await;
     assert_ne!(second, first);
     reload_at(NOW_MS + 89 * DAY_MS).await;
-    assert_eq!(test_node.served_cert().await, second, "it lives from its own beginning");
+    assert_eq!(
+        test_node.served_cert().await,
+        second,
+        "renewal is timed from when the certificate was issued"
+    );
     // A wrong clock is set back: the certificate begins in the future now.
     reload_at(NOW_MS).await;
     assert_ne!(test_node.served_cert().await, second);
@@ -215,7 +219,7 @@ async fn reload_error_names_files_and_clears_when_fixed() {
     write_files(&second.0, &first.1);
     reloader.reload().await;
     let error = reloader.last_error.clone().unwrap();
-    for fragment in ["tls.crt", "tls.key", "its own private key"] {
+    for fragment in ["tls.crt", "tls.key", "matching PEM private key"] {
         assert!(error.contains(fragment), "{error}");
     }
     // The earlier certificate is back, so nothing is wrong any more.

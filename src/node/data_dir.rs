@@ -26,7 +26,7 @@ pub const PID: &str = "pid";
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// The operating system says no.
-    #[error("{path}: {error}; check that the path is right and may be written")]
+    #[error("{path}: {error}; check that the path is correct and writable")]
     Io {
         /// Where.
         path: PathBuf,
@@ -34,11 +34,11 @@ pub enum DataDirError {
         error: io::Error,
     },
     /// It holds other things.
-    #[error("{0} is not empty and holds no Tertulia data; choose another data_dir or empty it")]
+    #[error("{0} is not empty and contains no Tertulia data; empty it or choose another data_dir")]
     Foreign(PathBuf),
     /// It is of an earlier version.
     #[error(
-        "{0} is a store of a format that was never released; choose another data_dir or empty it"
+        "{0} uses an unsupported pre-release store format; empty the data directory or choose another data_dir"
     )]
     OldFormat(PathBuf),
     /// The secret cannot be used.
@@ -154,7 +154,7 @@ pub fn publish(path: &Path, text: &str, mode: u32) -> Result<(), DataDirError> {
                     file.set_len(text.len() as u64)
                 });
             if overwrite_result.is_err() {
-                tracing::warn!(file = %path.display(), %error, "a file is missing or old until the next start");
+                tracing::warn!(file = %path.display(), %error, "failed to write file; it will be missing or stale until the next start");
             }
             Ok(())
         }
@@ -200,8 +200,8 @@ pub fn load_secret(
         Ok(text) => parse(&Zeroizing::new(text), &path),
         Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
             if has_data(dir) {
-                let reason = "it is missing, and the data beside it cannot be read without it; \
-                              put it back";
+                let reason = "the secret file is missing, and the existing data cannot be decrypted \
+                              without it; restore the file";
                 return Err(DataDirError::Secret { path, reason: reason.to_owned() });
             }
             let secret = ClusterSecret::generate(rng);

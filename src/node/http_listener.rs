@@ -88,7 +88,7 @@ impl HttpListener {
         let tls = reloader.as_ref().map(CertReloader::config);
         let cert_reload = reloader.map(|reloader| {
             let (cert_reload, requests) = mpsc::channel(1);
-            let task = task_registry.register("certificate");
+            let task = task_registry.register("certificate_reload");
             spawn_background(deps, &tasks, &stop_tasks, Box::pin(reloader.run(requests, task)));
             cert_reload
         });

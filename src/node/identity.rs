@@ -40,7 +40,9 @@ pub struct Stamp {
 
 /// A row of this file is damaged: the node does not know its own id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the data folder's record of its own node is damaged; set the folder aside and start anew")]
+#[error(
+    "the node identity in the data directory is corrupt; move the directory aside and start with an empty one"
+)]
 pub struct CorruptIdentity;
 
 impl NodeIdentity {
@@ -155,7 +157,7 @@ pub fn read_addresses(row: Option<Row>) -> Result<BTreeMap<NodeId, SocketAddr>, 
 }
 
 fn put(key: &[u8], row: &impl Serialize) -> RowOp {
-    let bytes = postcard::to_stdvec(row).expect("a row always encodes");
+    let bytes = postcard::to_stdvec(row).expect("serializing a row cannot fail");
     RowOp::Put { table: Table::Node, key: key.to_vec(), tag: TAG, bytes }
 }
 
@@ -166,12 +168,12 @@ mod tests {
     #[test]
     fn golden_bytes_of_identity_and_stamp() {
         let identity = NodeIdentity { node: NodeId(1), secret_id: 2, cluster_name: "t".into() };
-        let RowOp::Put { bytes, .. } = identity.put() else { panic!("a put") };
+        let RowOp::Put { bytes, .. } = identity.put() else { panic!("expected a put") };
         assert_eq!(bytes, [1, 2, 1, b't']);
         let service = ServiceStamp { service_ms: 3, boottime_ms: 4, kernel_boot_id: 5 };
         let hlc = Hlc { wall_ms: 6, logical: 7, node: NodeId(1) };
         let stamp = Stamp { incarnation: Incarnation(1), commit: 2, service, hlc };
-        let RowOp::Put { bytes, .. } = stamp.put() else { panic!("a put") };
+        let RowOp::Put { bytes, .. } = stamp.put() else { panic!("expected a put") };
         assert_eq!(bytes, [1, 2, 3, 4, 5, 6, 7, 1]);
     }
 }

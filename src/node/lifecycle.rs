@@ -243,7 +243,7 @@ impl Node {
             store = Some(startup.store.clone());
             // The boot is fsynced before the node does anything else [R10].
             startup.put(rows).await?;
-            tracing::info!(node = %startup.identity.node, boot = startup.incarnation.0, "the store is open");
+            tracing::info!(node = %startup.identity.node, boot = startup.incarnation.0, "opened the store");
             let node = Self::finish_startup(deps, settings, keys, (startup, listener)).await?;
             guards.into_iter().for_each(|guard| drop(guard.disarm()));
             Ok(node)
@@ -375,12 +375,12 @@ impl Node {
             // Nothing that was written since the last fsync may be believed: end at once [R7].
             _ = failed.wait_for(|failed| *failed) => "the store has failed; see the log",
             () = self.replication.coordinator.replica().corruption().restart_requested() => {
-                "the tables have damage that only a start repairs"
+                "found table corruption that can only be repaired by a restart"
             }
             // The other members take this node for dead.
-            () = gossip_failed.cancelled() => "gossip has ended; see the log",
+            () = gossip_failed.cancelled() => "gossip has stopped; see the log",
             () = self.superseded.cancelled() => {
-                "another process has started with a copy of this node's data folder, or this is an older one"
+                "another process started with a copy of this node's data directory, or this directory is an older copy"
             }
         }
     }
@@ -455,7 +455,7 @@ impl Node {
         if !delay.is_zero() {
             tracing::info!(
                 seconds = delay.as_secs(),
-                "not ready any more; requests are answered until the port closes"
+                "shutdown started; reporting not ready and serving requests until the port closes"
             );
             tokio::time::sleep(delay).await;
         }

@@ -81,6 +81,10 @@ mod tests {
         fs::create_dir(member.corrupt_store_path(dir.path())).unwrap();
         assert_eq!(MemberFile::awaiting_replacement(dir.path()), Some(member));
         fs::write(dir.path().join(NAME), &text[..20]).unwrap();
-        assert_eq!(MemberFile::read(dir.path()), None, "without peers it would start alone");
+        assert_eq!(
+            MemberFile::read(dir.path()),
+            None,
+            "without peers, the node would start as a single-node cluster"
+        );
     }
 }

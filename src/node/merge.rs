@@ -46,7 +46,7 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(30);
 const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why a store is not taken in.
-pub const WRONG_CLUSTER: &str = "it belongs to another cluster";
+pub const WRONG_CLUSTER: &str = "the store belongs to another cluster";
 
 /// What was taken in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -134,7 +134,7 @@ fn read_identity(
 ) -> Result<(NodeIdentity, Stamp), StartError> {
     let row = |key| open.get(Table::Node, key).map_err(StartError::from);
     let (Some(identity), Some(stamp)) = (row(NodeIdentity::KEY)?, row(Stamp::KEY)?) else {
-        return Err(StartError::Unusable("it is empty".to_owned()));
+        return Err(StartError::Unusable("the store is empty".to_owned()));
     };
     let (identity, stamp) = (NodeIdentity::read(&identity)?, Stamp::read(&stamp)?);
     if identity.secret_id != keys.id() || identity.cluster_name != settings.cluster.name {
@@ -296,9 +296,10 @@ async fn merge_records(
                 }
             }
             Some(existing) if existing.generation != record.generation => {
-                report
-                    .skipped
-                    .push(format!("{}: another one of that name is here", display_key(key)));
+                report.skipped.push(format!(
+                    "{}: a different resource with this name already exists",
+                    display_key(key)
+                ));
             }
             Some(existing) if existing.state != RecordState::Live => {}
             // Topics and subscriptions are put into force anew.
@@ -371,7 +372,10 @@ async fn wait_for_subscriptions(node: &Node, report: &mut MergeReport) {
     let deadline = Instant::now() + ACTIVATION_TIMEOUT;
     while let [(key, _), ..] = &node.registers().catalog().starting_subscriptions()[..] {
         if Instant::now() > deadline {
-            report.skipped.push(format!("{}: it does not begin", display_key(key)));
+            report.skipped.push(format!(
+                "{}: timed out waiting for the subscription to become active",
+                display_key(key)
+            ));
             return;
         }
         tokio::time::sleep(ACTIVATION_POLL_INTERVAL).await;
@@ -424,10 +428,10 @@ async fn merge_messages(replication: &Replication, other: &SourceStore, report: 
         };
         report.messages += count(stream).await.saturating_sub(count_before);
         let problem = match missing {
-            None => "it is damaged in the other copy".to_owned(),
+            None => "corrupt in the other copy".to_owned(),
             Some(0) if corrupt == 0 => continue,
-            Some(0) => format!("{corrupt} messages are damaged in this copy"),
-            Some(missing) => format!("{missing} messages are damaged in the other copy"),
+            Some(0) => format!("{corrupt} messages are corrupt in this copy"),
+            Some(missing) => format!("{missing} messages are corrupt in the other copy"),
         };
         report.skipped.push(format!("{}: {problem}", display_key(&key)));
     }
@@ -503,7 +507,7 @@ mod tests {
         merge_deletions(&registers, &in_state(RecordState::Sealed), &mut report).await;
         assert!(
             report.deleted_elsewhere.is_empty(),
-            "a seal that is not later may have been lifted"
+            "a seal that is not newer may have been lifted"
         );
         merge_deletions(&registers, &in_state(RecordState::Free), &mut report).await;
         assert_eq!(report.deleted_elsewhere, ["Queue q"]);

@@ -117,7 +117,7 @@ impl PeerNetwork {
         .await?;
         match layouts.is_voter() {
             true => {
-                tracing::info!(%node, members = layouts.current().layout.len(), "the layout is in force")
+                tracing::info!(%node, members = layouts.current().layout.len(), "loaded the active layout")
             }
             false => tracing::warn!(%node, "{NOT_A_MEMBER}"),
         }
@@ -266,7 +266,7 @@ impl PeerNetwork {
         let starts = self.non_member_handlers.get_key_value(&STARTS_CALL);
         handlers.extend(starts.map(|(kind, handler)| (*kind, handler.clone())));
         spawn.task(Box::pin(replication.maintenance.clone().run_repair(task_registry.clone())));
-        let task = task_registry.register("checks of old leases");
+        let task = task_registry.register("orphan_leases");
         spawn.task(Box::pin(replication.maintenance.clone().run_grant_checks(task)));
         let server = PeerServer { handlers: Arc::new(handlers), ..server };
         // Owns the port: it closes with the node.

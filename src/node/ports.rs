@@ -52,7 +52,7 @@ impl PeerEndpoint {
             Ok(ports) => Some(ports),
             Err(error) if is_required => return Err(error),
             Err(error) => {
-                tracing::warn!(%error, "no other node can join this one: the port is tried again");
+                tracing::warn!(%error, "failed to open the peer port; other nodes cannot join until a retry succeeds");
                 None
             }
         };
@@ -96,17 +96,17 @@ impl PeerEndpoint {
             tokio::time::sleep(jittered(limits::PEER_BIND_RETRY_INTERVAL, &*self.rng)).await;
             match Ports::open(&*self.net, &self.settings).await {
                 Ok(ports) => self.ports = Some(ports),
-                Err(error) => tracing::warn!(%error, "no other node can join this one yet"),
+                Err(error) => tracing::warn!(%error, "failed to open the peer port; retrying"),
             }
         }
         if let Some(gossip) = self.gossip.take()
             && let Err(error) = self.start_gossip(gossip, &*server.spawn).await
         {
-            tracing::error!(%error, "no other node can join this one");
+            tracing::error!(%error, "failed to start gossip; other nodes cannot join");
             return;
         }
         if let Some(ports) = self.ports {
-            tracing::info!(at = %ports.advertised, "other nodes reach this one");
+            tracing::info!(at = %ports.advertised, "started listening for peers");
             server.run(&*ports.rpc_listener).await;
         }
     }
@@ -179,8 +179,8 @@ mod tests {
     fn advertised_address_is_reachable_by_peers() {
         let select = |listen: &str, addresses: &[&str]| {
             let addresses: Vec<SocketAddr> =
-                addresses.iter().map(|addr| addr.parse().expect("an address")).collect();
-            let listen = listen.parse().expect("an address");
+                addresses.iter().map(|addr| addr.parse().expect("valid address")).collect();
+            let listen = listen.parse().expect("valid address");
             select_advertised_addr(listen, &addresses).map(|addr| addr.to_string())
         };
         let loopback = "127.0.1.1:7421";
@@ -194,7 +194,7 @@ mod tests {
         assert_eq!(select("0.0.0.0", &dual_stack).as_deref(), Some(dual_stack[1]));
         assert_eq!(select("::", &dual_stack).as_deref(), Some(dual_stack[0]));
         assert_eq!(select("0.0.0.0", &dual_stack[..1]).as_deref(), Some(dual_stack[0]));
-        let local_ip = SystemNet.local_ip_for("127.0.0.1:7".parse().expect("an address"));
+        let local_ip = SystemNet.local_ip_for("127.0.0.1:7".parse().expect("valid address"));
         assert_eq!(local_ip, Some(Ipv4Addr::LOCALHOST.into()));
     }
 }

@@ -48,13 +48,14 @@ pub enum RecoveryError {
     #[error("{0}")]
     NotAMember(&'static str),
     /// It is a cluster of its own already.
-    #[error("the node is the only member: start it; there is nothing to recover")]
+    #[error("this node is the only member, so there is nothing to recover; start it normally")]
     SingleNode,
     /// The old cluster can go on.
     #[error(
-        "{responders} of the other members answer; with this node that is a majority of the {members}: start it \
-         instead. A member that is lost is replaced with `tertulia cluster replace`. If this one does not start, \
-         stop the others, and recover the best copy"
+        "{responders} of the other members responded, so a majority of the {members} members is \
+         available including this node; start it instead of recovering, and replace lost members \
+         with `tertulia cluster replace`. If this node does not start, stop the other members and \
+         recover from the most recent copy"
     )]
     MajorityAvailable {
         /// How many of the others answer.
@@ -64,15 +65,16 @@ pub enum RecoveryError {
     },
     /// That was done before.
     #[error(
-        "node {node} of another cluster answers where a member was: it was recovered there. Start this node with an \
-         empty data folder, and have it join that cluster"
+        "node {node} of another cluster responded at a member's address, so the cluster was \
+         already recovered there; start this node with an empty data directory and add it to that \
+         cluster"
     )]
     AlreadyRecovered {
         /// The node that answers.
         node: NodeId,
     },
     /// Another copy is better.
-    #[error("node {node} answers, and knows a later layout: that copy is the later one")]
+    #[error("node {node} has a newer layout; recover from that node's data instead")]
     NewerCopy {
         /// The node that answers.
         node: NodeId,
@@ -108,7 +110,7 @@ impl SurvivingCopy {
         let get = |key| store.get(Table::Node, key).map_err(StartError::from);
         let (Some(identity), Some(stamp)) = (get(NodeIdentity::KEY)?, get(Stamp::KEY)?) else {
             return Err(RecoveryError::NotAMember(
-                "the store is empty: there is nothing to recover",
+                "the store is empty, so there is nothing to recover",
             ));
         };
         let identity = NodeIdentity::read(&identity).map_err(StartError::from)?;
@@ -122,7 +124,7 @@ impl SurvivingCopy {
             state.map_err(StartError::from)?
         else {
             return Err(RecoveryError::NotAMember(
-                "its cluster was never born: empty the data folder",
+                "the cluster never finished bootstrapping; empty the data directory",
             ));
         };
         // Unreadable rows are left out here; `recover` names them.
@@ -139,7 +141,9 @@ impl SurvivingCopy {
         let layout = latest.unwrap_or_else(|| Layout::initial(&initial));
         if !layout.is_participant(identity.node) && !layout.former_members.contains(&identity.node)
         {
-            return Err(RecoveryError::NotAMember("the node never was a member: it has no copies"));
+            return Err(RecoveryError::NotAMember(
+                "this node was never a member, so it has no replicas to recover",
+            ));
         }
         let is_corrupt =
             recovery::has_corrupt_rows(|table, from, to, limit| store.scan(table, from, to, limit));

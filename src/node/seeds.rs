@@ -19,10 +19,9 @@ use tokio::sync::watch;
 /// Where nodes are reached.
 pub(super) type Addresses = BTreeMap<NodeId, PeerAddress>;
 
-const DUPLICATE_CLUSTER: &str = "another cluster has the same cluster.name and secret, and its nodes \
-                            gossip with this one's. If one was recovered from the other, its nodes go on: \
-                            start those of the older one again with empty data folders, and have them \
-                            join. Else give each cluster its own name and secret";
+const DUPLICATE_CLUSTER: &str = "gossip reached another cluster with the same cluster.name and secret. If one was \
+    recovered from the other, keep the recovered cluster, restart the old nodes with empty data \
+    directories and add them to it. Otherwise, give each cluster its own name and secret";
 
 /// The other seeds, each with the connection over which it was asked last.
 pub(super) struct Seeds {
@@ -58,7 +57,7 @@ impl Seeds {
         let queries = self.connections.iter_mut().map(|(seed, connection)| async move {
             let request = query_seed(dialer, seed, connection);
             let response = tokio::time::timeout(limits::BOOTSTRAP_CALL_TIMEOUT, request).await;
-            let response = response.unwrap_or_else(|_| Err("it takes too long".to_owned()));
+            let response = response.unwrap_or_else(|_| Err("request timed out".to_owned()));
             if response.is_err() {
                 *connection = None;
             }
@@ -173,11 +172,13 @@ async fn query_seed(
     let response =
         active.client.call(BOOTSTRAP_CALL, Bytes::new(), limits::BOOTSTRAP_CALL_TIMEOUT).await;
     let bytes = response.map_err(|error| error.to_string())?;
-    let (report, _trailing) = postcard::take_from_bytes::<BootstrapReport>(&bytes)
-        .map_err(|_| "its answer is of another release".to_owned())?;
+    let (report, _trailing) =
+        postcard::take_from_bytes::<BootstrapReport>(&bytes).map_err(|_| {
+            "cannot decode the response; the node may be running an incompatible version".to_owned()
+        })?;
     // A node speaks only for itself: for the one that its certificate names.
     if report.node != active.node {
-        return Err("it speaks for another node".to_owned());
+        return Err("the node id in the response does not match the peer's certificate".to_owned());
     }
     *connection = Some(active);
     Ok(report)
@@ -185,7 +186,7 @@ async fn query_seed(
 
 async fn connect(dialer: &Dialer, seed: &str) -> Result<SeedConnection, String> {
     let addresses = dialer.net.resolve(seed).await.map_err(|error| error.to_string())?;
-    let mut last_error = "the name has no address".to_owned();
+    let mut last_error = "the host name resolved to no addresses".to_owned();
     for addr in addresses {
         match dialer.probe(addr).await {
             Ok((client, remote)) => {
@@ -227,7 +228,7 @@ mod tests {
         let mut members = Members::from([(replaced, member(3))]);
         assert!(
             !update_addresses(&mut known, &members, &participants, local),
-            "it may still return"
+            "the replaced node may still return"
         );
         members.clear();
         assert!(update_addresses(&mut known, &members, &participants, local));

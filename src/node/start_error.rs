@@ -12,8 +12,8 @@ use tertulia_security::TlsError;
 use tertulia_store::{OpenError, ReadError};
 
 /// What to do if most members are lost.
-pub(super) const RECOVERY_HINT: &str = "If most members are lost for good, stop the node and run `tertulia cluster recover`: \
-                               it makes what this one has a cluster of its own";
+pub(super) const RECOVERY_HINT: &str = "If a majority of members is permanently lost, stop this node and run \
+`tertulia cluster recover` to turn its data into a new single-node cluster";
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]
@@ -22,16 +22,16 @@ pub enum StartError {
     #[error(transparent)]
     Store(#[from] OpenError),
     /// The store cannot be read or written.
-    #[error("the data folder's store cannot be used: {0}")]
+    #[error("cannot use the store in the data directory: {0}")]
     Unusable(String),
     /// A row that a start needs is damaged.
     #[error(
-        "the store is damaged ({0}); restore a copy, or move it away and start with an empty one"
+        "the store is corrupt ({0}); restore a backup, or move it aside and start with an empty store"
     )]
     Unreadable(ReadError),
     /// The data is sealed under another secret or cluster name.
     #[error(
-        "the data was made with another {setting}; start it with that one, or choose another data_dir"
+        "the data was created with a different {setting}; use the original value, or choose another data_dir"
     )]
     WrongSecret {
         /// What differs.
@@ -41,16 +41,18 @@ pub enum StartError {
     #[error(transparent)]
     Identity(#[from] CorruptIdentity),
     /// Records cannot be read.
-    #[error("the records cannot be read: {0}")]
+    #[error("cannot read metadata records: {0}")]
     Records(String),
     /// Another version of the program wrote a record.
     #[error("{0}; start the version that wrote it")]
     UnknownRecord(RegistersOpenError),
     /// The certificate cannot be used.
-    #[error("the certificate: {0}")]
+    #[error("certificate error: {0}")]
     Certificate(#[from] CertificateError),
     /// The address cannot be listened at.
-    #[error("http.listen {addr}: {error}; choose another address or stop what listens there")]
+    #[error(
+        "cannot bind http.listen {addr}: {error}; choose another address or stop the process that is using it"
+    )]
     Listen {
         /// The address.
         addr: SocketAddr,
@@ -58,7 +60,9 @@ pub enum StartError {
         error: std::io::Error,
     },
     /// The address for other nodes cannot be listened at.
-    #[error("cluster.listen {addr}: {error}; choose another address or stop what listens there")]
+    #[error(
+        "cannot bind cluster.listen {addr}: {error}; choose another address or stop the process that is using it"
+    )]
     ListenPeers {
         /// The address.
         addr: SocketAddr,
@@ -66,7 +70,9 @@ pub enum StartError {
         error: std::io::Error,
     },
     /// Other nodes cannot be told where this one is.
-    #[error("cluster.advertise {host_port}: {error}; give an address or a name that is known here")]
+    #[error(
+        "cannot resolve cluster.advertise {host_port}: {error}; use an IP address or a name that resolves on this machine"
+    )]
     Advertise {
         /// What is to be told.
         host_port: String,
@@ -81,44 +87,45 @@ pub enum StartError {
     BootstrapSettings(#[from] SettingsError),
     /// The node has voted for a cluster with others, and the settings name none.
     #[error(
-        "the node is about to be born with others; set cluster.seeds and cluster.bootstrap_expect \
-         as they were, or choose another data_dir"
+        "this node has already voted to bootstrap a cluster with other nodes; restore the previous \
+         cluster.seeds and cluster.bootstrap_expect, or choose another data_dir"
     )]
     SeedsMissing,
     /// The node was started before, but has no user and no queue.
-    #[error("{reason}, and this node holds no user and no queue of its own")]
+    #[error("{reason}, and this node has no users or queues")]
     Unused {
         /// Why it is of no use as it is.
         reason: &'static str,
     },
     /// Others remember more of the node than its folder does, or a part of that is damaged.
     #[error(
-        "the data is an older copy of what node {node} had, or a write in its journal or a page of its metadata is damaged: something that it \
-         has answered for is gone; so it does not start, and keeps the data. If most of the members are there, \
-         move the folder `store` away, start the node again, and put it in its own old place with `tertulia cluster \
-         replace OLD NEW` (`tertulia cluster status` shows both ids); if not, `tertulia cluster recover` makes the best copy a cluster of its own"
+        "the data of node {node} is an older copy, or has a corrupt journal entry or metadata page, \
+         so acknowledged writes are missing; the data was left in place. If a majority of members \
+         is available, move the `store` directory aside, restart the node, and run `tertulia \
+         cluster replace OLD NEW` (`tertulia cluster status` shows both ids). Otherwise, run \
+         `tertulia cluster recover` on the most recent copy to create a new single-node cluster"
     )]
     StaleData {
         /// The node.
         node: NodeId,
     },
     /// Another node has its place by now.
-    #[error("another node has taken the place of node {node}, and what its data says is old")]
+    #[error("node {node} has been replaced by another node, and its data is outdated")]
     Replaced {
         /// The node.
         node: NodeId,
     },
     /// Other nodes cannot be talked to.
-    #[error("TLS between nodes: {0}")]
+    #[error("cannot set up peer TLS: {0}")]
     PeerTls(#[from] TlsError),
     /// The first administrator cannot be made.
     #[error(
-        "auth.admin_username: {0}; if the user exists, auth.admin_password_file must hold its \
-         password"
+        "cannot create auth.admin_username: {0}; if the user already exists, \
+         auth.admin_password_file must contain that user's password"
     )]
     Admin(BrokerError),
     /// The start was given up; see [`super::Node::start_with_cancel`].
-    #[error("the node was told to end before it served")]
+    #[error("shutdown was requested before startup completed")]
     Cancelled,
 }
 

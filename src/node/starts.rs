@@ -150,7 +150,8 @@ async fn query_peers(
     start: Option<NodeStart>,
     (timeout, should_query): (Duration, impl Fn(&NodeId) -> bool),
 ) -> StartResponses {
-    let body = postcard::to_stdvec(&StartRequest { node, start }).expect("a start always encodes");
+    let body = postcard::to_stdvec(&StartRequest { node, start })
+        .expect("serializing a start cannot fail");
     let body = Bytes::from(body);
     let current = layouts.current();
     let calls = current.peers.iter().copied().filter(should_query).map(|peer| {
@@ -259,12 +260,12 @@ impl StartCheck<'_> {
     fn report_waiting(&self, responded: usize) {
         let Self { required, .. } = self;
         let reason = format!(
-            "it asks the other nodes what they remember of its last start; {responded} of them answer, \
-             {required} have to. {RECOVERY_HINT}"
+            "verifying this node's last start with its peers; {responded} responded, {required} required. \
+             {RECOVERY_HINT}"
         );
         let next = Readiness::Starting(reason);
         if *self.ready.borrow() != next {
-            tracing::warn!(responded, required, "too few of the other nodes answer to start");
+            tracing::warn!(responded, required, "too few peers responded to verify the last start");
             self.ready.send_replace(next);
         }
     }
@@ -344,7 +345,7 @@ impl StartReporter {
     /// Ends the node: its folder is not the latest one.
     fn shut_down(&self) {
         tracing::error!(
-            "another process has started with a copy of this node's data folder, or this is an older one"
+            "another process started with a copy of this node's data directory, or this directory is an older copy"
         );
         self.superseded.cancel();
     }

@@ -32,9 +32,9 @@ pub(super) async fn open_store(
         (deps.disk.clone(), settings.store.clone(), deps.readiness.clone());
     let open = move || {
         let report_step = |step: &str| readiness.send_replace(Readiness::Starting(step.to_owned()));
-        report_step("the node opens its store (step 1 of 2)");
+        report_step("opening the store (step 1 of 2)");
         let open = Store::open(disk, &settings)?;
-        report_step("the node reads its users, queues and topics (step 2 of 2)");
+        report_step("loading users, queues and topics (step 2 of 2)");
         let catalog = Catalog::open(|table, from, to, limit| open.scan(table, from, to, limit));
         Ok((open, catalog?))
     };
@@ -76,7 +76,7 @@ pub(super) fn check_keys(
     if is_in_cluster || !catalog.is_unused() {
         return Err(StartError::WrongSecret { setting });
     }
-    Err(StartError::Unused { reason: "the cluster has another secret or name now" })
+    Err(StartError::Unused { reason: "the cluster secret or name has changed" })
 }
 
 /// How far a node has come with its cluster, as it starts with these settings. A node without seeds that
@@ -118,7 +118,7 @@ pub(super) fn handle_corruption(
 ) -> Result<DataLoss, StartError> {
     for RecordKey { kind, name } in catalog.corrupt_keys() {
         let name = String::from_utf8_lossy(name).into_owned();
-        tracing::error!(?kind, name, "a record is damaged on this disk");
+        tracing::error!(?kind, name, "found a corrupt record on disk");
     }
     let (has_data_loss, ranges) = (open.has_data_loss()?, open.lost_ranges()?);
     let members = participants(catalog, state);
@@ -136,7 +136,7 @@ pub(super) fn handle_corruption(
         if !has_data_loss {
             return Ok(DataLoss::default());
         }
-        tracing::error!("damage on this disk has cost data, and no other node has a copy");
+        tracing::error!("lost data to disk corruption; no other node has a replica");
         rows.push(clear_data_loss());
         let streams = affected_streams(catalog, ranges.as_deref());
         return Ok(DataLoss { has_data_loss: false, streams });

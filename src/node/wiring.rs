@@ -66,8 +66,8 @@ pub fn certificate_warning(settings: &Settings) -> Option<String> {
         http.tls && http.certificate.is_none() && !http.ca_permitted_names.contains(&host);
     is_missing.then(|| {
         format!(
-            "the certificate of this node is not valid for {host}; add that host, its domain or its network \
-             to http.certificate_names on every node and give clients the new ca.pem, or set \
+            "this node's certificate is not valid for {host}; add the host, its domain or its network \
+             to http.ca_permitted_names on every node and give clients the new ca.pem, or set \
              http.certificate_file"
         )
     })
@@ -177,32 +177,29 @@ fn spawn_broker_tasks(
 ) {
     spawn_task(Box::pin(broker.objects.clone().run_deletions(task_registry.register("deletions"))));
     spawn_task(Box::pin(
-        broker.cluster.clone().run_layout_changes(task_registry.register("changes of the layout")),
+        broker.cluster.clone().run_layout_changes(task_registry.register("layout_changes")),
     ));
     spawn_task(Box::pin(
-        broker.cluster.clone().run_rollback(task_registry.register("changes that hold things up")),
+        broker.cluster.clone().run_rollback(task_registry.register("layout_rollback")),
     ));
     spawn_task(Box::pin(
-        broker
-            .cluster
-            .clone()
-            .run_replacements(task_registry.register("replacement of damaged stores")),
+        broker.cluster.clone().run_replacements(task_registry.register("store_replacement")),
     ));
     spawn_task(Box::pin(
-        broker.cluster.clone().run_exclusion(task_registry.register("members that are away")),
+        broker.cluster.clone().run_exclusion(task_registry.register("member_exclusion")),
     ));
     spawn_task(Box::pin(
-        broker
-            .messages
-            .clone()
-            .run_maintenance(task_registry.register("expiry, dead letters and links")),
+        broker.messages.clone().run_maintenance(task_registry.register("maintenance")),
     ));
-    spawn_task(Box::pin(broker.stats.clone().run(task_registry.register("counts of all queues"))));
+    spawn_task(Box::pin(broker.stats.clone().run(task_registry.register("stats"))));
     spawn_task(Box::pin(run_credential_gc(
         broker.clone(),
-        task_registry.register("ended sessions and keys"),
+        task_registry.register("credential_gc"),
     )));
-    spawn_task(Box::pin(run_tombstone_gc(registers.clone(), task_registry.register("free names"))));
+    spawn_task(Box::pin(run_tombstone_gc(
+        registers.clone(),
+        task_registry.register("tombstone_gc"),
+    )));
 }
 
 fn broker_settings(settings: &Settings) -> BrokerSettings {
@@ -268,7 +265,7 @@ fn connect_replication(
     });
     spawn.task(Box::pin(reporter.run(clients, peers.layouts.clone())));
     peers.serve(&replication, registers.handler(), spawn, task_registry);
-    let task = task_registry.register("forgetting of old keys");
+    let task = task_registry.register("dedup_key_gc");
     spawn.task(Box::pin(replication.maintenance.clone().run_key_gc(task)));
     Ok((registers, replication))
 }
@@ -309,26 +306,28 @@ fn compute_readiness(
     replaces: Option<NodeId>,
 ) -> Readiness {
     if layouts.is_joining() {
-        return Readiness::NotReady("the node copies what it has to know as a member".into());
+        return Readiness::NotReady(
+            "this node is joining the cluster and is still copying data".into(),
+        );
     }
     match (layouts.is_voting_member(), registers.knows_layout()) {
         (false, _) => Readiness::NotAMember(
             match replaces.filter(|old| !layouts.current().layout.former_members.contains(old)) {
-                Some(old) => format!("this node is no member yet. {}", replacement_hint(old)),
+                Some(old) => format!("this node is not a member yet. {}", replacement_hint(old)),
                 None => NOT_A_MEMBER.to_owned(),
             },
         ),
         (true, true) => Readiness::Ready,
         (true, false) if registers.is_catching_up() => {
-            Readiness::NotReady("the node takes in what it missed".into())
+            Readiness::NotReady("this node is catching up on missed changes".into())
         }
         (true, false) => {
             let unreachable: Vec<String> =
                 broker.cluster.offline_peers().iter().map(NodeId::to_string).collect();
-            let label = if unreachable.is_empty() { "" } else { "; these do not: " };
+            let label = if unreachable.is_empty() { "" } else { "; unreachable: " };
             let unreachable = unreachable.join(", ");
             Readiness::NotReady(format!(
-                "too few of the other members answer{label}{unreachable}. {RECOVERY_HINT}"
+                "too few members are reachable{label}{unreachable}. {RECOVERY_HINT}"
             ))
         }
     }
@@ -348,7 +347,7 @@ pub(super) fn watch_readiness(node: &Node, deps: &NodeDeps) {
             let problems = broker.cluster.local_problems();
             if problems != last_problems {
                 match problems.is_empty() {
-                    true => tracing::info!("nothing is wrong with the disk any more"),
+                    true => tracing::info!("all disk problems were resolved"),
                     false => tracing::warn!("{}", problems.join("; ")),
                 }
                 last_problems = problems;
@@ -374,13 +373,13 @@ pub(super) fn watch_readiness(node: &Node, deps: &NodeDeps) {
 fn export_health(health: Health) {
     metrics::gauge!("tertulia_store_full").set(u8::from(health.is_disk_full));
     metrics::gauge!("tertulia_store_low").set(u8::from(health.is_disk_low));
-    metrics::gauge!("tertulia_metadata_damaged").set(u8::from(health.had_corrupt_metadata));
-    metrics::gauge!("tertulia_streams_damaged").set(health.corrupt_streams as f64);
-    metrics::gauge!("tertulia_streams_to_copy").set(health.replicas_pending as f64);
+    metrics::gauge!("tertulia_metadata_corrupt").set(u8::from(health.had_corrupt_metadata));
+    metrics::gauge!("tertulia_streams_corrupt").set(health.corrupt_streams as f64);
+    metrics::gauge!("tertulia_replicas_pending").set(health.replicas_pending as f64);
     metrics::gauge!("tertulia_scrub_remaining_streams").set(health.scrub_remaining as f64);
     metrics::gauge!("tertulia_scrub_last_pass_timestamp_seconds")
         .set((health.last_scrub_ms / 1_000) as f64);
-    metrics::gauge!("tertulia_clock_ahead_seconds").set(health.clock_offset_seconds as f64);
+    metrics::gauge!("tertulia_clock_offset_seconds").set(health.clock_offset_seconds as f64);
 }
 
 /// Worker: makes the configured administrator once enough of the other nodes are there.
@@ -397,7 +396,7 @@ pub(super) fn spawn_ensure_admin(
                 Ok(()) => return,
                 Err(BrokerError::Overloaded { .. } | BrokerError::NotEnoughReplicas { .. }) => {}
                 Err(error) => {
-                    tracing::error!(%error, "auth.admin_username cannot be made administrator");
+                    tracing::error!(%error, "failed to create the administrator configured in auth.admin_username");
                     return;
                 }
             }
@@ -425,7 +424,7 @@ async fn run_credential_gc(broker: Arc<Broker>, task: Task) {
             next_run = Instant::now() + CREDENTIAL_GC_INTERVAL;
         }
         if let Err(error) = &result {
-            tracing::warn!(%error, "ended sessions have to wait");
+            tracing::warn!(%error, "failed to clean up sessions; will retry");
         }
         task.finish_run(0, result.err().map(|error| error.to_string()));
     }
@@ -447,7 +446,10 @@ async fn run_tombstone_gc(registers: Arc<Registers>, task: Task) {
 pub(super) fn build_api(node: &Node, deps: &NodeDeps, settings: &Settings) -> App {
     let max_body_bytes = settings.http.max_body_bytes.min(deps.memory.body_bytes_max());
     if max_body_bytes < settings.http.max_body_bytes {
-        tracing::info!(max_body_bytes, "the container's memory limit lowers http.max_body_bytes");
+        tracing::info!(
+            max_body_bytes,
+            "lowered http.max_body_bytes to fit the container's memory limit"
+        );
     }
     let api = ApiDeps {
         broker: node.broker.clone(),

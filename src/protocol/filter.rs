@@ -15,28 +15,32 @@ use tertulia_base::limits::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
     /// The pattern is empty or too long.
-    #[error("a pattern has 1 to {ROUTING_KEY_CHARS_MAX} characters")]
+    #[error("the pattern must have 1 to {ROUTING_KEY_CHARS_MAX} characters")]
     PatternLength,
     /// The pattern has too many words.
-    #[error("a pattern has at most {PATTERN_SEGMENTS_MAX} words; '#' stands for any number")]
+    #[error(
+        "the pattern must have at most {PATTERN_SEGMENTS_MAX} segments; use '#' to match any number of segments"
+    )]
     TooManySegments,
     /// Two dots in a row, or one at an end.
-    #[error("a pattern is words joined by '.', none of them empty")]
+    #[error("the pattern must consist of non-empty segments separated by '.'")]
     EmptySegment,
     /// `*` or `#` inside a word.
-    #[error("'*' and '#' stand alone between dots")]
+    #[error("'*' and '#' must each be a whole segment of the pattern")]
     Wildcard,
     /// Too many attributes.
-    #[error("at most {ATTRIBUTES_MAX} attributes")]
+    #[error("a filter must have at most {ATTRIBUTES_MAX} attributes")]
     Attributes,
     /// An attribute that no message can have.
-    #[error("{0:?} is no key: 1 to {ATTRIBUTE_KEY_CHARS_MAX} of A-Z a-z 0-9 . _ -")]
+    #[error(
+        "{0:?} is not a valid attribute key; use 1 to {ATTRIBUTE_KEY_CHARS_MAX} characters from A-Z a-z 0-9 . _ -"
+    )]
     AttributeKey(
         /// The key.
         String,
     ),
     /// A value that no message can have.
-    #[error("the value of {0:?} has more than {ATTRIBUTE_VALUE_BYTES_MAX} bytes")]
+    #[error("the value of attribute {0:?} exceeds {ATTRIBUTE_VALUE_BYTES_MAX} bytes")]
     AttributeValue(
         /// The key.
         String,
@@ -322,7 +326,7 @@ mod tests {
         assert!(!matches_key(&pattern, Some(&key)));
         assert!(matches_key(&pattern, Some(&format!("{key}.b"))));
         assert_eq!(filter(&format!("a.{pattern}")).check(), Err(FilterError::TooManySegments));
-        assert!(!matches_key(&key, Some(&key)), "a pattern that was not checked fits nothing");
+        assert!(!matches_key(&key, Some(&key)), "an overlong pattern matches nothing");
     }
 
     #[test]

@@ -438,7 +438,11 @@ mod tests {
         let leased = attempt(X, 5, LeaseState::Leased { until_ms: 100 });
         assert_eq!(decide_lease(Some(&leased), 0, Y, 6, 99), LeaseVote::AlreadyLeased);
         let granted = LeaseVote::Granted { receive_count: 4, failure_count: 2 };
-        assert_eq!(decide_lease(Some(&leased), 0, Y, 6, 100), granted, "a lapse counts [F19]");
+        assert_eq!(
+            decide_lease(Some(&leased), 0, Y, 6, 100),
+            granted,
+            "an expired lease is a failure [F19]"
+        );
     }
 
     #[test]
@@ -448,7 +452,11 @@ mod tests {
         assert_eq!(decide_lease(Some(&released), 9, Y, 8, 0), LeaseVote::LowBallot { above: 9 });
         assert_eq!(decide_lease(None, 9, Y, 9, 0), LeaseVote::LowBallot { above: 9 });
         let granted = LeaseVote::Granted { receive_count: 4, failure_count: 1 };
-        assert_eq!(decide_lease(Some(&released), 0, Y, 6, 0), granted, "a hand-back is no failure");
+        assert_eq!(
+            decide_lease(Some(&released), 0, Y, 6, 0),
+            granted,
+            "a requeue is not a failure"
+        );
     }
 
     #[test]
@@ -580,14 +588,14 @@ mod tests {
     fn r49_merge_preserves_every_active_lease() {
         let until = |until_ms| LeaseState::Leased { until_ms };
         let (short, long) = (attempt(X, 5, until(200)), attempt(Y, 4, until(900)));
-        let merged = merge_attempts(Some(short), long, 100).expect("the longer one counts");
+        let merged = merge_attempts(Some(short), long, 100).expect("the longer lease wins");
         assert_eq!((merged.requester, merged.state), (short.requester, until(900)));
         assert_eq!(merge_attempts(Some(long), short, 100), None);
         let expired = attempt(X, 9, until(50));
         assert_eq!(
             merge_attempts(Some(expired), long, 100),
             Some(long),
-            "it runs, whatever came after it"
+            "the active lease wins over a later one"
         );
         assert_eq!(merge_attempts(Some(long), expired, 100), None);
         assert_eq!(

@@ -344,19 +344,19 @@ pub enum ReplicaError {
     #[error("the stream is sealed")]
     Sealed,
     /// A known dot with other content [R11].
-    #[error("the message's name is taken by another content")]
+    #[error("the message id is already in use with different content")]
     ContentConflict,
     /// A Store from a boot below the highest seen of that node [R17].
-    #[error("the message comes from an earlier life of its node")]
+    #[error("the message comes from an earlier incarnation of its node")]
     StaleIncarnation,
     /// A Store stamped more than 500 ms ahead [F24].
-    #[error("the message's stamp lies in the future")]
+    #[error("the message timestamp is in the future")]
     ClockAhead,
     /// Too many writes are waiting.
     #[error("too many writes are waiting for the disk")]
     Overloaded,
     /// The disk's reserve is reached.
-    #[error("the disk is full up to its reserve")]
+    #[error("the disk is full except for its reserve")]
     DiskFull,
     /// The replica is stopping.
     #[error("the node is stopping")]
@@ -368,22 +368,22 @@ pub enum ReplicaError {
     #[error("the stream is full")]
     Full,
     /// The limit of remembered keys is reached; none is forgotten before its time [F1].
-    #[error("too many keys are remembered")]
+    #[error("the stream has too many deduplication keys")]
     TooManyKeys,
     /// The limit of messages with a delay, a time to live or a group is reached.
-    #[error("too many messages wait with a time or a group")]
+    #[error("too many pending messages have a delay, TTL or group id")]
     DeliveryMetaLimit,
     /// No such reader.
     #[error("the stream has no such reader")]
     NoReader,
     /// The request is about messages that have not reached this replica yet.
-    #[error("the replica lacks messages that this is about")]
+    #[error("the replica has not received the requested messages yet")]
     Behind,
     /// The node is not among the stream's replicas: it has no vote [R1, F15].
-    #[error("the node is no replica of the stream")]
+    #[error("the node is not a replica of the stream")]
     NotMember,
     /// Its rows of the stream are damaged, and it no longer knows all its answers about it [R8].
-    #[error("the stream is damaged on the node's disk")]
+    #[error("the stream is corrupt on the node's disk")]
     Corrupt,
 }
 

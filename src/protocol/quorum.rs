@@ -170,7 +170,7 @@ mod tests {
         let mut rejected = Tally::new(view(vec![vec![1, 2, 3]]));
         rejected.record_no(NodeId(1));
         rejected.record_no(NodeId(2));
-        assert_eq!(rejected.outcome(), None, "the third may have stored it");
+        assert_eq!(rejected.outcome(), None, "the third replica may have stored the write");
         rejected.record_no(NodeId(3));
         assert_eq!(rejected.outcome(), Some(QuorumOutcome::NotStored));
 

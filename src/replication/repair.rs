@@ -62,10 +62,10 @@ pub(super) const ATTEMPTS_MAX: usize = 1_024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RepairError {
     /// The peer gave no answer, or refused.
-    #[error("the peer gave no answer")]
+    #[error("the peer did not respond or rejected the request")]
     NoResponse,
     /// This replica cannot store it now.
-    #[error("what was pulled cannot be stored: {0}")]
+    #[error("cannot store the pulled data: {0}")]
     Rejected(#[from] ReplicaError),
 }
 

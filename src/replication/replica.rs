@@ -95,7 +95,7 @@ impl Replica {
         let slots = Mutex::default();
         for stream in deps.corruption.streams() {
             let name = settings::name(&deps.catalog, stream);
-            tracing::warn!(name, %stream, "a queue or topic was damaged on this disk, and is being repaired");
+            tracing::warn!(name, %stream, "found a queue or topic marked as corrupt on this disk; resuming its repair");
         }
         Arc::new(Self { deps, loaded, budget, maintenance_queue, active, repair_queue, slots })
     }

@@ -18,7 +18,7 @@ pub struct CertificateNames {
 
 impl Default for CertificateNames {
     fn default() -> Self {
-        Self::parse([]).expect("the loopback's names are valid")
+        Self::parse([]).expect("the loopback names are valid")
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) fn encrypt_into(
     out.extend_from_slice(plaintext);
     let tag = cipher
         .encrypt_inout_detached(nonce.into(), aad, (&mut out[start..]).into())
-        .expect("what is sealed is far shorter than the 64 GiB of AES-GCM");
+        .expect("the plaintext is far below the 64 GiB limit of AES-GCM");
     out.extend_from_slice(&tag);
 }
 

@@ -260,7 +260,7 @@ mod tests {
         assert!(peer.decrypt(&datagram[99]).is_none());
         assert!(peer.decrypt(&datagram[101]).is_some());
         assert!(peer.decrypt(&datagram[299]).is_some());
-        assert!(peer.decrypt(&datagram[227]).is_none(), "taken before the window moved");
+        assert!(peer.decrypt(&datagram[227]).is_none(), "accepted before the window moved");
         assert!(peer.decrypt(&datagram[228]).is_some());
     }
 
@@ -284,7 +284,7 @@ mod tests {
         for len in 0..datagram.len() {
             assert!(peer.decrypt(&datagram[..len]).is_none());
         }
-        assert!(peer.senders.is_empty(), "nobody was believed");
+        assert!(peer.senders.is_empty(), "no sender was authenticated");
         assert!(peer.decrypt(&datagram).is_some());
     }
 

@@ -28,11 +28,11 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SecretError {
     /// Not base64 (of the alphabet with `+` and `/`).
-    #[error("the cluster secret is not base64; make one with `openssl rand -base64 32`")]
+    #[error("the cluster secret is not valid base64; generate one with `openssl rand -base64 32`")]
     NotBase64,
     /// Fewer than [`SECRET_BYTES_MIN`] bytes.
     #[error(
-        "the cluster secret has {bytes} bytes; it needs at least 32 random ones; make one with `openssl rand -base64 32`"
+        "the cluster secret has {bytes} bytes but needs at least 32 random bytes; generate one with `openssl rand -base64 32`"
     )]
     TooShort {
         /// Bytes that it has.
@@ -237,13 +237,13 @@ impl DataKey {
 /// A subkey of a uniformly random key: HKDF without the extraction, which such a key needs not.
 /// The parts are not told apart; callers give one label and parts of fixed length.
 pub(super) fn subkey(key: &[u8; 32], info: &[&[u8]]) -> Zeroizing<[u8; 32]> {
-    let hkdf = Hkdf::<Sha256>::from_prk(key).expect("a hash's length of key is enough");
+    let hkdf = Hkdf::<Sha256>::from_prk(key).expect("the key is as long as a SHA-256 hash");
     expand(&hkdf, info)
 }
 
 fn expand<const N: usize>(hkdf: &Hkdf<Sha256>, info: &[&[u8]]) -> Zeroizing<[u8; N]> {
     let mut out = Zeroizing::new([0; N]);
-    hkdf.expand_multi_info(info, &mut *out).expect("HKDF-SHA256 gives up to 8,160 bytes");
+    hkdf.expand_multi_info(info, &mut *out).expect("HKDF-SHA256 can output up to 8,160 bytes");
     out
 }
 
@@ -275,7 +275,7 @@ impl MacKey {
 }
 
 fn tag_bytes(tag: &hmac::Tag) -> [u8; 32] {
-    tag.as_ref().try_into().expect("HMAC-SHA256 gives 32 bytes")
+    tag.as_ref().try_into().expect("an HMAC-SHA256 tag has 32 bytes")
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ const PARALLELISM_MAX: u32 = 4;
 
 /// As many passwords are being hashed and waiting as may be; try again later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too many passwords are being checked")]
+#[error("too many password checks are in progress")]
 pub struct HashersBusy;
 
 /// Hashes and checks passwords.
@@ -53,9 +53,9 @@ impl Passwords {
     #[must_use]
     pub fn new(cost_log2: u8, spawn: Arc<dyn Spawn>, rng: Arc<dyn Rng>) -> Self {
         let params = Params::new(cost_log2, BLOCK_SIZE, PARALLELISM)
-            .expect("r = 8 and p = 3 go with every cost that a machine can pay");
+            .expect("r = 8 and p = 3 are valid for every practical cost");
         let dummy_hash = new_dummy_hash(params, &*rng);
-        assert!(is_supported(&dummy_hash), "a password's hash may need 512 MiB");
+        assert!(is_supported(&dummy_hash), "a password hash must not need more than 512 MiB");
         Self {
             params,
             spawn,
@@ -83,7 +83,7 @@ impl Passwords {
         self.run(password, move |password| {
             scrypt
                 .hash_password_with_salt(password, &salt)
-                .expect("scrypt takes any password and a salt of 16 bytes")
+                .expect("scrypt accepts any password with a 16-byte salt")
                 .to_string()
         })
         .await
@@ -144,9 +144,9 @@ fn new_dummy_hash(params: Params, rng: &dyn Rng) -> PasswordHash {
     PasswordHash {
         algorithm: ALG_ID,
         version: None,
-        params: params.try_into().expect("three small numbers fit"),
-        salt: Some(Salt::new(&rng.bytes::<SALT_BYTES>()).expect("16 bytes are a salt")),
-        hash: Some(Output::new(&rng.bytes::<32>()).expect("32 bytes are a hash")),
+        params: params.try_into().expect("the scrypt parameters fit in a PHC string"),
+        salt: Some(Salt::new(&rng.bytes::<SALT_BYTES>()).expect("16 bytes is a valid salt length")),
+        hash: Some(Output::new(&rng.bytes::<32>()).expect("32 bytes is a valid hash length")),
     }
 }
 

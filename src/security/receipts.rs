@@ -70,7 +70,7 @@ impl ReceiptCipher {
         invariant!(
             plaintext.len() <= RECEIPT_BYTES_MAX,
             "F7",
-            "a receipt of {} bytes does not fit its bound",
+            "a receipt of {} bytes exceeds the size limit",
             plaintext.len()
         );
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);

@@ -49,23 +49,25 @@ pub enum TlsError {
     #[error("{0:?} is neither an IP address nor a DNS name")]
     InvalidHost(String),
     /// A time that no certificate can carry.
-    #[error("the clock shows {now_ms} ms since 1970: no certificate can begin then")]
+    #[error(
+        "cannot issue a certificate: the clock shows {now_ms} ms since 1970, which is out of range"
+    )]
     InvalidTime {
         /// The time given.
         now_ms: u64,
     },
     /// Signing failed.
-    #[error("the certificate could not be made: {0}")]
+    #[error("failed to issue the certificate: {0}")]
     Issue(#[from] rcgen::Error),
     /// The certificate's text holds none, or a broken one.
-    #[error("the certificate is not readable PEM")]
+    #[error("the certificate is not valid PEM")]
     CertificateUnreadable,
     /// The key's text holds none, or a broken one.
-    #[error("the private key is not readable PEM")]
+    #[error("the private key is not valid PEM")]
     KeyUnreadable,
     /// Certificate and key are readable and do not serve, for instance because they do not belong
     /// together.
-    #[error("certificate and key cannot serve: {0}")]
+    #[error("cannot use the certificate and key: {0}")]
     Unusable(#[from] rustls::Error),
 }
 
@@ -123,7 +125,7 @@ impl ClientCa {
         let certificate = params.signed_by(&public, &self.issuer)?;
 
         let key_pem =
-            secret.to_pkcs8_pem(LineEnding::LF).expect("a key of fixed length is written");
+            secret.to_pkcs8_pem(LineEnding::LF).expect("a P-256 key can always be encoded");
         Ok(IssuedCert {
             chain_pem: certificate.pem(),
             key_pem,
@@ -187,9 +189,8 @@ fn build_ca(
     params.not_after = date_time_ymd(2070, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let certificate = params
-        .self_signed(&key)
-        .expect("a certificate of fixed form is signed without entropy or I/O");
+    let certificate =
+        params.self_signed(&key).expect("signing a fixed certificate needs no entropy or I/O");
     (Issuer::new(params, key), certificate)
 }
 
@@ -247,7 +248,7 @@ fn secret_key_from(bytes: &[u8; 48]) -> SecretKey {
     let two_to_the_256 = p256::Scalar::reduce(U256::MAX) + p256::Scalar::ONE;
     let scalar = upper * two_to_the_256 + lower;
     let scalar = NonZeroScalar::new(scalar).into_option();
-    SecretKey::from(scalar.expect("zero comes once in 2^256 clusters"))
+    SecretKey::from(scalar.expect("the scalar is zero with probability 2^-256"))
 }
 
 fn public_bytes(key: &p256::PublicKey) -> Vec<u8> {

@@ -82,7 +82,7 @@ impl Keys {
 
     fn hash_of(&self, kind: TokenKind, text: &str) -> [u8; HASH_BYTES] {
         let hash = self.token.mac_joined(&[&[kind.byte()], text.as_bytes()]);
-        hash[..HASH_BYTES].try_into().expect("16 of 32 bytes")
+        hash[..HASH_BYTES].try_into().expect("the slice has the length of the array")
     }
 }
 

@@ -76,7 +76,7 @@ impl Ballast {
         let target_bytes = new_size(before);
         if target_bytes != before {
             if let Err(error) = file.resize(target_bytes) {
-                tracing::debug!(%error, target_bytes, "the disk keeps no room for the store");
+                tracing::debug!(%error, target_bytes, "failed to resize the ballast file");
             }
             self.allocated_bytes.store(file.bytes().unwrap_or(0), Ordering::Release);
         }

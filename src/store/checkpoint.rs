@@ -153,7 +153,8 @@ impl Checkpointer {
         let free = (0..SegmentNumber::MAX)
             .filter(|segment| !self.live.contains_key(segment) && Some(*segment) != still_open);
         let mut open = still_open.into_iter().chain(free);
-        self.position.open = [(); 2].map(|()| open.next().expect("no file has so many segments"));
+        self.position.open =
+            [(); 2].map(|()| open.next().expect("segment numbers are never exhausted"));
         self.position.next_record = next_record;
     }
 

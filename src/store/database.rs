@@ -234,7 +234,7 @@ impl Rows {
         let Some(database) = database.as_mut() else { return Ok(()) };
         // A compaction that stops at a damaged page would leave a file that redb cannot open.
         if !catch_panic(|| rebuild::is_all_readable(database))? {
-            return Err("tables.redb has damaged pages, so it cannot be compacted".to_owned());
+            return Err("tables.redb has corrupt pages, so it cannot be compacted".to_owned());
         }
         catch_panic(|| -> Result<(), redb::CompactionError> {
             while database.compact()? {}
@@ -344,5 +344,5 @@ pub(super) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
         return page.to_string();
     }
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_owned()
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic").to_owned()
 }

@@ -43,7 +43,7 @@ struct SystemFile {
 #[derive(Debug, Error)]
 pub enum DiskOpenError {
     /// Another process has the file open as its store.
-    #[error("{} is in use by another process; stop that one first", path.display())]
+    #[error("{} is in use by another process; stop that process first", path.display())]
     Locked {
         /// The file.
         path: PathBuf,
@@ -247,13 +247,13 @@ impl GuardedFile {
     /// A range that cannot be discarded keeps its blocks, for the next write there.
     pub(super) fn discard(&self, offset: u64, len: u64) {
         if let Err(error) = self.file.discard(offset, len) {
-            tracing::debug!(%error, "the disk does not take back a part of the journal");
+            tracing::debug!(%error, "failed to discard part of the journal");
         }
     }
 
     fn mutate(&self, work: impl FnOnce(&dyn BlockFile) -> io::Result<()>) -> io::Result<()> {
         if self.has_failed.load(Ordering::Acquire) {
-            return Err(io::Error::other("the disk has failed before"));
+            return Err(io::Error::other("writes are disabled after an earlier disk error"));
         }
         work(&*self.file).inspect_err(|_| self.fail())
     }

@@ -202,7 +202,7 @@ pub enum ReadError {
     #[error(transparent)]
     Corrupt(#[from] CorruptRow),
     /// A page of the table is damaged or unreadable.
-    #[error("table {} is damaged: {reason}", table.name())]
+    #[error("table {} is corrupt: {reason}", table.name())]
     CorruptPage {
         /// The table being read.
         table: Table,
@@ -210,7 +210,7 @@ pub enum ReadError {
         reason: String,
     },
     /// The disk failed to read a payload.
-    #[error("the disk failed to read: {0}")]
+    #[error("disk read failed: {0}")]
     Disk(#[from] io::Error),
     /// The store was closed.
     #[error("the store is closed")]
@@ -398,7 +398,7 @@ impl Store {
         prefix: &[u8],
         pause: Duration,
     ) -> Result<(), StoreClosed> {
-        assert_ne!(table, Table::Node, "the node's own rows have a mirror");
+        assert_ne!(table, Table::Node, "the node table is mirrored and cannot be swept");
         let mut from = Some(prefix.to_vec());
         while let Some(key) = from {
             let (reply_tx, next_key) = oneshot::channel();

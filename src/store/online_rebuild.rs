@@ -61,7 +61,9 @@ impl RebuildJob {
                     }
                     is_outdated = !is_current();
                     match is_outdated {
-                        true => Err(redb::Error::Corrupted("more pages are damaged".to_owned())),
+                        true => {
+                            Err(redb::Error::Corrupted("more corrupt pages were found".to_owned()))
+                        }
                         false => Ok(()),
                     }
                 })

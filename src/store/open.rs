@@ -52,7 +52,7 @@ fn open_tables(
     builder.set_cache_size(settings.cache_bytes);
     builder.set_repair_callback(|repair| {
         let percent = (repair.progress() * 100.0).round();
-        tracing::info!(percent, "the store reads all its tables: a compaction was cut short");
+        tracing::info!(percent, "scanning all tables after an interrupted compaction");
     });
     let database = builder.create_with_backend(file.clone()).map_err(open_error)?;
     ensure_tables(&database, &journal, settings.segment_bytes)
@@ -60,7 +60,7 @@ fn open_tables(
     let (own_rows, was_corrupt) = repair_own_rows(&database)?;
     let (position, live) = read_journal_rows(&own_rows)?;
     let journal = Journal::open(journal, &position)?
-        .ok_or(OpenError::Incomplete("its journal is missing, or is that of another store"))?;
+        .ok_or(OpenError::Incomplete("its journal is missing or belongs to another store"))?;
     // A node cannot start without these tables, so their damage has to be found now.
     let is_readable =
         |table| rebuild::is_readable(&database, definition(table)).map_err(open_error);
@@ -95,13 +95,13 @@ fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), re
     if records == 0 {
         return Ok(());
     }
-    tracing::info!(records, "the store takes up what is in its journal");
+    tracing::info!(records, "replaying the journal");
     if rows.file.needs_rebuild() {
         // A `complete` in the journal is older than the rebuild, and must not erase the ranges that it has lost.
         changes.entry(Table::Node).or_default().remove(LOST_KEY);
     }
     if has_lost_records {
-        tracing::error!("a write in the journal is damaged: nobody knows what it changed");
+        tracing::error!("found a corrupt journal record; its changes are lost");
         changes.entry(Table::Node).or_default().extend([own_row(LOST_KEY, Vec::new())]);
     }
     checkpointer.run(rows, &changes, Checkpoint::Replay { next_record }).map(drop)
@@ -152,7 +152,7 @@ fn repair_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenErro
         }
         _ => return Err(OpenError::Corrupt(BOTH_COPIES_CORRUPT.to_owned())),
     };
-    tracing::warn!("a row about this node is damaged on this disk, and is mended from its copy");
+    tracing::warn!("found a corrupt row in the node table; repairing it from its second copy");
     let repair = || -> Result<(), redb::Error> {
         let transaction = begin_durable(database)?;
         rebuild::set_aside(&transaction, corrupt_copy.definition(Table::Node))?;
@@ -162,7 +162,7 @@ fn repair_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenErro
     repair().map(|()| (rows, true)).map_err(open_error)
 }
 
-const BOTH_COPIES_CORRUPT: &str = "both copies of the rows about this node are damaged";
+const BOTH_COPIES_CORRUPT: &str = "both copies of the node table are corrupt";
 
 /// The rows of two damaged copies, if each row is sound in one of them. A segment whose row is lost would count as
 /// free, and be overwritten.

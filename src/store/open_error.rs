@@ -8,7 +8,7 @@ use thiserror::Error;
 pub enum OpenError {
     /// A later version of the program wrote it.
     #[error(
-        "the store has schema {found}, newer than {supported}; start the version that wrote it"
+        "the store has schema {found}, but this release supports only up to {supported}; start the version that wrote it"
     )]
     NewerSchema {
         /// The schema of the file.
@@ -22,17 +22,19 @@ pub enum OpenError {
     )]
     OlderSchema(u32),
     /// It is no store.
-    #[error("this is no store of Tertulia ({0}); set the data directory to the right one")]
+    #[error("not a Tertulia store ({0}); check that data_dir points to the right directory")]
     NotAStore(String),
     /// Its two files do not belong together.
-    #[error("the store is incomplete: {0}; put its whole folder back, or move that away")]
+    #[error(
+        "the store is incomplete: {0}; restore its entire directory, or move the directory aside"
+    )]
     Incomplete(&'static str),
     /// It is a store whose insides are broken.
     #[error(
-        "the store is damaged ({0}); restore a copy, or move it away and start with an empty one"
+        "the store is corrupt ({0}); restore a backup, or move it aside and start with an empty store"
     )]
     Corrupt(String),
     /// The disk failed.
-    #[error("the disk failed: {0}; read the kernel's log, and mount the file system anew")]
+    #[error("disk I/O failed: {0}; check the kernel log and remount the file system")]
     Disk(#[from] io::Error),
 }

@@ -36,7 +36,7 @@ const READ_ATTEMPTS: usize = 3;
 
 /// The payload with which a read of a damaged page unwinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the page at byte {} of tables.redb is damaged or unreadable", position(*.0))]
+#[error("the page at byte {} of tables.redb is corrupt or unreadable", position(*.0))]
 pub(super) struct CorruptPage(u64);
 
 /// The first sector of the file.
@@ -161,9 +161,9 @@ impl PagedFile {
                 first => {
                     let second = Header::read(&file, 1)?;
                     let second = if second.is_some() { second } else { first? };
-                    let reason = "tables.redb has no valid header: it is damaged, or from an older build or another program";
+                    let reason = "tables.redb has no valid header: it is corrupt, or was written by an older build or another program";
                     let second = second.ok_or_else(|| OpenError::NotAStore(reason.to_owned()))?;
-                    tracing::warn!("the header of tables.redb is damaged; using its second copy");
+                    tracing::warn!("the header of tables.redb is corrupt; using its second copy");
                     second
                 }
             };
@@ -222,7 +222,7 @@ impl PagedFile {
         };
         if verify(0).is_err() {
             let checksum = verify(1)?;
-            tracing::warn!("a page checksum in tables.redb is damaged; using its second copy");
+            tracing::warn!("a page checksum in tables.redb is corrupt; using its second copy");
             lock(&self.pages).unwritten.entry(offset).or_insert(checksum);
         }
         Ok(())

@@ -87,7 +87,7 @@ pub(super) fn set_aside(
 /// Reads all tables, and replaces those that have damaged pages. `own_rows` are the rows of [`Table::Node`], which is
 /// repaired from its mirror instead.
 pub(super) fn rebuild(database: &Database, own_rows: &TableChanges) -> Result<(), redb::Error> {
-    tracing::warn!("a damaged page was found: the store verifies all its tables");
+    tracing::warn!("found a corrupt page; verifying all tables");
     let (snapshot, transaction) = (database.begin_read()?, begin_durable(database)?);
     let mut lost = Vec::new();
     for table in Table::ALL {
@@ -122,7 +122,7 @@ pub(super) fn replace(
         Ok(())
     })?;
     let (name, ranges) = (table.name(), gaps.len());
-    tracing::error!(name, ranges, "a table is rebuilt without the rows of its damaged pages");
+    tracing::error!(name, ranges, "rebuilt a table without the rows in its corrupt pages");
     Ok(gaps.into_iter().map(|gap| LostRange { table: table.number(), gap }).collect())
 }
 

@@ -92,7 +92,7 @@ pub(super) fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u
                     put_len(&mut head, bytes.len());
                     head.extend(&*bytes);
                 }
-                Some(RowValue::InJournal(_)) => unreachable!("a commit is encoded once"),
+                Some(RowValue::InJournal(_)) => unreachable!("a commit is encoded only once"),
                 None => head.push(REMOVED),
             }
         }
@@ -200,7 +200,11 @@ mod tests {
             let is_intact = parse(&ID, 0, &flipped, 0).map(|record| record.is_intact);
             assert_eq!(is_intact, (bit / 8 >= index_end).then_some(false), "bit {bit}");
         }
-        assert_eq!(parse(&[8; 16], 0, &page, 0), None, "it is of another store");
-        assert_eq!(parse(&ID, 3, &page, 0), None, "it is of an earlier round");
+        assert_eq!(
+            parse(&[8; 16], 0, &page, 0),
+            None,
+            "a record of another store should be ignored"
+        );
+        assert_eq!(parse(&ID, 3, &page, 0), None, "a stale record should be ignored");
     }
 }

@@ -54,7 +54,8 @@ pub(super) fn read_journal_rows(
     own_rows: &TableChanges,
 ) -> Result<(JournalPosition, BTreeMap<SegmentNumber, u64>), OpenError> {
     check_schema(own_rows)?;
-    let malformed = || OpenError::Corrupt("a row about its journal is of no known form".to_owned());
+    let malformed =
+        || OpenError::Corrupt("its journal metadata is missing or malformed".to_owned());
     let position =
         own_rows.get(JOURNAL_KEY).and_then(|row| postcard::from_bytes(value_bytes(row)?).ok());
     let live =
@@ -70,7 +71,7 @@ pub(super) fn check_schema(own_rows: &TableChanges) -> Result<(), OpenError> {
     let version = own_rows.get(SCHEMA_KEY).and_then(|row| value_bytes(row)?.try_into().ok());
     match version.map(u32::from_le_bytes) {
         Some(SCHEMA_VERSION) => Ok(()),
-        None => Err(OpenError::NotAStore("it names no schema".to_owned())),
+        None => Err(OpenError::NotAStore("it has no schema version".to_owned())),
         Some(older) if older < SCHEMA_VERSION => Err(OpenError::OlderSchema(older)),
         Some(found) => Err(OpenError::NewerSchema { found, supported: SCHEMA_VERSION }),
     }
@@ -128,9 +129,9 @@ pub(super) fn ensure_tables(
     }
     let exists = |table: &&Table| names.iter().any(|name| name == table.name());
     match Table::ALL.iter().filter(exists).count() {
-        0 => Err(OpenError::NotAStore("it is a redb file of another program".to_owned())),
+        0 => Err(OpenError::NotAStore("the redb file belongs to another program".to_owned())),
         n if n < Table::ALL.len() => {
-            Err(OpenError::Corrupt(format!("{n} of {} tables are left", Table::ALL.len())))
+            Err(OpenError::Corrupt(format!("only {n} of {} tables exist", Table::ALL.len())))
         }
         _ => Ok(()),
     }

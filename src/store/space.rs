@@ -39,7 +39,7 @@ pub enum WriteClass {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum NoSpace {
     /// Too many bytes wait for the disk.
-    #[error("too many writes wait for the disk")]
+    #[error("too many writes are waiting for the disk")]
     QueueFull,
     /// The disk is nearly full.
     #[error("the disk is nearly full")]
@@ -231,7 +231,7 @@ impl Space {
 /// A disk that does not tell counts as full: growth stops, settling goes on.
 fn read_free(query_free: &FreeBytes) -> u64 {
     let free = query_free().unwrap_or_else(|error| {
-        tracing::warn!(%error, "the disk does not tell its free bytes; sends are refused");
+        tracing::warn!(%error, "failed to query free disk space; rejecting sends");
         0
     });
     metrics::gauge!("tertulia_store_free_bytes").set(free as f64);
@@ -251,7 +251,7 @@ mod tests {
         fn free_bytes(&self) -> io::Result<u64> {
             self.1.fetch_add(1, Ordering::Relaxed);
             match self.0.load(Ordering::Relaxed) {
-                u64::MAX => Err(io::Error::other("no answer")),
+                u64::MAX => Err(io::Error::other("query failed")),
                 free => Ok(free),
             }
         }
@@ -284,7 +284,7 @@ mod tests {
         assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::DiskFull);
         let settlement = space.admit(WriteClass::Reserve, 1 << 20).unwrap();
         drop((growth, settlement));
-        assert_eq!(space.waiting_bytes(), 0, "a refusal keeps nothing");
+        assert_eq!(space.waiting_bytes(), 0, "a rejected write should reserve nothing");
         let _growth = space.admit(WriteClass::Growth, 10).unwrap();
     }
 

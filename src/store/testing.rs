@@ -10,14 +10,13 @@ pub fn small_settings() -> StoreSettings {
 
 /// A running store for tests of other modules, in real files that go with the last handle.
 pub fn scratch() -> Store {
-    scratch_at(tempfile::tempdir().expect("a temporary folder").path())
+    scratch_at(tempfile::tempdir().expect("failed to create a temporary directory").path())
 }
 
 /// A running store for tests, in a folder that is empty or has a closed store.
 pub fn scratch_at(path: &std::path::Path) -> Store {
-    let disk = FileDisk::open(path).expect("nobody else has it");
-    let open =
-        Store::open(Arc::new(disk), &small_settings()).expect("an empty folder becomes a store");
+    let disk = FileDisk::open(path).expect("failed to open the store's files");
+    let open = Store::open(Arc::new(disk), &small_settings()).expect("failed to open the store");
     let stamp =
         || RowOp::Put { table: Table::Node, key: b"stamp".to_vec(), tag: 1, bytes: vec![0] };
     let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(move |_| stamp()) };

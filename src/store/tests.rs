@@ -172,7 +172,7 @@ async fn close_commits_pending_writes_and_rejects_new_ones() {
 #[tokio::test]
 async fn r7_panic_in_a_commit_fails_the_store() {
     let dir = TestDir::new();
-    let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(|_| panic!("on purpose")) };
+    let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(|_| panic!("injected panic")) };
     let store = dir.open().unwrap().start(&SystemSpawn, options, 0);
     assert_eq!(submit(&store, vec![put(Table::Grants, b"k", b"v")]).await, Err(StoreClosed));
     assert!(*store.failed().borrow());
@@ -233,7 +233,7 @@ async fn r8_corrupt_node_row_is_repaired_from_its_other_copy() {
                 0x10;
             flipped += 1;
         }
-        assert!(flipped > 0, "the row with the tag {tag} is whole");
+        assert!(flipped > 0, "no intact row with tag {tag} was found");
         std::fs::write(&path, file).unwrap();
     };
     for offset in 0..KEY.len() + codec::HEADER_BYTES + bytes.len() {

@@ -73,7 +73,7 @@ impl StoreState {
         self.rows.journal.file.fail();
         // The reason is logged first: the process may end as soon as the failure is told.
         if !*self.failed.borrow() {
-            tracing::error!(reason, "the store failed to write; this process must end");
+            tracing::error!(reason, "store write failed; the process must exit");
         }
         self.failed.send_replace(true);
     }
@@ -91,7 +91,8 @@ impl StoreState {
         self.rows.journal.file.ballast.refill(0);
         self.space.record_turnover(turnover.removed_bytes, turnover.added_bytes);
         self.space.refresh(Duration::ZERO);
-        metrics::histogram!("tertulia_checkpoint_seconds").record(started.elapsed().as_secs_f64());
+        metrics::histogram!("tertulia_checkpoint_duration_seconds")
+            .record(started.elapsed().as_secs_f64());
         Some(checkpointer)
     }
 
@@ -174,7 +175,7 @@ impl WriterMetrics {
             commits: metrics::counter!("tertulia_commits_total"),
             rows: metrics::histogram!("tertulia_commit_rows"),
             bytes: metrics::histogram!("tertulia_commit_bytes"),
-            sync: metrics::histogram!("tertulia_fsync_seconds"),
+            sync: metrics::histogram!("tertulia_fsync_duration_seconds"),
             waiting: metrics::gauge!("tertulia_store_waiting_bytes"),
         }
     }
@@ -448,4 +449,4 @@ impl Writer {
     }
 }
 
-const CHECKPOINT_FAILED: &str = "a checkpoint has failed";
+const CHECKPOINT_FAILED: &str = "a checkpoint failed";

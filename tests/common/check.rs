@@ -66,7 +66,9 @@ impl History {
             }
         };
         let timeout = std::time::Duration::from_secs(60);
-        tokio::time::timeout(timeout, wait).await.expect("the load stands still");
+        tokio::time::timeout(timeout, wait)
+            .await
+            .expect("the workload made no progress for a minute");
     }
 
     /// Judges the history after a round trip through the file format, so that this is tested too.
@@ -188,18 +190,22 @@ pub fn read(text: &str) -> Result<Vec<Event>, String> {
             (Op::Ack, Outcome::Lost, None) => Event::AckLost { body },
             (Op::Send | Op::Ack, Outcome::Unknown, None) => continue,
             (Op::Receive, Outcome::Delivered, Some(fence)) => {
-                let returned_ns =
-                    returned_ns.ok_or_else(|| line_error("never returned".to_owned()))?;
+                let returned_ns = returned_ns
+                    .ok_or_else(|| line_error("a delivery has no `returned_ns`".to_owned()))?;
                 let event = Event::Delivered { body, fence, invoked: 0 };
                 receives.push((returned_ns, invoked_ns, event));
                 continue;
             }
-            other => return Err(line_error(format!("{other:?} do not go together"))),
+            other => {
+                return Err(line_error(format!(
+                    "invalid combination of op, outcome and fence: {other:?}"
+                )));
+            }
         };
         let returned_ns =
-            returned_ns.ok_or_else(|| line_error("an outcome without an end".into()))?;
+            returned_ns.ok_or_else(|| line_error("a known outcome has no `returned_ns`".into()))?;
         if returned_ns < invoked_ns {
-            return Err(line_error("it ended before it began".to_owned()));
+            return Err(line_error("`returned_ns` is before `invoked_ns`".to_owned()));
         }
         events.push((returned_ns, Boundary::End, end_event));
     }

@@ -17,5 +17,5 @@ pub async fn eventually(
         }
     };
     let is_met = tokio::time::timeout(timeout, poll).await.is_ok();
-    assert!(is_met, "not within {timeout:?}: {description}");
+    assert!(is_met, "condition not met within {timeout:?}: {description}");
 }

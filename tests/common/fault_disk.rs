@@ -446,7 +446,7 @@ impl FileState {
 }
 
 fn check_power(is_power_off: bool) -> io::Result<()> {
-    if is_power_off { Err(io::Error::other("the power went")) } else { Ok(()) }
+    if is_power_off { Err(io::Error::other("the power failed")) } else { Ok(()) }
 }
 
 impl Disk for FaultDisk {

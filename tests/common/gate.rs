@@ -36,11 +36,11 @@ pub fn assert_caught(module: &str, mutants: &[Mutant], concurrency: usize) -> us
                 while let Some((rule, test)) = mutants.get(next.fetch_add(1, Ordering::SeqCst)) {
                     let test = &format!("{module}::{test}");
                     if let Some(output) = run_test(test, None) {
-                        panic!("{test} fails with {rule:?} in place:\n{output}");
+                        panic!("{test} fails with {rule:?} enabled:\n{output}");
                     }
                     assert!(
                         run_test(test, Some(*rule)).is_some(),
-                        "{test} does not see that {rule:?} is gone"
+                        "{test} still passes with {rule:?} disabled"
                     );
                     caught.fetch_add(1, Ordering::SeqCst);
                 }
@@ -57,7 +57,7 @@ pub fn assert_documented(mutants: &[Mutant], rules: &[Rule]) {
         let name = test.rsplit("::").next().unwrap();
         let is_row =
             |row: &str| row.starts_with(&format!("| {} |", rule.id())) && row.contains(name);
-        assert!(table.lines().any(is_row), "no row for {rule:?}, {name}");
+        assert!(table.lines().any(is_row), "docs/testing.md has no row for {rule:?} and {name}");
     }
     assert!(rules.iter().all(|rule| mutants.iter().any(|(mutated, _)| mutated == rule)));
 }

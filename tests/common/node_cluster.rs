@@ -103,7 +103,8 @@ impl Cluster {
         let others = self.ids.iter().filter(|id| **id != node.id());
         let are_alive =
             async || others.clone().all(|id| node.replication().coordinator.peers().is_up(*id));
-        eventually("a node takes the members for alive", Duration::from_secs(60), are_alive).await;
+        eventually("the node considers all members alive", Duration::from_secs(60), are_alive)
+            .await;
     }
 
     pub fn secret(&self) -> ClusterSecret {
@@ -153,7 +154,9 @@ impl Cluster {
 
     pub async fn stop_node(&mut self, index: usize) {
         let stop = self.nodes[index].take().unwrap().stop();
-        tokio::time::timeout(Duration::from_secs(20), stop).await.expect("a node stops");
+        tokio::time::timeout(Duration::from_secs(20), stop)
+            .await
+            .expect("the node should stop before the timeout");
     }
 
     pub fn node(&self, index: usize) -> &Node {

@@ -78,7 +78,7 @@ impl Process {
         });
         match tokio::time::timeout(START_TIMEOUT, port_rx).await {
             Ok(Ok(Some(port))) => process.port = port,
-            _ => panic!("the node is not ready: {}", process.log()),
+            _ => panic!("the node did not become ready: {}", process.log()),
         }
         process
     }
@@ -163,7 +163,7 @@ pub async fn run(
     command.args(arguments).env("TERTULIA_DATA_DIR", dir.join("data"));
     command.envs(settings.iter().copied()).kill_on_drop(true);
     let output = tokio::time::timeout(START_TIMEOUT, command.output()).await;
-    let output = output.expect("it ends in time").unwrap();
+    let output = output.expect("the process should exit before the timeout").unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
@@ -189,12 +189,15 @@ impl Ports {
         (21_200..32_000)
             .step_by(usize::from(Self::COUNT))
             .find_map(try_reserve)
-            .expect("free ports")
+            .expect("no free port range")
     }
 
     /// The loopback address with the reserved port of that index.
     pub fn address(&self, index: usize) -> std::net::SocketAddr {
-        assert!(index < usize::from(Self::COUNT) - 1, "only so many ports are reserved");
+        assert!(
+            index < usize::from(Self::COUNT) - 1,
+            "the port index is outside the reserved range"
+        );
         ([127, 0, 0, 1], self.first + index as u16).into()
     }
 

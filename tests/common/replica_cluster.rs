@@ -250,7 +250,7 @@ fn single_node_registers(node: NodeId, store: &Store) -> Arc<Registers> {
         store: store.clone(),
         catalog: catalog.unwrap(),
         layouts: Layouts::initial(node, &InitialLayout::single_node(node), true),
-        rpc_clients: rpc::ClientPool::new(|node| panic!("node {node} decides no records here")),
+        rpc_clients: rpc::ClientPool::new(|node| panic!("unexpected metadata call to node {node}")),
         spawn: Arc::new(SystemSpawn),
         clock: ClusterClock::new(Arc::new(SystemClock)),
         rng: Arc::new(SystemRng),
@@ -709,9 +709,12 @@ impl ReplicaCluster {
 
     /// Takes a damaged replica through all steps of its repair.
     pub async fn resync(&self, node: usize) {
-        assert!(!self.resync_step(node).await, "its earlier votes may still be under way");
+        assert!(
+            !self.resync_step(node).await,
+            "the resync should wait for earlier votes that may be in flight"
+        );
         self.advance_time(tertulia_base::limits::OPERATION_TIMEOUT + Duration::from_secs(1));
-        assert!(self.resync_step(node).await, "it is repaired");
+        assert!(self.resync_step(node).await, "the resync should have finished");
     }
 
     /// Lets a node take the next step in repairing its damaged streams. Returns whether none is left.
@@ -768,7 +771,7 @@ impl ReplicaCluster {
             header: stream.header(),
             reader: SubscriptionId::QUEUE,
             requester: RequesterId([9; 16]),
-            holder: "nobody".into(),
+            holder: "unknown".into(),
             purpose: Purpose::Deliver,
             counter: 1,
             duration_ms,
@@ -1063,7 +1066,7 @@ impl ReplicaCluster {
     /// Closes the gaps in the numbers of the linked copies, through a node.
     pub async fn close_gaps_at(&self, node: usize) {
         let (maintenance, link) = (&self.0.members[node].maintenance, self.self_link(node));
-        maintenance.close_gaps(&link).await.expect("all replicas answer");
+        maintenance.close_gaps(&link).await.expect("all replicas should respond");
     }
 
     /// How many intervals of linked copies are in each node's context.
@@ -1118,7 +1121,9 @@ impl ReplicaCluster {
                 }
             }
         };
-        tokio::time::timeout(timeout, wait).await.expect("a message becomes ready in time")
+        tokio::time::timeout(timeout, wait)
+            .await
+            .expect("a message should become ready before the timeout")
     }
 
     pub async fn settle(&self, item: SettleItem, is_late: bool) -> SettleOutcome {

@@ -62,7 +62,8 @@ impl Clock for ManualClock {
 
 /// Starts a node on the disk.
 pub async fn start(disk: &FaultDisk, clock: &Arc<ManualClock>) -> Node {
-    let secret = ClusterSecret::parse(&"A".repeat(44)).expect("32 bytes and more");
+    let secret =
+        ClusterSecret::parse(&"A".repeat(44)).expect("the secret should be at least 32 bytes");
     let deps = NodeDeps {
         net: Arc::new(MemoryNet::default()),
         disk: Arc::new(disk.clone()),
@@ -81,5 +82,5 @@ pub async fn start(disk: &FaultDisk, clock: &Arc<ManualClock>) -> Node {
     };
     let mut settings = Settings::default();
     settings.store.segment_bytes = SMALL_STORE.segment_bytes / 4;
-    Node::start(deps, settings).await.expect("the node starts")
+    Node::start(deps, settings).await.expect("the node should start")
 }

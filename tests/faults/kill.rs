@@ -107,7 +107,7 @@ impl Load {
                 self.history.record_id(format!("{path} {body}"), id);
                 self.history.record(Event::Sent { body });
                 if key.is_none() {
-                    assert_eq!(item_status, "stored", "nothing else was sent under that name");
+                    assert_eq!(item_status, "stored", "an unkeyed send cannot be a duplicate");
                 }
             } else if key.is_none() && response["outcome"] == "not_stored" {
                 self.history.record(Event::NotSent { body });
@@ -166,13 +166,13 @@ impl Load {
         };
         let record_delivery = |message: &Value| {
             let body = message["body"].as_str().unwrap().to_owned();
-            let mut fence = message["fence"].as_i64().unwrap();
+            let mut fence = message["fencing_token"].as_i64().unwrap();
             self.history
                 .record_id(format!("queues/{queue} {body}"), message["id"].as_str().unwrap());
             if queue == DLQ {
                 fence += DLQ_FENCE_OFFSET;
                 increment(&self.counts.dead_lettered);
-                assert_eq!(message["dead_letter"]["queue"], FAILING_QUEUE);
+                assert_eq!(message["dead_letter"]["source_queue"], FAILING_QUEUE);
             }
             self.history.record(Event::Delivered { body: body.clone(), fence, invoked });
             let receipt = message["receipt"].as_str().unwrap();
@@ -302,7 +302,7 @@ impl Load {
             if unsettled.is_empty() && self.is_empty().await {
                 return;
             }
-            assert!(Instant::now() < deadline, "it does not drain (C-DRAIN): {unsettled:?}");
+            assert!(Instant::now() < deadline, "the queues did not drain (C-DRAIN): {unsettled:?}");
             // All queues looked empty: the next receives wait for messages.
             wait_seconds = 1;
         }
@@ -348,7 +348,7 @@ async fn set_up(client: &reqwest::Client, url: &str) -> String {
         (format!("queues/{DLQ}"), json!({ "backoff_min_seconds": 0, "max_failures": 0 })),
         (
             format!("queues/{FAILING_QUEUE}"),
-            json!({ "backoff_min_seconds": 0, "max_failures": 1, "dead_letter": DLQ }),
+            json!({ "backoff_min_seconds": 0, "max_failures": 1, "dead_letter_queue": DLQ }),
         ),
         (format!("topics/{TOPIC}"), json!({})),
         (format!("topics/{TOPIC}/subscriptions/link"), json!({ "deliver_to": QUEUE })),
@@ -412,7 +412,7 @@ async fn g1_g4_g5_g8_g14_g15_guarantees_hold_across_kills_under_load() {
     let result = history.check();
     println!(
         "kill: {KILLS} kills, {} sends acknowledged, {} deliveries, {} acks, {} of unknown \
-         outcome that came; {counts:?}",
+         outcome delivered; {counts:?}",
         result.sent, result.delivered, result.acked, result.recovered
     );
     result.assert_clean("kill");
@@ -425,6 +425,9 @@ async fn g1_g4_g5_g8_g14_g15_guarantees_hold_across_kills_under_load() {
         &counts.dead_lettered,
         &counts.deleted,
     ];
-    assert!(counters.iter().all(|count| count.load(Ordering::SeqCst) > 0), "too tame: {counts:?}");
-    assert!(result.sent > 1_000 && result.acked > 500, "too tame: {result:?}");
+    assert!(
+        counters.iter().all(|count| count.load(Ordering::SeqCst) > 0),
+        "too little activity: {counts:?}"
+    );
+    assert!(result.sent > 1_000 && result.acked > 500, "too little activity: {result:?}");
 }

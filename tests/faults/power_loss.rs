@@ -212,8 +212,11 @@ impl Load {
 }
 
 async fn authenticate(broker: &Broker, token: &str) -> Caller {
-    let caller =
-        broker.access.authenticate_bearer(token, LOCALHOST).await.expect("the session survived");
+    let caller = broker
+        .access
+        .authenticate_bearer(token, LOCALHOST)
+        .await
+        .expect("the session should survive a restart");
     assert!(matches!(caller.credential, Credential::Session { .. }));
     caller
 }
@@ -228,7 +231,7 @@ async fn run(seed: u64) -> CheckResult {
     let mut last_incarnation = Incarnation(0);
     for round in 0..2 {
         let node = start(&disk, &clock).await;
-        assert!(node.incarnation() > last_incarnation, "a start has a number of its own");
+        assert!(node.incarnation() > last_incarnation, "each start must have a higher incarnation");
         last_incarnation = node.incarnation();
         let broker = node.broker().clone();
         if round == 0 {
@@ -298,20 +301,20 @@ async fn g1_g4_g5_g8_g15_guarantees_hold_across_power_loss() {
     let mut total = CheckResult::default();
     for seed in 0..SEEDS {
         let result = tokio::time::timeout(Duration::from_secs(60), run(seed)).await;
-        let result = result.unwrap_or_else(|_| panic!("seed {seed} hangs"));
+        let result = result.unwrap_or_else(|_| panic!("seed {seed} timed out"));
         result.assert_clean(&format!("seed {seed}"));
         total.add(&result);
     }
     println!(
         "power loss: {SEEDS} seeds, {} power cuts, {} sends acknowledged, {} deliveries, {} acks, \
-         {} of unknown outcome that came",
+         {} of unknown outcome delivered",
         2 * SEEDS,
         total.sent,
         total.delivered,
         total.acked,
         total.recovered
     );
-    assert!(total.sent > 1_000 && total.acked > 500, "too tame: {total:?}");
+    assert!(total.sent > 1_000 && total.acked > 500, "too little activity: {total:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -335,7 +338,7 @@ async fn r6_no_response_while_fsync_is_blocked() {
     disk.hold_sync();
     let timeout = Duration::from_millis(300);
     let assert_blocked = |operation: &str, is_done: bool| {
-        assert!(!is_done, "{operation} was answered without an fsync")
+        assert!(!is_done, "{operation} completed without an fsync")
     };
     let send = load.send(vec!["three".into()]);
     assert_blocked("a send", tokio::time::timeout(timeout, send).await.is_ok());

@@ -20,7 +20,7 @@ struct FailureReporter<'a>(&'a str, &'a [u8]);
 impl Drop for FailureReporter<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("the laws of {} fail on b\"{}\"", self.0, self.1.escape_ascii());
+            eprintln!("fuzz target {} failed on b\"{}\"", self.0, self.1.escape_ascii());
         }
     }
 }
@@ -87,7 +87,7 @@ fn invariants_hold_for_seeds_and_mutations() {
             .filter_map(|(target, spawned)| spawned.join().err().map(|_| target))
             .collect()
     });
-    assert!(failed.is_empty(), "the laws of {failed:?} are broken");
+    assert!(failed.is_empty(), "fuzz targets failed: {failed:?}");
 }
 
 #[test]
@@ -98,6 +98,6 @@ fn cargo_fuzz_has_every_target() {
         let path = format!("fuzz_targets/{target}.rs");
         assert!(manifest.contains(&format!("path = \"{path}\"")), "{target}");
         let source = std::fs::read_to_string(dir.join(path)).unwrap();
-        assert!(source.contains(&format!("judge(\"{target}\", input)")), "{target}");
+        assert!(source.contains(&format!("check(\"{target}\", input)")), "{target}");
     }
 }

@@ -14,7 +14,7 @@ fn assert_up_to_date(file: &str, served: &str) {
     let committed = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         committed == served,
-        "openapi/{file} is not what is served; see the test's first lines"
+        "openapi/{file} differs from the served document; regenerate it with UPDATE_OPENAPI=1"
     );
 }
 

@@ -15,7 +15,7 @@ use tertulia_node::telemetry::names::METRICS;
 /// Modules inside a crate, lowest first: each may use only those before it.
 const MODULE_ORDER: &[(&str, &[&str])] = &[
     ("replication", &["replica", "quorum", "repair", "operations", "maintenance", "server"]),
-    ("broker", &["records", "access", "objects", "messages", "cluster", "backlogs"]),
+    ("broker", &["records", "access", "objects", "messages", "cluster", "stats"]),
 ];
 
 /// Crates whose decisions must not depend on the order of a hash table.
@@ -320,7 +320,7 @@ impl<'a> Source<'a> {
         if !self.test_only {
             self.check_sizes();
             if !self.text.starts_with("//!") {
-                self.report("docs", 1, "a file opens with what it is for (//!)");
+                self.report("docs", 1, "the file must start with a module doc comment (//!)");
             }
         }
     }
@@ -342,7 +342,7 @@ impl<'a> Source<'a> {
     /// Clippy does not see a banned unit struct that is used as a value by its full path.
     fn check_entropy(&mut self, path: &PathUse) {
         if path.names.iter().any(|name| name == "OsRng" || name == "SysRng") {
-            self.report("entropy", path.line, "use `tertulia_base::seams::Rng`");
+            self.report("entropy", path.line, "use `tertulia_base::env::Rng`");
         }
     }
 
@@ -353,7 +353,8 @@ impl<'a> Source<'a> {
         let is_hash_table = path.names.iter().any(|name| name == "HashMap" || name == "HashSet");
         let line = self.text.lines().nth(path.line - 1).unwrap_or_default();
         if is_hash_table && !line.contains("// lookup only") {
-            let message = "a hash table where decisions are made: BTreeMap, or `// lookup only`";
+            let message =
+                "hash table in a deterministic crate; use a BTreeMap or add `// lookup only`";
             self.report("hash", path.line, message);
         }
     }
@@ -390,7 +391,7 @@ impl<'a> Source<'a> {
         let total = self.text.lines().count();
         let lines = (1..=total).filter(|line| !self.scan.is_test(*line)).count();
         if lines > FILE_LINES_MAX {
-            self.report("file size", 1, format!("{lines} lines without its tests"));
+            self.report("file size", 1, format!("{lines} lines excluding tests"));
         }
     }
 }
@@ -512,7 +513,7 @@ fn source_follows_rules() {
         .iter()
         .map(|b| format!("{}:{}: {}: {}", b.file, b.line, b.rule, b.message))
         .collect();
-    assert!(lines.is_empty(), "{} breaches\n{}", lines.len(), lines.join("\n"));
+    assert!(lines.is_empty(), "{} violations\n{}", lines.len(), lines.join("\n"));
 }
 
 /// Cargo silently accepts a member that lacks any of these: it is then untested, unlinted, or version 0.0.0.
@@ -534,7 +535,7 @@ fn every_crate_is_tested_linted_and_documented() {
             assert!(manifest.contains(&format!("\n{line}")), "{name}/Cargo.toml lacks `{line}`");
         }
         for text in [
-            "//! It must not",
+            " must not ",
             "#![forbid(unsafe_code)]",
             "deny(clippy::disallowed_methods, clippy::disallowed_types)",
         ] {
@@ -593,14 +594,14 @@ fn every_rule_id_is_documented() {
     let (rules, guarantees) = (entries(rules), entries(guarantees));
     let is_missing = |id: &&String| !rules.contains(*id) && !guarantees.contains(*id);
     let missing: Vec<&String> = cited.iter().filter(is_missing).collect();
-    assert!(missing.is_empty(), "docs/protocol.md does not explain {missing:?}");
+    assert!(missing.is_empty(), "docs/protocol.md does not document {missing:?}");
     let is_unused = |id: &&String| {
         let in_name = format!("{}_", id.to_lowercase());
         !texts.iter().any(|text| text.contains(id.as_str()) || text.contains(&in_name))
     };
     let unused: Vec<&String> = rules.iter().filter(is_unused).collect();
-    assert!(unused.is_empty(), "nothing in the code is about {unused:?}");
-    println!("tidy: {} marks explained", cited.len());
+    assert!(unused.is_empty(), "no code refers to {unused:?}");
+    println!("tidy: {} rule ids documented", cited.len());
     assert!(cited.len() > 50);
 }
 
@@ -639,7 +640,7 @@ fn upward_imports_are_detected() {
         ("src/replication/server.rs", "use super::operations::x; use super::replica::Replica;"),
         ("src/replication/lib.rs", "use crate::maintenance::x;"),
         ("src/replication/replica.rs", "/// See [`crate::repair`].\npub(crate) fn f() {}"),
-        ("src/broker/messages/send.rs", "use crate::{Broker, access::rights::x};"),
+        ("src/broker/messages/send.rs", "use crate::{Broker, access::permissions::x};"),
     ] {
         assert_eq!(violated_rules(path, text), [""; 0], "{path}: {text}");
     }

@@ -87,11 +87,15 @@ impl Clients {
             self.try_all(Method::POST, &token, |n| ("/users".to_owned(), user(n))).await,
             self.try_all(Method::PUT, &token, |n| (format!("/queues/q{n}"), json!({}))).await,
             self.try_all(Method::PUT, &token, |n| {
-                (format!("/queues/q{n}/grants/*"), json!({ "rights": ["send"] }))
+                (format!("/queues/q{n}/grants/*"), json!({ "permissions": ["send"] }))
             })
             .await,
         ];
-        assert_eq!(results.map(|results| results.len()), [ATTEMPTS; 3], "all nodes are up");
+        assert_eq!(
+            results.map(|results| results.len()),
+            [ATTEMPTS; 3],
+            "setup must succeed while all nodes are up"
+        );
     }
 
     /// Queues and names are tried by a user that could sign in.
@@ -157,11 +161,14 @@ fn g19_availability_matches_documented_table() {
     let mut mismatches = Vec::new();
     for nodes in [3, 5, 7, 30] {
         let (measured, documented) = (measure_row(nodes), documented_row(nodes));
-        println!("availability: {nodes} nodes: measured {measured:?}, promised {documented:?}");
+        println!("availability: {nodes} nodes: measured {measured:?}, documented {documented:?}");
         let mut cells = measured.iter().flatten().zip(documented.iter().flatten());
         if !cells.all(|(measured, documented)| is_within_tolerance(*measured, *documented)) {
             mismatches.push(nodes);
         }
     }
-    assert!(mismatches.is_empty(), "the rows for {mismatches:?} nodes");
+    assert!(
+        mismatches.is_empty(),
+        "availability differs from the table for clusters of {mismatches:?} nodes"
+    );
 }

@@ -259,7 +259,10 @@ impl Cluster {
                 self.shared.restarting.borrow_mut().remove(&index);
                 self.machines[index].disk.borrow_mut().mark_used();
                 self.machines[index].up_since_ms.set(Some(sim_now().as_millis() as u64));
-                self.shared.log(sim_now(), &format!("{name} up, boot {}", node.incarnation().0));
+                self.shared.log(
+                    sim_now(),
+                    &format!("{name} started, incarnation {}", node.incarnation().0),
+                );
                 tokio::task::spawn_local(monitor_internals(&node, self.shared.clone()));
                 let reason = tokio::select! {
                     reason = node.wait_for_fatal_error() => Some(reason.to_owned()),
@@ -273,7 +276,7 @@ impl Cluster {
                     }
                     None => {
                         node.stop().await;
-                        "it was told to".to_owned()
+                        "shutdown was requested".to_owned()
                     }
                 }
             }
@@ -287,8 +290,8 @@ impl Cluster {
                 error.to_string()
             }
             // No row keeps a node from starting, however its last process has ended.
-            Err(error) if error.to_string().contains("damaged") => panic!("{name}: {error}"),
-            Err(error) => format!("it did not start: {error}"),
+            Err(error) if error.to_string().contains("corrupt") => panic!("{name}: {error}"),
+            Err(error) => format!("failed to start: {error}"),
         }
     }
 
@@ -324,7 +327,7 @@ impl Cluster {
     fn stop(&self, sim: &mut Sim<'_>, index: usize, kind: StopKind, down_ms: u64) {
         let machine = &self.machines[index];
         let now_ms = sim.elapsed().as_millis() as u64;
-        self.log(sim, &format!("{} ends: {kind:?}, down for {down_ms} ms", machine.name));
+        self.log(sim, &format!("{} stopped: {kind:?}, down for {down_ms} ms", machine.name));
         machine.disk.borrow_mut().stop(kind, now_ms);
         if kind == StopKind::Wiped {
             self.shared.nodes.borrow_mut()[index] = None;
@@ -552,11 +555,11 @@ impl Cluster {
                     self.stop(sim, index, StopKind::PowerLoss(tear_seed), down_ms);
                 }
                 (Process::Exited(reason), _) => {
-                    self.log(sim, &format!("{} ended: {reason}", machine.name));
+                    self.log(sim, &format!("{} exited: {reason}", machine.name));
                     let ran_out_of_space = machine.disk.borrow().current().has_failed_for_space();
                     assert!(
                         !ran_out_of_space,
-                        "R9: {} has ended for lack of room: {reason}",
+                        "R9: {} exited because its disk was full: {reason}",
                         machine.name
                     );
                     self.handle_unreadable_store(index, &reason);

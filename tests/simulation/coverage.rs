@@ -12,9 +12,9 @@ const SEED: u64 = 1;
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// Exemptions are listed instead of requirements, so that a new operation needs a client by default.
-const EXEMPT_TAGS: [&str; 5] = ["users", "sessions", "api_keys", "backlogs", "operations"];
+const EXEMPT_TAGS: [&str; 5] = ["users", "sessions", "api_keys", "stats", "operations"];
 const EXEMPT_IDS: [&str; 5] =
-    ["list_queues", "list_topics", "get_topic", "list_subscriptions", "try_filters"];
+    ["list_queues", "list_topics", "get_topic", "list_subscriptions", "test_filters"];
 
 fn needs_client(operation: &Operation) -> bool {
     let is_exempt = EXEMPT_TAGS.contains(&operation.tag) || EXEMPT_IDS.contains(&operation.id);
@@ -43,5 +43,5 @@ fn every_message_operation_has_a_client() {
         missing.retain(|id| !shared.succeeded.borrow().contains(id));
     }
     println!("coverage: {:?} simulated", sim.elapsed());
-    assert!(missing.is_empty(), "no simulated client has succeeded with {missing:?}");
+    assert!(missing.is_empty(), "no simulated client completed these operations: {missing:?}");
 }

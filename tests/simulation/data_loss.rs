@@ -34,10 +34,16 @@ pub fn is_for_lossy_queue(line: &Line, lossy_streams: &BTreeSet<String>) -> bool
 /// What must hold even after a loss: queues run empty again, and fences rise.
 pub fn violations(lines: &[Line], bounds: Bounds) -> Vec<String> {
     let stuck = lines.iter().filter(|line| line.op == Op::Drain && line.outcome != Outcome::Done);
-    let stuck = stuck.map(|line| format!("C-LOSS: {:?} does not run empty again", line.queue));
+    let stuck = stuck.map(|line| format!("C-LOSS: {:?} did not drain", line.queue));
     // A redriven dead letter has fences of both queues, which are not in order.
     let comparable =
         lines.iter().filter(|line| line.queue.as_deref() != Some(SOURCE_QUEUE)).cloned();
     let regressed = invariants::check(&comparable.collect::<Vec<_>>(), bounds).fence_regressed;
-    stuck.chain(regressed.iter().map(|body| format!("C-LOSS: the fence of {body} fell"))).collect()
+    stuck
+        .chain(
+            regressed
+                .iter()
+                .map(|body| format!("C-LOSS: the fencing token of {body} did not increase")),
+        )
+        .collect()
 }

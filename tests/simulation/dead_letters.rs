@@ -23,7 +23,8 @@ pub async fn setup(client: &mut Client) {
             &json!({ "backoff_max_seconds": 0, "lease_seconds": 5 }),
         )
         .await;
-    let config = json!({ "max_failures": 2, "lease_seconds": 5, "dead_letter": DEAD_LETTER_QUEUE });
+    let config =
+        json!({ "max_failures": 2, "lease_seconds": 5, "dead_letter_queue": DEAD_LETTER_QUEUE });
     client.put(&format!("queues/{SOURCE_QUEUE}"), &config).await;
 }
 

@@ -74,12 +74,12 @@ const KINDS: [&str; 20] = [
     "disk_full",
     "slow_sync",
     "pause",
-    "damage",
+    "corrupt_row",
     "fail_reads",
     "wipe",
     "restore",
-    "two_away",
-    "lose_two",
+    "kill_two",
+    "wipe_two",
 ];
 const SINGLE_NODE_KINDS: usize = 15;
 const THREE_NODE_KINDS: usize = 18;
@@ -176,14 +176,14 @@ pub fn generate(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
         for kind in kinds(nodes) {
             let rng = if kind == "fail_reads" { &mut read_rng } else { &mut rng };
             // Few clusters are large enough to lose two nodes, so these kinds are always on there.
-            let hits_two_nodes = matches!(kind, "two_away" | "lose_two");
+            let hits_two_nodes = matches!(kind, "kill_two" | "wipe_two");
             if rng.below(2) == 0 && !hits_two_nodes {
                 continue;
             }
             let rate_ln = rng.below(1_000) as f64 / 1_000.0 * 15f64.ln();
             let mean_ms = match kind {
-                "two_away" => (30_000.0 / rate_ln.exp()).max(KILL_TWO_INTERVAL_MIN_MS),
-                "lose_two" => WIPE_TWO_INTERVAL_MS,
+                "kill_two" => (30_000.0 / rate_ln.exp()).max(KILL_TWO_INTERVAL_MIN_MS),
+                "wipe_two" => WIPE_TWO_INTERVAL_MS,
                 _ => 30_000.0 / rate_ln.exp(),
             };
             let mut at_ms = FIRST_FAULT_MS as f64;
@@ -236,7 +236,7 @@ fn random_fault(kind: &str, rng: &mut Xorshift, seed: u64, nodes: usize) -> Faul
         }
         "slow_sync" => Fault::SlowSync { node, sync_ms: 20 + rng.below(1_500), ms },
         "pause" => Fault::Pause { node, ms },
-        "damage" => {
+        "corrupt_row" => {
             let selector = rng.next();
             let corruption = match (selector >> 32) % 5 {
                 0 | 1 => Corruption::FlippedBit,
@@ -254,15 +254,15 @@ fn random_fault(kind: &str, rng: &mut Xorshift, seed: u64, nodes: usize) -> Faul
         "fail_reads" => Fault::FailReads { node: victim, count: 1 + rng.below(6) },
         "wipe" => Fault::Wipe { node: victim, down_ms },
         "restore" => Fault::Restore { node: victim, down_ms },
-        "two_away" => {
+        "kill_two" => {
             let unknown = (node + 1 + rng.below(nodes as u64 - 1) as usize) % nodes;
             Fault::KillTwo { nodes: [node, unknown], down_ms: 8_000 + rng.below(8_000) }
         }
-        "lose_two" => {
+        "wipe_two" => {
             let unknown = (victim + 1 + rng.below(nodes as u64 - 1) as usize) % nodes;
             Fault::WipeTwo { nodes: [victim, unknown], down_ms }
         }
-        unknown => panic!("no such kind: {unknown}"),
+        unknown => panic!("unknown fault kind: {unknown}"),
     }
 }
 

@@ -197,7 +197,7 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
             Ok(false) => {}
             Ok(true) => break,
             Err(error) => {
-                violations.push(format!("the run failed: {error}"));
+                violations.push(format!("simulation failed: {error}"));
                 break;
             }
         }
@@ -336,7 +336,7 @@ fn run_in_subprocess(seed: u64, extra_env: &[(&str, &Path)]) -> Report {
             report
         }
         None => {
-            let failure = format!("process {id} ended without a report: {status}\n{out}\n{err}");
+            let failure = format!("process {id} exited without a report: {status}\n{out}\n{err}");
             Report { seed, violations: vec![failure], ..Report::default() }
         }
     }
@@ -384,8 +384,8 @@ fn seeds() {
         sum(|r| r.starts),
     );
     println!(
-        "  {} sent, {} deliveries, {} acked, {} of unknown outcome that came, {} doubled without a \
-         key, {} holds",
+        "  {} sent, {} deliveries, {} acked, {} delivered after an unknown outcome, {} duplicated without a \
+         key, {} lease intervals",
         sum(|r| r.sent as u64),
         sum(|r| r.delivered as u64),
         sum(|r| r.acked as u64),
@@ -394,7 +394,7 @@ fn seeds() {
         sum(|r| r.lease_intervals as u64),
     );
     println!(
-        "  {} operations on names, {} names undecided, {} uses of rights",
+        "  {} name operations, {} names undecided, {} permission operations",
         sum(|r| r.name_ops as u64),
         sum(|r| r.undecided as u64),
         sum(|r| r.permission_ops as u64),
@@ -412,14 +412,14 @@ fn seeds() {
         println!("seed {}: {:#?}", report.seed, report.violations);
     }
     let failed_seeds: Vec<u64> = failed.iter().map(|report| report.seed).collect();
-    assert!(failed.is_empty(), "seeds that failed: {failed_seeds:?}");
+    assert!(failed.is_empty(), "failed seeds: {failed_seeds:?}");
     let trivial = |report: &Report| {
         report.operations < 300
             || report.faults.values().sum::<u64>() < 3
             || report.acked + report.lossy == 0
     };
     let trivial: Vec<u64> = reports.iter().filter(|r| trivial(r)).map(|r| r.seed).collect();
-    assert!(trivial.is_empty(), "too tame: {trivial:?}");
+    assert!(trivial.is_empty(), "seeds with too few operations, faults or acks: {trivial:?}");
     let totals = [sum(|r| r.lease_intervals as u64), sum(|r| r.recovered as u64), simulated];
     assert!(count < SEEDS || totals.iter().all(|count| *count > 0), "{totals:?}");
     assert!(count < SEEDS || kinds.values().all(|hits| *hits > 0), "{kinds:?}");
@@ -463,7 +463,7 @@ fn same_seed_produces_same_trace() {
     }
     assert_eq!(first.len(), repeat.len());
     assert_ne!(first, other);
-    println!("meta: {} lines twice the same", first.lines().count());
+    println!("determinism: {} identical trace lines", first.lines().count());
 }
 
 /// An older copy of a folder is detected although one member is slow to commit: the slow member does not keep
@@ -488,8 +488,11 @@ fn r4_stale_disk_is_detected_despite_slow_member() {
         let report = run_in_subprocess(1, &[("SIM_SCHEDULE", &faults), ("SIM_TRACE", &trace)]);
         assert!(report.violations.is_empty(), "{report:#?}");
         let trace = std::fs::read_to_string(&trace).unwrap();
-        let expected = "n1 ended: the data is an older copy";
-        assert!(trace.contains(expected), "unseen, when slow from {slow_from_ms} ms on");
+        let expected = "n1 exited: the data of node";
+        assert!(
+            trace.contains(expected),
+            "stale data was not detected with a member slow from {slow_from_ms} ms"
+        );
     }
 }
 
@@ -508,5 +511,8 @@ fn shrink() {
     let full = faults::generate(seed, node_count(seed), FAULT_PHASE_MS);
     assert!(fails(&full), "seed {seed} does not fail");
     let minimal = faults::shrink(full, fails);
-    println!("seed {seed} fails with these:\n{}", serde_json::to_string_pretty(&minimal).unwrap());
+    println!(
+        "seed {seed} fails with these faults:\n{}",
+        serde_json::to_string_pretty(&minimal).unwrap()
+    );
 }

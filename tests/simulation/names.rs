@@ -354,7 +354,7 @@ impl Client {
 
     async fn grant(&mut self) {
         let (path, started_ns) = (format!("/queues/{SHARED_QUEUE}/grants/{GUEST}"), now_ns());
-        let request = json!({ "rights": ["send"] });
+        let request = json!({ "permissions": ["send"] });
         let reply = self.call(Method::PUT, &path, Some(request), 2).await;
         let returned_ns = match &reply {
             Reply::Response(200, _) => now_ns(),

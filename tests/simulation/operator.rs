@@ -99,12 +99,12 @@ fn random_change(layout: &Value, rng: &mut Xorshift, must_exclude: bool) -> Opti
     let node = &members[rng.below(members.len() as u64) as usize]["node"];
     // The cluster refuses to rest a member that answers.
     if must_exclude || rng.below(3) == 0 {
-        return Some(json!({ "kind": "rest", "node": node }));
+        return Some(json!({ "kind": "exclude", "node": node }));
     }
     match rng.below(5) {
         _ if members.len() < MEMBERS_MIN => None,
         0 => Some(json!({ "kind": "drain", "node": node })),
-        1 => Some(json!({ "kind": "weights", "node": node, "weight": 1 + rng.below(4) })),
+        1 => Some(json!({ "kind": "set_weight", "node": node, "weight": 1 + rng.below(4) })),
         _ => None,
     }
 }
@@ -133,7 +133,7 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
             if is_loss_unconfirmed && !is_stable {
                 shared.record_loss(&layout["change"]["at_risk"]);
             }
-            let is_excluded = |member: &Value| member["resting"] == true;
+            let is_excluded = |member: &Value| member["excluded"] == true;
             let all_active =
                 !layout["members"].as_array().is_some_and(|it| it.iter().any(is_excluded));
             if layout["change"]["kind"] == "join" && !all_active {
@@ -209,7 +209,7 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
                 if matches!(reply, Reply::Response(202, _)) {
                     pending_kind = Some(kind);
                 } else if matches!(reply, Reply::Response(422, _))
-                    && !["rest", "drain"].contains(&kind.as_str())
+                    && !["exclude", "drain"].contains(&kind.as_str())
                 {
                     // The new node's folder is from an earlier membership, which it finds out when it starts.
                     let is_target = |node: &Option<u64>| {
@@ -224,7 +224,10 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
         }
         if shared.is_healed.get() {
             let started = *waiting_since.get_or_insert(sim_now());
-            assert!(sim_now() < started + DRAIN_TIMEOUT, "the layout is not what it should be");
+            assert!(
+                sim_now() < started + DRAIN_TIMEOUT,
+                "the layout did not converge after the faults were cleared"
+            );
         }
     }
 }

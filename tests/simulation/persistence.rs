@@ -103,7 +103,7 @@ impl PersistenceClient {
                 // A clock that is stepped ahead ends sessions, but not API keys.
                 Reply::Response(401, _) if token.starts_with("tts_") => return None,
                 Reply::Response(400..429, problem) => {
-                    self.violation(&format!("{method} {path} was refused: {problem}"));
+                    self.violation(&format!("{method} {path} was rejected: {problem}"));
                     return None;
                 }
                 Reply::NotSent => {}
@@ -150,7 +150,7 @@ impl PersistenceClient {
         let user =
             self.call_with_retry("", Method::POST, "/users", Some(credentials.clone())).await?;
         if user["roles"].as_array().is_some_and(|roles| !roles.is_empty()) {
-            self.violation(&format!("{name} was made more than a user: {user}"));
+            self.violation(&format!("{name} was created with extra roles: {user}"));
         }
         let session =
             self.call_with_retry("", Method::POST, "/sessions", Some(credentials)).await?;
@@ -205,7 +205,7 @@ impl PersistenceClient {
             Reply::Response(200, view) => Some(view),
             Reply::Response(400..429, problem) => {
                 let since_ms = object.since_ns / 1_000_000;
-                self.violation(&format!("{}, kept since {since_ms} ms: {problem}", object.path));
+                self.violation(&format!("{}, created at {since_ms} ms: {problem}", object.path));
                 None
             }
             _ => None,
@@ -225,6 +225,6 @@ impl PersistenceClient {
                 _ => self.pause(500).await,
             }
         }
-        self.violation(&format!("{} is not at work again", object.path));
+        self.violation(&format!("{} did not become active again", object.path));
     }
 }

@@ -42,25 +42,28 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize) {
         client.call(Method::POST, &path, Some("kept"), Some(request.clone()), 0).await,
         Reply::Response(201, _)
     ) {
-        assert!(sim_now() < deadline, "all members answer");
+        assert!(sim_now() < deadline, "timed out storing messages on all members");
         client.pause(300).await;
         client.log_in().await;
     }
     let mut fence = 0;
     while fence == 0 {
-        assert!(sim_now() < deadline, "a message can be leased");
+        assert!(sim_now() < deadline, "timed out leasing a message");
         let leased = receive(&mut client, json!({ "max_messages": 1, "lease_seconds": 1 })).await;
-        fence = leased.first().map_or(0, |message| message["fence"].as_u64().unwrap());
+        fence = leased.first().map_or(0, |message| message["fencing_token"].as_u64().unwrap());
     }
 
     shared.survivor.set(Some(0));
     let (deadline, mut recovered) = (sim_now() + DRAIN_TIMEOUT, BTreeSet::new());
     while recovered.len() < MESSAGES {
-        assert!(sim_now() < deadline, "only {recovered:?} came of what one member had");
+        assert!(sim_now() < deadline, "timed out after recovering only {recovered:?}");
         client.pause(300).await;
         let request = json!({ "max_messages": 10, "lease_seconds": 60, "wait_seconds": 1 });
         for message in receive(&mut client, request).await {
-            assert!(message["fence"].as_u64().unwrap() > fence, "fences rise");
+            assert!(
+                message["fencing_token"].as_u64().unwrap() > fence,
+                "fencing tokens must increase"
+            );
             recovered.insert(message["body"].as_str().unwrap().to_owned());
         }
     }

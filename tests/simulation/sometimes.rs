@@ -6,50 +6,52 @@ use std::collections::BTreeMap;
 use tertulia_store::Table;
 
 /// Noted by clients and by the cluster as they run.
-pub const SEND_DEDUPLICATED: &str = "a keyed send repeated was answered from memory";
+pub const SEND_DEDUPLICATED: &str = "a repeated keyed send was deduplicated";
 pub const DEAD_LETTER_RECEIVED: &str = "a dead letter was received";
 pub const REDRIVEN: &str = "dead letters were redriven";
-pub const PURGED: &str = "a purge took messages";
+pub const PURGED: &str = "a purge removed messages";
 pub const BROWSED: &str = "messages were browsed";
-pub const ACKED_ON_OTHER_NODE: &str = "an ack was done at another node than the receive";
-pub const DEAD_LETTER_MOVED: &str = "a dead letter came where it was moved to";
-pub const SUBSCRIPTION_DELETED: &str = "a reader left its topic";
-pub const KEY_REUSED: &str = "a key was used again after its window";
-pub const TOMBSTONES_COLLECTED: &str = "names that were free everywhere were forgotten";
-pub const DISK_RESTORED: &str = "a disk was put back to what it was";
+pub const ACKED_ON_OTHER_NODE: &str = "a message was received and acknowledged on different nodes";
+pub const DEAD_LETTER_MOVED: &str = "a message was received from a dead-letter queue";
+pub const SUBSCRIPTION_DELETED: &str = "a subscription was deleted";
+pub const KEY_REUSED: &str = "a key was reused after its deduplication window";
+pub const TOMBSTONES_COLLECTED: &str = "tombstones were collected";
+pub const DISK_RESTORED: &str = "a disk was restored from an older backup";
 pub const STORE_REPLACED: &str = "a node that had set its store aside became a member again";
-pub const CORRUPT_MESSAGE_FOUND: &str = "a message did not open, and its node knew";
-pub const CORRUPT_STREAM_REPAIRED: &str = "a stream whose rows were damaged was copied anew";
-pub const FULL_DISK_WRITE: &str = "a node wrote to a disk that was full to the last byte";
+pub const CORRUPT_MESSAGE_FOUND: &str = "a node detected a corrupt message";
+pub const CORRUPT_STREAM_REPAIRED: &str = "a stream with corrupt rows was repaired from its peers";
+pub const FULL_DISK_WRITE: &str = "a node tried to write to a completely full disk";
 pub const STALE_PAGE_CACHE: &str =
-    "a node started on a cache that showed what a failed fsync had lost";
+    "a node started on a page cache that showed writes lost by a failed fsync";
 pub const READ_FAILED: &str = "a read failed with a transient error";
-pub const BAD_SECTOR_READ: &str = "a read ran into a bad sector";
-pub const PAGE_ZEROED: &str = "a whole page was zeroed";
+pub const BAD_SECTOR_READ: &str = "a read hit a bad sector";
+pub const PAGE_ZEROED: &str = "an entire page was zeroed";
 const CORRUPT_ROWS: [(Table, &str); 11] = [
-    (Table::Node, "a row about the node itself was damaged"),
-    (Table::Records, "a decided record was damaged"),
-    (Table::Acceptors, "a vote on a record was damaged"),
-    (Table::Streams, "a row of the table `streams` was damaged"),
-    (Table::Messages, "a row of the table `messages` was damaged"),
-    (Table::Sizes, "a row of the table `sizes` was damaged"),
-    (Table::Grants, "a row of the table `grants` was damaged"),
-    (Table::Attempts, "a row of the table `attempts` was damaged"),
-    (Table::Pending, "a row of the table `open` was damaged"),
-    (Table::DeliveryMeta, "a row of the table `marks` was damaged"),
-    (Table::DedupKeys, "a row of the table `identities` was damaged"),
+    (Table::Node, "a row of the node table was corrupted"),
+    (Table::Records, "a metadata record was corrupted"),
+    (Table::Acceptors, "a row of acceptor state was corrupted"),
+    (Table::Streams, "a row of the table `streams` was corrupted"),
+    (Table::Messages, "a row of the table `messages` was corrupted"),
+    (Table::Sizes, "a row of the table `sizes` was corrupted"),
+    (Table::Grants, "a row of the table `grants` was corrupted"),
+    (Table::Attempts, "a row of the table `attempts` was corrupted"),
+    (Table::Pending, "a row of the table `open` was corrupted"),
+    (Table::DeliveryMeta, "a row of the table `marks` was corrupted"),
+    (Table::DedupKeys, "a row of the table `identities` was corrupted"),
 ];
-pub const INCARNATIONS_RETIRED: &str = "lives of nodes of which nothing was left were forgotten";
-pub const REPLACED: &str = "a new node took the place of a lost one";
-pub const RESIZED: &str = "a cluster grew from one to five, and shrank to one";
-pub const NAME_OP_WITH_TWO_DOWN: &str = "a name was judged while two of five members were away";
-pub const LOST_TWO: &str = "two of five members were lost at once, and what was left went on";
-pub const RECOVERED: &str = "what one member of three had went on as a cluster of its own";
-const JOINED: &str = "a new node became one more member";
-const DRAINED: &str = "a member handed over what it had, and left";
-const WEIGHT_CHANGED: &str = "a member got more or less to keep";
-const EXCLUDED: &str = "a member that was away rested";
-pub const SERVED_DURING_REJOIN: &str = "two of three were enough while one of them still copied";
+pub const INCARNATIONS_RETIRED: &str = "incarnations without remaining messages were retired";
+pub const REPLACED: &str = "a new node replaced a lost member";
+pub const RESIZED: &str = "a cluster grew from one member to five and shrank back to one";
+pub const NAME_OP_WITH_TWO_DOWN: &str =
+    "a name operation completed while two of five members were down";
+pub const LOST_TWO: &str = "two of five members were lost together and the cluster continued";
+pub const RECOVERED: &str = "one of three members was recovered as a single-node cluster";
+const JOINED: &str = "a new node joined the cluster";
+const DRAINED: &str = "a member was drained";
+const WEIGHT_CHANGED: &str = "a member's weight changed";
+const EXCLUDED: &str = "an offline member was excluded";
+pub const SERVED_DURING_REJOIN: &str =
+    "two of three members served requests while one of them was catching up";
 pub const BATCH_SETTLED: &str = "several leases were settled in one request";
 pub const PUSHED: &str = "a message was pushed over an event stream";
 /// Noted by `scenarios`.
@@ -59,7 +61,7 @@ pub const REDRIVEN_TO_SOURCE_BY_ID: &str =
 pub const REDRIVEN_BY_ID: &str = "a dead letter was redriven in place by its id";
 pub const FOUND_BY_ID: &str = "a message was fetched by its id";
 pub const LISTED: &str = "a listing was checked for a message that must be in it";
-pub const FORCE_RELEASED: &str = "a manager ended a lease";
+pub const FORCE_RELEASED: &str = "a lease was force-released";
 pub const SUBSCRIPTION_PURGED: &str = "a message was purged from a subscription";
 pub const TOPIC_RECREATED: &str = "a topic was deleted with messages and created again";
 pub const BODY_RESENT: &str = "the same body was sent under a key after its window";
@@ -70,25 +72,25 @@ pub const RESCHEDULED: &str = "a delayed message was rescheduled";
 pub const IN_ORDER: &str = "the order of a published group was checked";
 
 /// Found in the operations on names and rights.
-pub const CONCURRENT_CREATE: &str = "a name was made and found at once";
-pub const DELETE_DURING_CREATE: &str = "a deletion met a creation";
-pub const STALE_READ: &str = "a look was behind, within the bound";
-pub const SLOW_REVOCATION: &str = "a revocation waited for a node that was away";
-pub const REVOKED_USE_REJECTED: &str = "a right that was taken was refused";
+pub const CONCURRENT_CREATE: &str = "two clients created the same name concurrently";
+pub const DELETE_DURING_CREATE: &str = "a deletion overlapped a creation";
+pub const STALE_READ: &str = "a read was stale, within the bound";
+pub const SLOW_REVOCATION: &str = "a revocation waited for an unreachable node";
+pub const REVOKED_USE_REJECTED: &str = "the use of a revoked permission was rejected";
 /// Noted by the clients of `keepers`.
-pub const OBJECTS_CREATED: &str = "somebody new made all that one may have";
+pub const OBJECTS_CREATED: &str = "a new user created one object of each kind";
 /// Found in the history.
-const UNKNOWN_SEND_DELIVERED: &str = "a send of unknown outcome came";
-const UNKNOWN_SEND_NOT_DELIVERED: &str = "a send of unknown outcome did not come";
-const SEND_REJECTED: &str = "a send was refused for certain";
-const LEASE_EXPIRED: &str = "a lease lapsed and its message came again";
-const LATE_SETTLEMENT: &str = "a settlement came too late for its lease";
-const UNKNOWN_SETTLEMENT: &str = "a settlement ended without an answer";
-const AUTO_ACKED: &str = "auto_ack took a message";
-const UNKNOWN_AUTO_ACK: &str = "auto_ack ended without an answer";
+const UNKNOWN_SEND_DELIVERED: &str = "a send with an unknown outcome was delivered";
+const UNKNOWN_SEND_NOT_DELIVERED: &str = "a send with an unknown outcome was not delivered";
+const SEND_REJECTED: &str = "a send was definitely rejected";
+const LEASE_EXPIRED: &str = "a lease expired and its message was redelivered";
+const LATE_SETTLEMENT: &str = "a settlement arrived too late for its lease";
+const UNKNOWN_SETTLEMENT: &str = "a settlement had an unknown outcome";
+const AUTO_ACKED: &str = "a message was received with auto_ack";
+const UNKNOWN_AUTO_ACK: &str = "a receive with auto_ack had an unknown outcome";
 const EXTENDED: &str = "a lease was extended";
-const RELEASED: &str = "a lease was released and its message came again";
-const KEY_RACE: &str = "two sends of one key overlapped";
+const RELEASED: &str = "a lease was released and its message was redelivered";
+const KEY_RACE: &str = "two sends with the same key overlapped";
 const POINTS: &[&str] = &[
     BATCH_SETTLED,
     PUSHED,
@@ -160,8 +162,8 @@ pub fn for_change(kind: &str) -> &'static str {
     match kind {
         "join" => JOINED,
         "drain" => DRAINED,
-        "weights" => WEIGHT_CHANGED,
-        "rest" => EXCLUDED,
+        "set_weight" => WEIGHT_CHANGED,
+        "exclude" => EXCLUDED,
         _ => REPLACED,
     }
 }

@@ -105,9 +105,15 @@ fn spare_replica_saves_commits_without_delaying_clients() {
         client.call_ok(Method::PUT, "", json!({})).await;
         let commits = client.commits_per_message().await;
         let longest = client.longest_send(&slow_slot).await;
-        println!("spares: {commits} commits for a message, the longest send took {longest:?}");
-        assert!(commits < 7.5, "three steps take 6 commits on two nodes, and 9 on three");
-        assert!(longest < SPARE_SYNC_DELAY, "a spare that is needed is hurried");
+        println!("spares: {commits} commits per message, the longest send took {longest:?}");
+        assert!(
+            commits < 7.5,
+            "three steps should take about 6 commits (two nodes), not 9 (three nodes)"
+        );
+        assert!(
+            longest < SPARE_SYNC_DELAY,
+            "a spare replica must be flushed when the quorum needs it"
+        );
         Ok(())
     });
     while !sim.step().unwrap() {

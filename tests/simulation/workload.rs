@@ -254,7 +254,7 @@ impl Client {
             let mut message = json!({ "body": body });
             let mut line = self.new_line(Op::Send, queue, &body);
             if queue == "turns" && self.rng.below(4) > 0 {
-                message["group"] = json!(format!("g{}", self.rng.below(3)));
+                message["group_id"] = json!(format!("g{}", self.rng.below(3)));
             }
             if self.rng.below(8) == 0 {
                 message["delay_seconds"] = json!(self.rng.below(6));
@@ -371,7 +371,7 @@ impl Client {
                 };
                 line.message = message["body"].as_str().unwrap().to_owned();
                 line.id = message["id"].as_str().map(str::to_owned);
-                line.fence = message["fence"].as_i64();
+                line.fence = message["fencing_token"].as_i64();
                 self.record(vec![line], &[Outcome::Delivered]);
             }
             Reply::Response(503, problem) if problem["outcome"] == "not_stored" => {}

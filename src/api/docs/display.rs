@@ -4,11 +4,11 @@
 use serde_yaml_ng::{Mapping, Value};
 
 /// What a person has to know before trying an event stream.
-const EVENT_STREAM_NOTE: &str = "**Execute shows nothing here**, as this page waits for the end of an answer. Try it with `curl -N`.";
+const EVENT_STREAM_NOTE: &str = "**Execute shows no output for this operation**, because this page waits for the response to finish. Use `curl -N` instead.";
 
 /// A document for the page, from its JSON.
 pub(super) fn adapt_for_ui(json: &str) -> String {
-    let document: Value = serde_json::from_str(json).expect("the document is JSON");
+    let document: Value = serde_json::from_str(json).expect("the OpenAPI document is valid JSON");
     let mut page = document.clone();
     page["info"]["description"] = link_operations(&document).into();
     let paths = page["paths"].as_mapping_mut().into_iter().flat_map(Mapping::values_mut);
@@ -16,7 +16,8 @@ pub(super) fn adapt_for_ui(json: &str) -> String {
         if let Some(body) = operation.get_mut("requestBody") {
             let rows = field_rows(&document, &body["content"]["application/json"]["schema"], "");
             if !rows.is_empty() {
-                body["description"] = format!("| field | meaning |\n| --- | --- |\n{rows}").into();
+                body["description"] =
+                    format!("| Field | Description |\n| --- | --- |\n{rows}").into();
             }
         }
         if operation["responses"]["200"]["content"].get("text/event-stream").is_some() {
@@ -27,7 +28,7 @@ pub(super) fn adapt_for_ui(json: &str) -> String {
             collapse_errors(&document, responses);
         }
     }
-    serde_json::to_string(&page).expect("the document is plain data")
+    serde_json::to_string(&page).expect("the OpenAPI document always serializes")
 }
 
 /// The introduction, in which the name of each operation leads to it.

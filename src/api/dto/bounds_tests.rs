@@ -141,10 +141,10 @@ fn openapi_bounds_match_validation() {
     check::<settlements::ReleaseRequest>(&json!({ "outcome": "failed" }));
     check::<settlements::ExtendItem>(&json!({ "receipt": "a", "lease_seconds": 1 }));
     check::<settlements::ReleaseItem>(&json!({ "receipt": "a" }));
-    check::<grants::GrantRequest>(&json!({ "rights": ["send"] }));
+    check::<grants::GrantRequest>(&json!({ "permissions": ["send"] }));
     let (node, new_node) = ("5f0c1d2e3a4b5c6d", "8a1b2c3d4e5f6071");
     let replace = json!({ "kind": "replace", "node": node, "new_node": new_node });
-    let set_weight = json!({ "kind": "weights", "node": node, "weight": 2 });
+    let set_weight = json!({ "kind": "set_weight", "node": node, "weight": 2 });
     check_with::<layout::LayoutChangeRequest>(|field| match field {
         "weight" => set_weight.clone(),
         _ => replace.clone(),

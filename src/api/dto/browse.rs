@@ -161,7 +161,7 @@ pub struct RedriveRequest {
     #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
     /// Only these messages, instead of the oldest.
-    #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_IDS_MAX>")]
+    #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_MESSAGE_IDS_MAX>")]
     pub message_ids: Option<Vec<String>>,
 }
 
@@ -203,7 +203,7 @@ pub struct MoveRequest {
     #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
     /// Only these messages, instead of the oldest.
-    #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_IDS_MAX>")]
+    #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_MESSAGE_IDS_MAX>")]
     pub message_ids: Option<Vec<String>>,
 }
 
@@ -267,7 +267,7 @@ impl Validate for RescheduleRequest {
             ),
             (Some(_), Some(_)) => violations.add(
                 "deliver_at",
-                "either delay_seconds or deliver_at, not both",
+                "specify either delay_seconds or deliver_at, not both",
                 "conflict",
             ),
             _ => {}

@@ -70,10 +70,10 @@ pub struct GrantRequest {
 }
 
 impl Validate for GrantRequest {
-    const BOUNDS: &'static [Bound] = &[bound("rights", Constraint::Distinct(1, 4))];
+    const BOUNDS: &'static [Bound] = &[bound("permissions", Constraint::Distinct(1, 4))];
 
     fn validate(&self, violations: &mut Violations) {
-        violations.check_distinct::<Self>("rights", &self.permissions);
+        violations.check_distinct::<Self>("permissions", &self.permissions);
     }
 }
 

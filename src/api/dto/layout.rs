@@ -112,15 +112,23 @@ impl Validate for LayoutChangeRequest {
         violations.check_number::<Self>("weight", self.weight);
         match (self.kind == Replace, self.new_node.is_some()) {
             (true, false) => {
-                violations.add("new_node", "`replace` needs the node that comes", "missing");
+                violations.add("new_node", "required when kind is `replace`", "missing");
             }
-            (false, true) => violations.add("new_node", "only `replace` has one", "unexpected"),
+            (false, true) => {
+                violations.add("new_node", "allowed only when kind is `replace`", "unexpected")
+            }
             _ => {}
         }
         match (self.kind, self.weight) {
-            (SetWeight, None) => violations.add("weight", "`weights` needs it", "missing"),
+            (SetWeight, None) => {
+                violations.add("weight", "required when kind is `set_weight`", "missing")
+            }
             (SetWeight | Join, _) | (_, None) => {}
-            _ => violations.add("weight", "only `weights` and `join` have one", "unexpected"),
+            _ => violations.add(
+                "weight",
+                "allowed only when kind is `set_weight` or `join`",
+                "unexpected",
+            ),
         }
     }
 }
@@ -197,7 +205,7 @@ impl From<ChangeState> for LayoutChange {
             leaving: ids(state.leaving),
             phase: match state.phase {
                 Some(ChangePhase::Copy) => "copy",
-                Some(ChangePhase::Joint) => "switch",
+                Some(ChangePhase::Joint) => "joint",
                 None => "done",
             }
             .to_owned(),

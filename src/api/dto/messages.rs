@@ -86,7 +86,7 @@ impl Validate for OutgoingMessage {
             Constraint::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX),
         ),
         bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
-        bound("group", Constraint::Text(1, limits::KEY_CHARS_MAX)),
+        bound("group_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
         bound("dedup_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
         bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64)),
         bound("ttl_seconds", Constraint::Number(1, limits::DELAY_SECONDS_MAX as i64)),
@@ -99,20 +99,24 @@ impl Validate for OutgoingMessage {
                 violations.add("body", "either body or body_base64 is required", "required")
             }
             (Some(_), Some(_)) => {
-                violations.add("body_base64", "either body or body_base64, not both", "conflict");
+                violations.add(
+                    "body_base64",
+                    "specify either body or body_base64, not both",
+                    "conflict",
+                );
             }
         }
         violations.check_text::<Self>("content_type", self.content_type.as_deref());
         violations.check_map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
         violations.check_text::<Self>("routing_key", self.routing_key.as_deref());
-        violations.check_text::<Self>("group", self.group_id.as_deref());
+        violations.check_text::<Self>("group_id", self.group_id.as_deref());
         violations.check_text::<Self>("dedup_id", self.dedup_id.as_deref());
         violations.check_number::<Self>("delay_seconds", self.delay_seconds);
         violations.check_number::<Self>("ttl_seconds", self.ttl_seconds);
         if self.delay_seconds.is_some() && self.deliver_at.is_some() {
             violations.add(
                 "deliver_at",
-                "either delay_seconds or deliver_at, not both",
+                "specify either delay_seconds or deliver_at, not both",
                 "conflict",
             );
         }

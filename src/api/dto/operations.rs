@@ -108,7 +108,7 @@ impl From<cluster::NodeState> for MemberView {
             cluster::NodeRole::Draining => "draining",
             cluster::NodeRole::Joining => "joining",
             cluster::NodeRole::Learner => "learner",
-            cluster::NodeRole::NonMember => "gateway",
+            cluster::NodeRole::NonMember => "non_member",
         };
         let health = state.health;
         let disk = match (health.is_disk_full, health.is_disk_low) {

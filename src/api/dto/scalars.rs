@@ -90,7 +90,8 @@ impl<'de> Deserialize<'de> for Time {
         // All times before 1970 are the past.
         let ms = datetime.map(|datetime| datetime.unix_timestamp_nanos().max(0) / 1_000_000);
         let ms = ms.and_then(|ms| u64::try_from(ms).ok());
-        let invalid_time = || D::Error::custom("a time like 2026-01-02T03:04:05.678Z is expected");
+        let invalid_time =
+            || D::Error::custom("must be an RFC 3339 timestamp, such as 2026-01-02T03:04:05.678Z");
         ms.map(Self).ok_or_else(invalid_time)
     }
 }
@@ -119,8 +120,7 @@ impl<'de> Deserialize<'de> for Base64 {
 
             fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Base64, E> {
                 let bytes = STANDARD.decode(text);
-                let bytes =
-                    bytes.map_err(|_| E::custom("standard base64 with padding is expected"))?;
+                let bytes = bytes.map_err(|_| E::custom("must be standard base64 with padding"))?;
                 Ok(Base64(bytes.into()))
             }
         }

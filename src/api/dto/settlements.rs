@@ -206,13 +206,16 @@ impl Validate for SettlementRequest {
     fn validate(&self, violations: &mut Violations) {
         let count = self.receipts().count();
         if !(1..=limits::SETTLEMENT_BATCH_MAX).contains(&count) {
-            let message = format!("1 to {} receipts in all", limits::SETTLEMENT_BATCH_MAX);
+            let message = format!(
+                "the request must have 1 to {} receipts in total",
+                limits::SETTLEMENT_BATCH_MAX
+            );
             let field = if self.ack.is_some() || count == 0 { "ack" } else { "extend" };
             return violations.add(field, message, "length");
         }
         for (index, receipt) in self.ack.iter().flatten().enumerate() {
             if !(1..=limits::RECEIPT_CHARS_MAX).contains(&receipt.len()) {
-                let message = format!("1 to {} characters", limits::RECEIPT_CHARS_MAX);
+                let message = format!("must have 1 to {} characters", limits::RECEIPT_CHARS_MAX);
                 violations.add(&format!("ack[{index}]"), message, "length");
             }
         }
@@ -339,7 +342,7 @@ pub fn classify(outcome: SettleStatus) -> Result<Option<ExtendedLease>, (&'stati
         SettleStatus::Unknown => {
             Err(("unknown", Problem::not_enough_replicas(Some(Outcome::Unknown))))
         }
-        SettleStatus::Rejected(error) => Err(("refused", error.into())),
+        SettleStatus::Rejected(error) => Err(("rejected", error.into())),
     }
 }
 

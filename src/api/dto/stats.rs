@@ -30,7 +30,7 @@ impl From<ResourceKind> for stats::ResourceKind {
 /// The order of backlogs. Names ascend; numbers descend, and equal ones go by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum)]
 #[oai(rename_all = "snake_case")]
-#[allow(missing_docs, reason = "each is a field of `Backlog`")]
+#[allow(missing_docs, reason = "each variant is named after the statistic that it sorts by")]
 pub enum StatsSort {
     Name,
     Ready,

@@ -138,7 +138,7 @@ impl Violations {
             return;
         };
         if !(min..=max).contains(&value) {
-            self.add(field, format!("a number from {min} to {max}"), "range");
+            self.add(field, format!("must be a number from {min} to {max}"), "range");
         }
     }
 
@@ -158,25 +158,29 @@ impl Violations {
                 }
             }
             Constraint::NodeId if NodeId::parse(value).is_none() => {
-                self.add(field, "a node's id has 16 digits, 0-9 and a-f", "pattern");
+                self.add(field, "must be a node id of 16 lowercase hexadecimal digits", "pattern");
             }
             Constraint::Text(min, max) => self.check_length(field, value.chars().count(), min, max),
             Constraint::Printable(min, max) => {
                 self.check_length(field, value.chars().count(), min, max);
                 if !value.bytes().all(|b| matches!(b, b' '..=b'~')) {
-                    self.add(field, "printable ASCII characters only", "pattern");
+                    self.add(field, "must contain only printable ASCII characters", "pattern");
                 }
             }
             Constraint::Line(min, max) => {
                 self.check_length(field, value.chars().count(), min, max);
                 if value.chars().any(char::is_control) {
-                    self.add(field, "no control characters", "pattern");
+                    self.add(field, "must not contain control characters", "pattern");
                 }
             }
             Constraint::RoutingKey(max) => {
                 self.check_length(field, value.chars().count(), 1, max);
                 if value.split('.').any(str::is_empty) {
-                    self.add(field, "words joined by single dots", "pattern");
+                    self.add(
+                        field,
+                        "must consist of non-empty segments separated by '.'",
+                        "pattern",
+                    );
                 }
             }
             _ => {}
@@ -185,7 +189,7 @@ impl Violations {
 
     fn check_length(&mut self, field: &str, length: usize, min: usize, max: usize) {
         if !(min..=max).contains(&length) {
-            self.add(field, format!("{min} to {max} characters"), "length");
+            self.add(field, format!("must have {min} to {max} characters"), "length");
         }
     }
 
@@ -197,7 +201,7 @@ impl Violations {
             return;
         };
         if !(min..=max).contains(&count) {
-            self.add(field, format!("{min} to {max} items"), "length");
+            self.add(field, format!("must have {min} to {max} items"), "length");
         }
     }
 
@@ -205,7 +209,7 @@ impl Violations {
     pub fn check_distinct<T: Validate>(&mut self, field: &'static str, items: &[impl Ord]) {
         self.check_count::<T>(field, items.len());
         if items.iter().collect::<BTreeSet<_>>().len() < items.len() {
-            self.add(field, "each once", "repeated");
+            self.add(field, "must not contain duplicates", "repeated");
         }
     }
 
@@ -222,15 +226,21 @@ impl Violations {
             return;
         };
         if map.len() > max_entries {
-            self.add(field, format!("at most {max_entries} entries"), "length");
+            self.add(field, format!("must have at most {max_entries} entries"), "length");
         }
         for (key, value) in map {
             if !is_valid_key(key) {
                 let key_prefix: String = key.chars().take(40).collect();
-                let message = format!("{key_prefix:?} is no key: 1 to 128 of A-Z a-z 0-9 . _ -");
+                let message = format!(
+                    "{key_prefix:?} is not a valid key; use 1 to 128 characters from A-Z a-z 0-9 . _ -"
+                );
                 self.add(field, message, "key");
             } else if value.len() > max_bytes {
-                self.add(&format!("{field}.{key}"), format!("at most {max_bytes} bytes"), "length");
+                self.add(
+                    &format!("{field}.{key}"),
+                    format!("must have at most {max_bytes} bytes"),
+                    "length",
+                );
             }
         }
     }
@@ -239,7 +249,7 @@ impl Violations {
 /// The rule of a field.
 fn constraint_for<T: Validate>(field: &str) -> Constraint {
     let bound = T::BOUNDS.iter().find(|bound| bound.field == field);
-    bound.expect("a checked field is in BOUNDS").constraint
+    bound.expect("every validated field is listed in BOUNDS").constraint
 }
 
 impl Constraint {

@@ -19,7 +19,7 @@ use tertulia_base::memory::{Account, MemoryFull, Reservation};
 
 /// The body is larger than this listener takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the request body is larger than {limit} bytes")]
+#[error("the request body exceeds the limit of {limit} bytes")]
 pub struct BodyTooLarge {
     /// The most it takes, in bytes.
     pub limit: usize,
@@ -35,7 +35,7 @@ pub struct BodyTimeout {
 
 /// The body ended early or was framed wrongly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the request body broke off")]
+#[error("the request body is truncated or has invalid framing")]
 pub struct BodyIncomplete;
 
 /// The client's memory quota cannot hold the body.
@@ -248,18 +248,19 @@ impl BodyError {
             Self::MemoryFull => ("memory_full", BodyMemoryFull(MemoryFull).into()),
             Self::Incomplete => ("body_broken", BodyIncomplete.into()),
             Self::UnsupportedEncoding => {
-                let detail = "Content-Encoding: send the body plain, or as gzip";
+                let detail = "unsupported Content-Encoding; send the body uncompressed or use gzip";
                 (
                     "body_broken",
                     poem::Error::from_string(detail, StatusCode::UNSUPPORTED_MEDIA_TYPE),
                 )
             }
             Self::InvalidGzip => {
-                let detail = "Content-Encoding says gzip, and the body is no whole gzip stream";
+                let detail =
+                    "Content-Encoding is gzip, but the body is not a valid, complete gzip stream";
                 ("body_broken", poem::Error::from_string(detail, StatusCode::BAD_REQUEST))
             }
         };
-        metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
+        metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);
         error
     }
 }

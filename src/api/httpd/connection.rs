@@ -79,7 +79,7 @@ impl ListenerState {
             biased;
             () = self.serve_protocol(stream, peer, &guard) => {}
             () = guard.0.evicted() => {
-                metrics::counter!("tertulia_http_refused_total", "reason" => "evicted").increment(1);
+                metrics::counter!("tertulia_http_rejected_total", "reason" => "evicted").increment(1);
             }
         }
     }
@@ -100,12 +100,12 @@ impl ListenerState {
             Ok((Protocol::Http2, stream)) => self.serve_http2(stream, peer, guard).await,
             Err(error) => {
                 let reason = if self.tls.is_some() { "handshake" } else { "silent" };
-                metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
+                metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);
                 Err(error.into())
             }
         };
         if let Err(error) = result {
-            tracing::debug!(%peer, error, "the connection broke");
+            tracing::debug!(%peer, error, "connection failed");
         }
     }
 
@@ -183,7 +183,7 @@ impl ListenerState {
         tokio::select! {
             biased;
             result = self.drive(connection, Some(&guard.0), Http2Connection::graceful_shutdown) => result,
-            () = ping_timeout => Err("the client answers no ping".into()),
+            () = ping_timeout => Err("the client did not respond to a ping".into()),
         }
     }
 

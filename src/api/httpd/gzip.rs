@@ -75,7 +75,7 @@ mod tests {
         for offset in 1..intact.len() {
             assert!(
                 decompress(&intact[..offset], 99, &mut reservation).await.is_err(),
-                "cut at {offset}"
+                "truncated at {offset}"
             );
             let mut flipped = intact.clone();
             flipped[offset] ^= 4;

@@ -33,7 +33,7 @@ impl HeadError {
             Self::TooLarge => "head_too_large",
             Self::Malformed => "head_malformed",
         };
-        metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
+        metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);
         self
     }
 }

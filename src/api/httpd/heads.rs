@@ -25,7 +25,7 @@ impl HeadCharge {
             self.reservation = None;
         } else if self.reservation.is_none() {
             self.reservation = Some(self.account.reserve(LARGE_HEAD_BYTES).map_err(|error| {
-                metrics::counter!("tertulia_http_refused_total", "reason" => "memory_full")
+                metrics::counter!("tertulia_http_rejected_total", "reason" => "memory_full")
                     .increment(1);
                 io::Error::other(error)
             })?);

@@ -54,7 +54,7 @@ impl<'a, A> Http2Connection<'a, A> {
             .handshake(stream)
             .await?;
         let is_active = Arc::<AtomicBool>::default();
-        let pings = connection.ping_pong().expect("nobody has taken it before");
+        let pings = connection.ping_pong().expect("ping_pong is called only once");
         let ping_timeout = wait_for_ping_timeout(pings, is_active.clone());
         Ok((Self { state, connection, handler, is_active }, ping_timeout))
     }
@@ -89,7 +89,7 @@ where
             let abort = self.state.abort.clone();
             let task = async move {
                 if let Some(Err(error)) = abort.run_until_cancelled(exchange).await {
-                    tracing::debug!(%error, "a request broke off");
+                    tracing::debug!(%error, "request failed");
                 }
             };
             self.state.spawn.task(Box::pin(self.state.tasks.track_future(task)));
@@ -157,7 +157,10 @@ async fn serve(
     drop(response_future);
     head.headers.remove(CONNECTION);
     head.headers.remove(TRANSFER_ENCODING);
-    #[allow(clippy::disallowed_methods, reason = "hyper dates HTTP/1.1 by this clock too")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "hyper uses this clock for the HTTP/1.1 Date header"
+    )]
     head.headers.typed_insert(Date::from(SystemTime::now()));
     if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
         head.headers.insert(CONTENT_LENGTH, length.into());

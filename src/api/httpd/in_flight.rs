@@ -11,7 +11,7 @@ use tertulia_base::shares::{FairPermit, FairPool};
 
 /// The client has its share of the requests that this node works on. Nothing was done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the node works on as many of your requests as it can")]
+#[error("you have too many requests in flight on this node; reduce concurrency and retry")]
 pub struct TooManyRequests;
 
 impl ResponseError for TooManyRequests {
@@ -50,7 +50,7 @@ impl RequestSlots {
     fn acquire_permit(&self, user: Option<UserId>) -> Result<SlotPermit, TooManyRequests> {
         let Some(permit) = self.0.try_acquire(user) else {
             let reason = "too_many_requests";
-            metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
+            metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);
             return Err(TooManyRequests);
         };
         metrics::gauge!("tertulia_http_requests_in_flight").increment(1.0);

@@ -335,13 +335,13 @@ mod tests {
         drop(tracker.start());
         let idle_read =
             tokio::time::timeout(Duration::from_millis(60), server.read(&mut bytes)).await;
-        assert!(idle_read.is_err(), "idling is not bounded here");
+        assert!(idle_read.is_err(), "the header timeout does not apply while idle");
         let guard = tracker.start();
         client.write_all(b"body").await.unwrap();
         assert_eq!(server.read(&mut bytes).await.unwrap(), 4);
         let busy_read =
             tokio::time::timeout(Duration::from_millis(60), server.read(&mut bytes)).await;
-        assert!(busy_read.is_err(), "nor is an answer");
+        assert!(busy_read.is_err(), "the header timeout does not apply during a request");
         drop(guard);
         client.write_all(b"GET").await.unwrap();
         assert_eq!(server.read(&mut bytes).await.unwrap(), 3);

@@ -106,7 +106,7 @@ impl Httpd {
                 "timeout={}",
                 options.idle_timeout.as_secs()
             ))
-            .expect("digits are fine in a header"),
+            .expect("digits are valid in a header value"),
             options,
             local_addr: listener.local_addr(),
             spawn,
@@ -120,9 +120,12 @@ impl Httpd {
             () = stop.cancelled() => {}
         }
         tasks.close();
-        tracing::info!(at = %state.local_addr, connections = tasks.len(), "no new connections");
+        tracing::info!(at = %state.local_addr, connections = tasks.len(), "stopped accepting connections");
         if tokio::time::timeout(grace, tasks.wait()).await.is_err() {
-            tracing::warn!(connections = tasks.len(), "the grace period is over: cut");
+            tracing::warn!(
+                connections = tasks.len(),
+                "grace period expired; aborting remaining connections"
+            );
             abort.cancel();
             tasks.wait().await;
         }
@@ -138,7 +141,7 @@ async fn accept_loop(listener: Box<dyn Listener>, state: &Arc<ListenerState>) {
             state.options.proxies.iter().any(|net| net.contains(&peer.ip().to_canonical()));
         let Some(permit) = connections.admit(peer.ip(), is_proxy) else {
             let reason = "too_many_connections";
-            metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
+            metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);
             continue;
         };
         let (permit, account) =
@@ -160,8 +163,9 @@ async fn accept_with_retry(listener: &dyn Listener) -> (Box<dyn ByteStream>, Soc
         match listener.accept().await {
             Ok(accepted) => return accepted,
             Err(error) => {
-                metrics::counter!("tertulia_http_refused_total", "reason" => "accept").increment(1);
-                tracing::warn!(%error, backoff_ms = backoff.as_millis(), "no connection accepted");
+                metrics::counter!("tertulia_http_rejected_total", "reason" => "accept")
+                    .increment(1);
+                tracing::warn!(%error, backoff_ms = backoff.as_millis(), "failed to accept a connection");
                 tokio::time::sleep(backoff).await;
                 backoff = (backoff * 2).min(ACCEPT_BACKOFF_MAX);
             }

@@ -176,8 +176,8 @@ async fn silent_client_is_disconnected() {
     server.shut_down().await;
 
     let server = serve(echo_app(), short_timeouts(), GRACE).await;
-    assert_eq!(send_raw(server.addr, b"").await, "", "no byte");
-    assert_eq!(send_raw(server.addr, &b"PRI * HTTP/2.0\r\n"[..]).await, "", "half a preface");
+    assert_eq!(send_raw(server.addr, b"").await, "", "no data");
+    assert_eq!(send_raw(server.addr, &b"PRI * HTTP/2.0\r\n"[..]).await, "", "partial preface");
     send_raw(server.addr, b"GET / HTTP/1.1\r\nHost: x\r\n").await;
     server.shut_down().await;
 }
@@ -214,7 +214,7 @@ async fn header_and_idle_timeouts_are_independent() {
     assert!(tcp.read(&mut response).await.unwrap() > 0);
     // Idle for longer than a header may take, and still served.
     let idle = tokio::time::timeout(Duration::from_millis(600), tcp.read(&mut response)).await;
-    assert!(idle.is_err(), "an idle connection stays");
+    assert!(idle.is_err(), "an idle connection stays open");
     tcp.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     assert!(tcp.read(&mut response).await.unwrap() > 0);
     // A second header that does not end.
@@ -228,7 +228,10 @@ async fn header_and_idle_timeouts_are_independent() {
     let options = Options { idle_timeout: Duration::from_millis(100), ..Options::default() };
     let server = serve(echo_app(), options, GRACE).await;
     let response = send_raw(server.addr, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await;
-    assert!(response.starts_with("HTTP/1.1 200 OK"), "then idles until it is let go: {response}");
+    assert!(
+        response.starts_with("HTTP/1.1 200 OK"),
+        "expected a response before the idle timeout: {response}"
+    );
     server.shut_down().await;
 }
 
@@ -238,7 +241,7 @@ async fn slow_response_does_not_trigger_header_timeout() {
     let server = serve(app, short_timeouts(), GRACE).await;
     let mut response = Box::pin(send_raw(server.addr, GET));
     let early = tokio::time::timeout(Duration::from_millis(600), response.as_mut()).await;
-    assert!(early.is_err(), "still at work");
+    assert!(early.is_err(), "the request is still in progress");
     slow.finish.notify_one();
     assert!(response.await.ends_with("late"));
     server.shut_down().await;
@@ -353,7 +356,7 @@ async fn shutdown_finishes_requests_and_stops_accepting() {
     let idle = TcpStream::connect(server.addr).await.unwrap();
     let mut response = Box::pin(send_raw(server.addr, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"));
     tokio::select! {
-        _ = response.as_mut() => panic!("too early"),
+        _ = response.as_mut() => panic!("the response arrived too early"),
         () = slow.started.notified() => {}
     }
     let addr = server.addr;

@@ -6,8 +6,8 @@ use tertulia_base::env::ByteStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// The answer to a client that speaks plain HTTP.
-const HTTPS_REQUIRED_RESPONSE: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: 56\r\n\
-    connection: close\r\n\r\nThis port speaks HTTPS: begin the address with https://\n";
+const HTTPS_REQUIRED_RESPONSE: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: 47\r\n\
+    connection: close\r\n\r\nThis port requires HTTPS. Use an https:// URL.\n";
 /// Bytes of such a client's request that are read, so that closing the socket does not take the answer along.
 const PLAIN_BYTES_MAX: u64 = 64 << 10;
 
@@ -27,7 +27,7 @@ pub(super) async fn handshake(
             stream.write_all(HTTPS_REQUIRED_RESPONSE.as_bytes()).await?;
             stream.shutdown().await?;
             tokio::io::copy(&mut stream.take(PLAIN_BYTES_MAX), &mut tokio::io::sink()).await?;
-            return Err(io::Error::other("plain HTTP at the port for HTTPS"));
+            return Err(io::Error::other("received plain HTTP on the HTTPS port"));
         }
         // An empty buffer always has room for one byte.
         acceptor.accept_with(stream, |tls| drop(tls.read_tls(&mut &[first_byte][..]))).await

@@ -11,13 +11,14 @@ use std::sync::LazyLock;
 /// The document's title.
 pub const TITLE: &str = "Tertulia: MOM routes";
 
-const INTRODUCTION: &str = "The interface of the original middleware for its clients. New clients \
-use `/v1` (see `/docs/`), which can do more.\n\nParameters go into the query string; `POST` also \
-takes them as a form or as JSON, which keeps passwords out of URLs. Every answer has a `message`, \
-a sentence in Spanish; with `Accept: text/plain` it is the bare text. Any request may go to any \
-node.\n\nThe session is the `token` of `registerUser` or `loginUser`: send it as Bearer, or as the \
-cookie `__Host-tertulia_session` that they set; a name and password by HTTP Basic work too. 401 means \
-that there is no live session, and comes before everything else.";
+const INTRODUCTION: &str = "The client API of the original middleware. New clients should \
+use `/v1` (see `/docs/`), which has more features.\n\nPass parameters in the query string. `POST` \
+routes also accept them in a form or JSON body, which keeps passwords out of URLs. Every response \
+has a `message` field with a sentence in Spanish. With `Accept: text/plain`, the response is only \
+that text. Any node can serve any request.\n\nTo authenticate, send the `token` from `registerUser` \
+or `loginUser` as a bearer token or in the `__Host-tertulia_session` cookie that they set. HTTP \
+Basic authentication also works. Status 401 means that there is no active session, and takes \
+precedence over all other errors.";
 
 static DOCUMENT: LazyLock<Value> = LazyLock::new(document);
 
@@ -45,7 +46,9 @@ fn document() -> Value {
         ("servers", to_value(&json!([{ "url": "/" }]))),
         (
             "tags",
-            to_value(&json!([{ "name": "mom", "description": "The routes of the original." }])),
+            to_value(
+                &json!([{ "name": "mom", "description": "The routes of the original middleware." }]),
+            ),
         ),
         ("paths", Value::Mapping(paths)),
         (
@@ -60,7 +63,7 @@ fn operation(row: &MomOperation) -> Value {
     operation.insert("tags".into(), to_value(&["mom"]));
     operation.insert("summary".into(), row.summary.into());
     let requirement =
-        if row.requires_auth() { "Needs: a session." } else { "Public: needs no session." };
+        if row.requires_auth() { "Requires a session." } else { "Public: no session required." };
     operation
         .insert("description".into(), [row.description, requirement].join("\n\n").trim().into());
     operation.insert("operationId".into(), row.name.into());
@@ -100,7 +103,7 @@ fn request_body(row: &MomOperation) -> Value {
         ("example", to_value(&request_example(row))),
     ]);
     map([
-        ("description", "The parameters, where they are not in the query string.".into()),
+        ("description", "The parameters, if they are not in the query string.".into()),
         ("required", false.into()),
         (
             "content",
@@ -136,35 +139,38 @@ fn responses(row: &MomOperation) -> Value {
         });
         if matches!(status, 429 | 503) {
             response["headers"] = json!({ "Retry-After": {
-                "description": "When to try again, in seconds.",
+                "description": "Seconds to wait before retrying.",
                 "schema": { "type": "integer", "format": "int32" },
             }});
         }
         responses.insert(status.to_string().into(), to_value(&response));
     };
-    add(success, "Done.", schema, example(schema));
+    add(success, "Success.", schema, example(schema));
     let mut statuses = row.errors.to_vec();
     if row.requires_auth() {
-        statuses.push((401, "There is no live session."));
+        statuses.push((401, "There is no active session."));
     }
     if row.method == "POST" {
         statuses.push((413, "The request or the message is too large."));
         statuses.push((415, "The body is neither a form nor JSON."));
         if !row.errors.iter().any(|(status, _)| *status == 400) {
-            statuses.push((400, "The body cannot be read."));
+            statuses.push((400, "The body could not be read."));
         }
         statuses.push((408, "The body did not arrive in time."));
     }
     if row.requires_auth() && !row.errors.iter().any(|(status, _)| *status == 403) {
-        statuses.push((403, "An API key with scopes is of no use here."));
+        statuses.push((403, "API keys with scopes cannot be used on this route."));
     }
     if matches!(row.name, "createTopic" | "vinculateQueue" | "sendMessage" | "publishMessage") {
         // A name under `exchange.` may be in use by something else.
-        statuses.push((409, "It is in a state that does not allow this."));
+        statuses.push((409, "The current state of the resource does not allow this operation."));
     }
-    statuses.push((429, "Too often, or a limit is reached."));
-    statuses.push((500, "Something is broken here."));
-    statuses.push((503, "Not enough replicas, or too much work: try again."));
+    statuses.push((429, "A rate limit or quota was exceeded."));
+    statuses.push((500, "An internal error occurred."));
+    statuses.push((
+        503,
+        "Not enough replicas responded, or the node is overloaded. Retry the request.",
+    ));
     statuses.sort_by_key(|(status, _)| *status);
     statuses.dedup_by_key(|(status, _)| *status);
     for (status, description) in statuses {
@@ -194,10 +200,10 @@ fn example(schema: Schema) -> serde_json::Value {
 
 fn security_schemes() -> Value {
     to_value(&json!({
-        "basic": { "type": "http", "scheme": "basic", "description": "Name and password." },
+        "basic": { "type": "http", "scheme": "basic", "description": "Username and password." },
         "bearer": { "type": "http", "scheme": "bearer",
-            "description": "The token of `registerUser` or `loginUser`." },
+            "description": "The token returned by `registerUser` or `loginUser`." },
         "cookie": { "type": "apiKey", "in": "cookie", "name": "__Host-tertulia_session",
-            "description": "The same token as a cookie, which a login sets." },
+            "description": "The same token, in the cookie that is set at login." },
     }))
 }

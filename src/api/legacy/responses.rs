@@ -107,7 +107,7 @@ impl From<Problem> for MomError {
         let status = u16::try_from(problem.status).unwrap_or(500);
         let field = problem.errors.as_ref().and_then(|errors| errors.first());
         let message = match (problem.code.as_str(), field) {
-            ("validation", Some(field)) => validation_message(&field.field, &field.code),
+            ("validation-failed", Some(field)) => validation_message(&field.field, &field.code),
             (code, _) => problem_message(code),
         };
         let message = match field.and_then(|it| it.field.strip_prefix("quotas.")) {
@@ -145,17 +145,17 @@ fn problem_message(code: &str) -> &'static str {
         "subscription-not-found" => "No existe esa asociación.",
         "method-not-allowed" => "Esta ruta no acepta ese método.",
         "body-timeout" => "El cuerpo de la petición no llegó a tiempo.",
-        "name-taken" | "config-differs" => "Ese nombre ya está en uso.",
+        "already-exists" | "config-conflict" => "Ese nombre ya está en uso.",
         "draining" => "La cola se está vaciando y ya no acepta mensajes.",
         "too-large" => "El mensaje o la petición es demasiado grande.",
         "unroutable" => "Ninguna cola está vinculada.",
         "rate-limited" => "Demasiados intentos: vuelva más tarde.",
-        "in-flight-limit" | "quota" => "Se alcanzó un límite: vuelva más tarde.",
+        "in-flight-limit" | "quota-exceeded" => "Se alcanzó un límite: vuelva más tarde.",
         "not-enough-replicas" => "No respondieron bastantes réplicas: repita la petición.",
         "overloaded" | "starting" | "not-ready" | "not-a-member" => {
             "El nodo no puede atender ahora: vuelva más tarde."
         }
-        "malformed" | "validation" => "No se entiende la petición.",
+        "malformed-request" | "validation-failed" => "No se entiende la petición.",
         _ => "Algo falló en el servidor.",
     }
 }

@@ -32,7 +32,7 @@ pub fn parameter_schema(parameter: &Parameter) -> Json {
 }
 
 fn message_schema() -> Json {
-    string_schema("A sentence.")
+    string_schema("A human-readable message in Spanish.")
 }
 
 fn object_schema(description: &str, required: &[&str], properties: Json) -> Json {
@@ -45,44 +45,54 @@ fn named(name: &str, schema: Json) -> (String, Json) {
 }
 
 fn response_schemas() -> Vec<(String, Json)> {
-    let response =
-        object_schema("What was done.", &["message"], json!({ "message": message_schema() }));
-    let token = string_schema("Proves the session: send it as Bearer.");
+    let response = object_schema(
+        "The result of the operation.",
+        &["message"],
+        json!({ "message": message_schema() }),
+    );
+    let token = string_schema("The session token. Send it as a bearer token.");
     let session = json!({ "message": message_schema(), "token": token });
     let count = json!({ "type": "integer", "format": "int32",
-        "description": "How many subscriptions or queues it goes to." });
-    let sent = json!({ "message": message_schema(), "id": string_schema("The message's id."),
+        "description": "The number of subscriptions or queues that receive the message." });
+    let sent = json!({ "message": message_schema(), "id": string_schema("The message id."),
         "delivered_to": count });
     let consumed = json!({
-        "message": string_schema("The message's text, or a sentence when there is none."),
-        "id": string_schema("The message's id."),
-        "sender": string_schema("Who sent it."),
-        "empty": { "type": "boolean", "description": "Whether there was none." },
+        "message": string_schema("The message body, or a notice if the queue is empty."),
+        "id": string_schema("The message id."),
+        "sender": string_schema("The user who sent the message."),
+        "empty": { "type": "boolean", "description": "True if no message was available." },
     });
     vec![
         named("MomAnswer", response),
         named("MomSession", object_schema("A session.", &["message", "token"], session)),
         named(
             "MomSent",
-            object_schema("A message that is stored.", &["message", "id", "delivered_to"], sent),
+            object_schema(
+                "Confirms that a message was stored.",
+                &["message", "id", "delivered_to"],
+                sent,
+            ),
         ),
-        named("MomMessage", object_schema("A message, or none.", &["message", "empty"], consumed)),
+        named(
+            "MomMessage",
+            object_schema("The consumed message, if any.", &["message", "empty"], consumed),
+        ),
     ]
 }
 
 fn list_schemas() -> Vec<(String, Json)> {
     let list = |item_schema: &str| json!({ "type": "array", "items": { "$ref": format!("#/components/schemas/{item_schema}") } });
     let queue = json!({
-        "nameQueue": string_schema("Its name."),
-        "associated": string_schema("The exchange or topic it is associated with, or nothing."),
-        "type": string_schema("`direct` (an exchange), `topic`, or nothing."),
+        "nameQueue": string_schema("The queue name."),
+        "associated": string_schema("The associated exchange or topic, or an empty string."),
+        "type": string_schema("`direct` for an exchange, `topic`, or an empty string."),
         "messages": { "type": "integer", "format": "int64",
-            "description": "Messages waiting, delayed or leased." },
+            "description": "The number of ready, delayed and leased messages." },
     });
     let topic = json!({
-        "nameTopic": string_schema("Its name."),
+        "nameTopic": string_schema("The topic name."),
         "subscribers": { "type": "array", "items": { "type": "string" },
-            "description": "Its subscriptions; those made here are named like their queues." },
+            "description": "Subscription names. On these routes, a subscription is named after its queue." },
     });
     let queues = json!({ "message": message_schema(), "queues": list("MomQueue") });
     let topics = json!({ "message": message_schema(), "topics": list("MomTopic") });

@@ -107,15 +107,15 @@ const fn parameter(
     Parameter { name, description, example }
 }
 
-const USERNAME: Parameter = parameter("username", "The user's name.", "alice");
+const USERNAME: Parameter = parameter("username", "The username.", "alice");
 const PASSWORD: Parameter =
-    parameter("password", "The password, of 8 to 128 characters.", "correct horse battery");
-const QUEUE: Parameter = parameter("nameQueue", "The queue's name.", "orders");
-const TOPIC: Parameter = parameter("nameTopic", "The topic's name.", "news");
-const EXCHANGE: Parameter = parameter("nameExchange", "The exchange's name.", "sales");
-const MESSAGE: Parameter = parameter("message", "The message, as text.", "hello");
+    parameter("password", "The password (8 to 128 characters).", "correct horse battery");
+const QUEUE: Parameter = parameter("nameQueue", "The queue name.", "orders");
+const TOPIC: Parameter = parameter("nameTopic", "The topic name.", "news");
+const EXCHANGE: Parameter = parameter("nameExchange", "The exchange name.", "sales");
+const MESSAGE: Parameter = parameter("message", "The message text.", "hello");
 
-const INVALID_PARAMETER: (u16, &str) = (400, "A parameter is missing or unfit.");
+const INVALID_PARAMETER: (u16, &str) = (400, "A parameter is missing or invalid.");
 
 /// The routes, in the document's order.
 pub static ROWS: &[MomOperation] = &[
@@ -126,9 +126,13 @@ pub static ROWS: &[MomOperation] = &[
         route: MomRoute::RegisterUser,
         parameters: &[USERNAME, PASSWORD],
         success: (201, Schema::Session),
-        errors: &[INVALID_PARAMETER, (403, "Registration is closed."), (409, "The name is taken.")],
+        errors: &[
+            INVALID_PARAMETER,
+            (403, "Registration is closed."),
+            (409, "The name is already in use."),
+        ],
         summary: "Register and log in",
-        description: "Answers a session token, which is also set as the cookie `__Host-tertulia_session`.",
+        description: "Returns a session token, which is also set as the cookie `__Host-tertulia_session`.",
     },
     MomOperation {
         name: "loginUser",
@@ -137,9 +141,9 @@ pub static ROWS: &[MomOperation] = &[
         route: MomRoute::LoginUser,
         parameters: &[USERNAME, PASSWORD],
         success: (200, Schema::Session),
-        errors: &[INVALID_PARAMETER, (401, "The name or the password is wrong.")],
+        errors: &[INVALID_PARAMETER, (401, "The username or password is incorrect.")],
         summary: "Log in",
-        description: "Answers a session token, which is also set as the cookie `__Host-tertulia_session`.",
+        description: "Returns a session token, which is also set as the cookie `__Host-tertulia_session`.",
     },
     MomOperation {
         name: "logoutUser",
@@ -150,7 +154,7 @@ pub static ROWS: &[MomOperation] = &[
         success: (200, Schema::Answer),
         errors: &[],
         summary: "Log out",
-        description: "Ends the session that the request carries. Without one it succeeds too.",
+        description: "Revokes the request's session. Also succeeds if there is no session.",
     },
     MomOperation {
         name: "createQueue",
@@ -159,7 +163,7 @@ pub static ROWS: &[MomOperation] = &[
         route: MomRoute::User(UserRoute::CreateQueue),
         parameters: &[QUEUE],
         success: (200, Schema::Answer),
-        errors: &[(400, "A parameter is missing or unfit, or the name is taken.")],
+        errors: &[(400, "A parameter is missing or invalid, or the name is already in use.")],
         summary: "Create a queue",
         description: "",
     },
@@ -170,7 +174,7 @@ pub static ROWS: &[MomOperation] = &[
         route: MomRoute::User(UserRoute::CreateTopic),
         parameters: &[TOPIC],
         success: (200, Schema::Answer),
-        errors: &[INVALID_PARAMETER, (403, "The name is taken.")],
+        errors: &[INVALID_PARAMETER, (403, "The name is already in use.")],
         summary: "Create a topic",
         description: "",
     },
@@ -182,12 +186,12 @@ pub static ROWS: &[MomOperation] = &[
         parameters: &[TOPIC, QUEUE],
         success: (200, Schema::Answer),
         errors: &[
-            (400, "A parameter is missing, there is no such topic, or you own no such queue."),
-            (403, "You lack the right `subscribe`."),
-            (409, "The queue has an association already."),
+            (400, "A parameter is missing, the topic does not exist, or you own no such queue."),
+            (403, "You do not have the `subscribe` permission."),
+            (409, "The queue already has an association."),
         ],
-        summary: "Let a queue receive what is published on a topic",
-        description: "In `/v1` terms: a subscription named like the queue, with `deliver_to`.",
+        summary: "Subscribe a queue to a topic",
+        description: "In `/v1` terms, creates a subscription named after the queue, with `deliver_to` set.",
     },
     MomOperation {
         name: "vinculateQueue",
@@ -197,14 +201,14 @@ pub static ROWS: &[MomOperation] = &[
         parameters: &[EXCHANGE, QUEUE],
         success: (200, Schema::Answer),
         errors: &[
-            (400, "A parameter is missing or unfit, or you own no such queue."),
-            (403, "The exchange's owner lets you not bind to it."),
-            (409, "The queue has an association already."),
+            (400, "A parameter is missing or invalid, or you own no such queue."),
+            (403, "The exchange's owner does not allow you to bind to it."),
+            (409, "The queue already has an association."),
         ],
         summary: "Bind a queue to an exchange",
-        description: "The first binding makes the exchange. In `/v1` terms exchange `e` is the topic \
-            `exchange.e`, on which everyone may publish and subscribe until its owner says \
-            otherwise.",
+        description: "The first binding creates the exchange. In `/v1` terms, exchange `e` is the topic \
+                `exchange.e`. All users may publish and subscribe to it until its owner changes \
+                the permissions.",
     },
     MomOperation {
         name: "publishMessage",
@@ -214,12 +218,12 @@ pub static ROWS: &[MomOperation] = &[
         parameters: &[TOPIC, MESSAGE],
         success: (200, Schema::Sent),
         errors: &[
-            (400, "A parameter is missing, or there is no such topic."),
-            (403, "You lack the right `publish`."),
+            (400, "A parameter is missing, or the topic does not exist."),
+            (403, "You do not have the `publish` permission."),
         ],
-        summary: "Publish a message on a topic",
-        description: "Answered once a majority of replicas has it on disk. `delivered_to` counts the \
-            subscriptions that want it.",
+        summary: "Publish a message to a topic",
+        description: "Responds once a majority of replicas have stored the message on disk. \
+                `delivered_to` is the number of matching subscriptions.",
     },
     MomOperation {
         name: "sendMessage",
@@ -230,11 +234,11 @@ pub static ROWS: &[MomOperation] = &[
         success: (200, Schema::Sent),
         errors: &[
             (400, "A parameter is missing, or no queue is bound to that exchange."),
-            (403, "The exchange's owner lets you not send to it."),
+            (403, "The exchange's owner does not allow you to send to it."),
         ],
-        summary: "Send a message to every queue of an exchange",
-        description: "Answered once a majority of replicas has it on disk: every bound queue gets it, \
-            or none.",
+        summary: "Send a message to every queue bound to an exchange",
+        description: "Responds once a majority of replicas have stored the message on disk. Either all \
+                bound queues receive it or none does.",
     },
     MomOperation {
         name: "getQueues",
@@ -265,10 +269,10 @@ pub static ROWS: &[MomOperation] = &[
         route: MomRoute::User(UserRoute::ConsumeMessage),
         parameters: &[QUEUE],
         success: (200, Schema::Message),
-        errors: &[INVALID_PARAMETER, (403, "The queue is unknown or not yours.")],
-        summary: "Take the first message of a queue",
-        description: "It is acknowledged at once: an answer that gets lost loses the message. Use \
-            `/v1` where that matters.",
+        errors: &[INVALID_PARAMETER, (403, "The queue does not exist or is not yours.")],
+        summary: "Consume the first message in a queue",
+        description: "The message is acknowledged immediately, so it is lost if the response is lost. \
+                Use `/v1` if that matters.",
     },
     MomOperation {
         name: "deleteQueue",
@@ -277,9 +281,9 @@ pub static ROWS: &[MomOperation] = &[
         route: MomRoute::User(UserRoute::DeleteQueue),
         parameters: &[QUEUE],
         success: (200, Schema::Answer),
-        errors: &[INVALID_PARAMETER, (403, "The queue is unknown or not yours.")],
-        summary: "Delete a queue with its messages",
-        description: "Its association goes with it.",
+        errors: &[INVALID_PARAMETER, (403, "The queue does not exist or is not yours.")],
+        summary: "Delete a queue and its messages",
+        description: "Also deletes the queue's association.",
     },
     MomOperation {
         name: "deleteTopic",
@@ -288,9 +292,9 @@ pub static ROWS: &[MomOperation] = &[
         route: MomRoute::User(UserRoute::DeleteTopic),
         parameters: &[TOPIC],
         success: (200, Schema::Answer),
-        errors: &[INVALID_PARAMETER, (403, "The topic is unknown or not yours.")],
-        summary: "Delete a topic with its associations",
-        description: "Its queues stay.",
+        errors: &[INVALID_PARAMETER, (403, "The topic does not exist or is not yours.")],
+        summary: "Delete a topic and its associations",
+        description: "The associated queues are not deleted.",
     },
 ];
 

@@ -89,9 +89,9 @@ async fn legacy_client_workflow_succeeds() {
     for path in ["/createQueue?nameQueue=orders", "/createTopic?nameTopic=news"] {
         assert_eq!(alice.post(path).await.0, 200, "{path}");
     }
-    assert_eq!(bob.post("/createQueue?nameQueue=parcels").await.0, 200);
+    assert_eq!(bob.post("/createQueue?nameQueue=invoices").await.0, 200);
     assert_eq!(alice.post("/subscribeToTopic?nameTopic=news&nameQueue=orders").await.0, 200);
-    assert_eq!(bob.post("/vinculateQueue?nameExchange=sales&nameQueue=parcels").await.0, 200);
+    assert_eq!(bob.post("/vinculateQueue?nameExchange=sales&nameQueue=invoices").await.0, 200);
 
     let (status, sent) = alice.post("/publishMessage?nameTopic=news&message=good%20news").await;
     assert_eq!((status, &sent["delivered_to"]), (200, &1.into()));
@@ -111,15 +111,19 @@ async fn legacy_client_workflow_succeeds() {
     assert_eq!(topics["topics"][0]["subscribers"][0], "orders");
     assert_eq!(bob.get("/getTopics").await.1["topics"].as_array().unwrap().len(), 0);
 
-    let (status, consumed) = bob.get("/consumeMessage?nameQueue=parcels").await;
+    let (status, consumed) = bob.get("/consumeMessage?nameQueue=invoices").await;
     assert_eq!((status, &consumed["message"]), (200, &"for bob".into()));
     assert_eq!((&consumed["sender"], &consumed["empty"]), (&"alice".into(), &false.into()));
-    let (status, empty) = bob.get("/consumeMessage?nameQueue=parcels").await;
+    let (status, empty) = bob.get("/consumeMessage?nameQueue=invoices").await;
     assert_eq!((status, &empty["empty"]), (200, &true.into()));
 
     assert_eq!(alice.delete("/deleteQueue?nameQueue=orders").await.0, 200);
     let (_, topics) = alice.get("/getTopics").await;
-    assert_eq!(topics["topics"][0]["subscribers"].as_array().unwrap().len(), 0, "it went with it");
+    assert_eq!(
+        topics["topics"][0]["subscribers"].as_array().unwrap().len(),
+        0,
+        "association deleted"
+    );
     assert_eq!(alice.delete("/deleteTopic?nameTopic=news").await.0, 200);
     // A queue of the same name starts anew, and may be bound again.
     assert_eq!(alice.post("/createQueue?nameQueue=orders").await.0, 200);
@@ -128,7 +132,7 @@ async fn legacy_client_workflow_succeeds() {
     assert_eq!(sent["delivered_to"], 2);
     assert_eq!(alice.post("/logoutUser").await.0, 200);
     assert_eq!(alice.get("/getQueues").await.0, 401);
-    assert_eq!(alice.post("/logoutUser").await.0, 200, "also without a session");
+    assert_eq!(alice.post("/logoutUser").await.0, 200, "logout works without a session");
 }
 
 #[tokio::test]
@@ -141,13 +145,13 @@ async fn errors_have_documented_statuses() {
         (user, method, path, status)
     };
     let cases = [
-        case("nobody", "POST", "/registerUser?username=carol", 400),
-        case("nobody", "POST", "/registerUser?username=carol&password=short", 400),
-        case("nobody", "POST", "/registerUser?username=a%20b&password=correct-horse", 400),
-        case("nobody", "POST", "/registerUser?username=alice&password=correct-horse", 409),
-        case("nobody", "POST", "/loginUser?username=alice", 400),
-        case("nobody", "POST", "/loginUser?username=alice&password=wrong-horse", 401),
-        case("nobody", "POST", "/createQueue", 401),
+        case("anon", "POST", "/registerUser?username=carol", 400),
+        case("anon", "POST", "/registerUser?username=carol&password=short", 400),
+        case("anon", "POST", "/registerUser?username=a%20b&password=correct-horse", 400),
+        case("anon", "POST", "/registerUser?username=alice&password=correct-horse", 409),
+        case("anon", "POST", "/loginUser?username=alice", 400),
+        case("anon", "POST", "/loginUser?username=alice&password=wrong-horse", 401),
+        case("anon", "POST", "/createQueue", 401),
         case("alice", "POST", "/createQueue", 400),
         case("alice", "POST", "/createQueue?nameQueue=a%20b", 400),
         case("alice", "POST", "/createQueue?nameQueue=orders", 400),
@@ -224,7 +228,7 @@ async fn all_parameter_and_credential_formats_are_accepted() {
     let conflicting = node.request(Method::POST, "/loginUser?username=bob");
     let conflicting = conflicting.content_type("application/json");
     let conflicting = conflicting.body(r#"{"username":"alice","password":"correct-horse"}"#);
-    assert_eq!(node.send_json(conflicting).await.0, 400, "two names");
+    assert_eq!(node.send_json(conflicting).await.0, 400, "conflicting usernames");
 
     let pair = cookie.split(';').next().unwrap().to_owned();
     let browser = Client { api: node.api.clone(), credentials: Some(("cookie", pair)) };

@@ -130,7 +130,7 @@ fn events(feed: EventFeed) -> impl Stream<Item = io::Result<Bytes>> + Send {
 
 fn message_event(message: &ReceivedMessage) -> String {
     // JSON escapes its line ends: it is one line.
-    let json = serde_json::to_string(message).expect("a message is plain data");
+    let json = serde_json::to_string(message).expect("a message is always serializable");
     let mut event = format!("event: message\nid: {}\ndata: {json}\n\n", message.id);
     // Some clients also split lines at these characters, which JSON leaves as they are.
     for (separator, escaped) in

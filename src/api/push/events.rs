@@ -49,7 +49,7 @@ impl StatsFeed {
     async fn next(&mut self) -> Result<String, StopReason> {
         let totals =
             self.watcher.next().await.map_err(StopReason::Rejected)?.ok_or(StopReason::Stopping)?;
-        let mut text = event("counts", &StatsSample::from(totals));
+        let mut text = event("stats", &StatsSample::from(totals));
         let cluster = event("cluster", &ClusterView::from(self.watcher.cluster().await));
         if cluster != self.last_cluster_event {
             text.push_str(&cluster);
@@ -60,6 +60,6 @@ impl StatsFeed {
 }
 
 fn event(name: &str, data: &impl Serialize) -> String {
-    let json = serde_json::to_string(data).expect("an event is plain data");
+    let json = serde_json::to_string(data).expect("an event is always serializable");
     format!("event: {name}\ndata: {json}\n\n")
 }

@@ -42,7 +42,7 @@ impl Visitor<'_> for ReferenceVisitor {
     type Value = Reference;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a whole number, or a text of at most {REF_CHARS_MAX} characters")
+        write!(f, "an integer or a string of at most {REF_CHARS_MAX} characters")
     }
 
     fn visit_i64<E: de::Error>(self, number: i64) -> Result<Reference, E> {
@@ -104,8 +104,8 @@ pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
         Some("ack") => decode_op(text, Op::Ack),
         Some("extend") => decode_op(text, Op::Extend),
         Some("release") => decode_op(text, Op::Release),
-        Some(_) => Err(Problem::invalid("op", "there is no such operation here", "unknown")),
-        None => Err(Problem::invalid("op", "it is required", "required")),
+        Some(_) => Err(Problem::invalid("op", "unknown operation", "unknown")),
+        None => Err(Problem::invalid("op", "this field is required", "required")),
     };
     (Some(envelope.reference), op)
 }
@@ -185,7 +185,7 @@ fn validate_source(violations: &mut Violations, frame: &Subscribe) {
         (None, None, None) | (Some(_), _, _) => Some("queue"),
     };
     if let Some(field) = invalid_field {
-        let message = "either `queue`, or `topic` and `subscription`";
+        let message = "specify either `queue`, or both `topic` and `subscription`";
         violations.add(field, message.to_owned(), "required");
     }
     if let Some(name) = &frame.queue {
@@ -344,7 +344,7 @@ pub(super) fn encode_response(
 }
 
 fn to_json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("answers are plain data")
+    serde_json::to_string(value).expect("frames are always serializable")
 }
 
 /// A pushed message.
@@ -379,7 +379,7 @@ pub(super) fn operation_timeout() -> Problem {
 
 /// A consumer that this connection does not have.
 pub(super) fn unknown_consumer() -> Problem {
-    Problem::invalid("consumer", "this connection has no such consumer", "unknown")
+    Problem::invalid("consumer", "no such consumer on this connection", "unknown")
 }
 
 /// A fault of this node.

@@ -54,7 +54,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     fn send(groups: &[&str]) -> Op {
-        let message = |group: &&str| serde_json::json!({ "body": "", "group": group });
+        let message = |group: &&str| serde_json::json!({ "body": "", "group_id": group });
         let messages: Vec<_> = groups.iter().map(message).collect();
         let frame =
             serde_json::json!({ "op": "send", "ref": 1, "queue": "q", "messages": messages });
@@ -70,11 +70,11 @@ mod tests {
         assert!(other.is_some() && second.as_mut().now_or_never().is_none());
         let mut third = Box::pin(groups.enqueue(&send(&["c"])).wait());
         drop(first);
-        assert!(third.as_mut().now_or_never().is_none(), "behind the second");
+        assert!(third.as_mut().now_or_never().is_none(), "waits for the second send");
         drop(second.now_or_never().unwrap());
         assert!(third.now_or_never().is_some());
         drop(other);
         let _last = groups.enqueue(&send(&["y"]));
-        assert_eq!(groups.0.len(), 1, "what is over is forgotten");
+        assert_eq!(groups.0.len(), 1, "finished sends are removed");
     }
 }

@@ -8,7 +8,7 @@ use poem::http::HeaderMap;
 pub(super) const PROTOCOL: &str = "tertulia.v1";
 
 pub(super) fn invalid_handshake(field: &str) -> Problem {
-    Problem::invalid(field, "this is a WebSocket of version 13 over HTTP/1.1", "required")
+    Problem::invalid(field, "expected a WebSocket version 13 handshake over HTTP/1.1", "required")
 }
 
 /// Whether a header lists a word.
@@ -28,7 +28,7 @@ pub(super) fn validate_handshake(request: &Request) -> Result<String, Problem> {
         }
     }
     if !has_token(headers, "sec-websocket-protocol", PROTOCOL) {
-        let message = format!("the subprotocol is {PROTOCOL}");
+        let message = format!("the subprotocol must be {PROTOCOL}");
         return Err(Problem::invalid("header.sec-websocket-protocol", message, "required"));
     }
     let key = headers.get("sec-websocket-key").and_then(|key| key.to_str().ok());

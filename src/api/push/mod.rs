@@ -34,7 +34,7 @@ pub(super) struct PushSlot {
 impl PushSlots {
     /// Takes a place for a user.
     fn acquire(&self, user: UserId, kind: &'static str) -> Result<PushSlot, Problem> {
-        let reason = "you have your share of the event streams and WebSockets that may be open";
+        let reason = "you have too many open event streams and WebSockets; close some and retry";
         let permit = self.0.try_acquire(user).ok_or(BrokerError::Overloaded { reason })?;
         metrics::gauge!("tertulia_push_connections", "kind" => kind).increment(1.0);
         Ok(PushSlot { kind, _permit: permit })

@@ -221,12 +221,14 @@ async fn close(socket: &mut Socket, reason: CloseReason) {
     let close_frame = match reason {
         // A closed or broken connection takes no reason.
         CloseReason::Closed { .. } | CloseReason::Failed => None,
-        CloseReason::TimedOut => Some((1008, "silent for too long")),
-        CloseReason::ShuttingDown => Some((1001, "the node stops")),
-        CloseReason::Unauthenticated => Some((4401, "no valid credentials")),
+        CloseReason::TimedOut => Some((1008, "idle timeout")),
+        CloseReason::ShuttingDown => Some((1001, "the node is shutting down")),
+        CloseReason::Unauthenticated => Some((4401, "missing or invalid credentials")),
         CloseReason::TooLarge => Some((1009, "the frame is too large")),
-        CloseReason::NotText => Some((1003, "frames are JSON texts")),
-        CloseReason::Overloaded => Some((1013, "you have your share of this node")),
+        CloseReason::NotText => Some((1003, "expected a JSON text frame")),
+        CloseReason::Overloaded => {
+            Some((1013, "your connection or memory limit on this node was reached"))
+        }
     };
     let close_handshake = async {
         if reason == CloseReason::ShuttingDown {
@@ -420,7 +422,7 @@ impl WebSocketSession {
                 FrameResult::NoContent
             }),
             Ok(Op::Hello(_)) => {
-                Err(Problem::invalid("op", "this connection is authenticated", "repeated"))
+                Err(Problem::invalid("op", "this connection is already authenticated", "repeated"))
             }
             Ok(op) => match self.in_flight.acquire_another(self.caller.user) {
                 Ok(permit) => {
@@ -470,11 +472,9 @@ impl WebSocketSession {
     async fn subscribe(&mut self, request: frames::Subscribe) -> Result<FrameResult, Problem> {
         let limit = limits::CONSUMERS_PER_CONNECTION_MAX;
         if self.pulls.len() + self.retired.len() >= limit {
-            return Err(BrokerError::QuotaExceeded {
-                resource: "consumers of one connection",
-                limit,
-            }
-            .into());
+            return Err(
+                BrokerError::QuotaExceeded { resource: "consumers per connection", limit }.into()
+            );
         }
         let source = request.source().ok_or_else(frames::internal_error)?;
         let options = ConsumerOptions {

@@ -86,7 +86,7 @@ impl BrowseRoutes {
     #[oai(
         path = "/queues/:queue/messages/:message_id/releases",
         method = "post",
-        operation_id = "end_lease"
+        operation_id = "force_release_message"
     )]
     async fn force_release(
         &self,

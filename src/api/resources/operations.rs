@@ -42,7 +42,7 @@ impl OperationRoutes {
     }
 
     /// What the node does by itself, and how that goes
-    #[oai(path = "/v1/cluster/workers", method = "get", operation_id = "list_workers")]
+    #[oai(path = "/v1/cluster/tasks", method = "get", operation_id = "list_tasks")]
     async fn tasks(&self, auth: Auth) -> Result<JsonResponse<TaskPage>, Problem> {
         let page = auth.app.broker.cluster.list_tasks(&auth.caller).await?;
         Ok(JsonResponse::ok(TaskPage::from_page(page, TaskView::from)))

@@ -125,7 +125,7 @@ pub(super) async fn settle_all(
     let outcomes: Vec<_> =
         outcomes.map(|(p, decision)| SettlementResult::new(p, decision)).collect();
     let is_unresolved =
-        |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "refused");
+        |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "rejected");
     if outcomes.iter().all(|(result, _)| is_unresolved(result)) {
         let problems = outcomes.into_iter().filter_map(|(_, problem)| problem).collect();
         return Err(batch_problem(problems, |i| format!("{}[{}]", names[i].0, names[i].1)));

@@ -17,7 +17,7 @@ pub struct StatsRoutes;
 #[OpenApi(prefix_path = "/v1")]
 impl StatsRoutes {
     /// Search and sort queues, topics and subscriptions by what waits there
-    #[oai(path = "/backlogs", method = "get", operation_id = "list_backlogs")]
+    #[oai(path = "/stats", method = "get", operation_id = "list_stats")]
     async fn list(
         &self,
         auth: Auth,
@@ -45,13 +45,17 @@ impl StatsRoutes {
     }
 
     /// The totals of the last hour
-    #[oai(path = "/history", method = "get", operation_id = "get_history")]
+    #[oai(path = "/stats/history", method = "get", operation_id = "get_stats_history")]
     async fn total_history(&self, auth: Auth) -> Result<JsonResponse<StatsHistory>, Problem> {
         history(&auth, StatsScope::All).await
     }
 
     /// A queue's counts of the last hour
-    #[oai(path = "/queues/:queue/history", method = "get", operation_id = "get_queue_history")]
+    #[oai(
+        path = "/queues/:queue/stats/history",
+        method = "get",
+        operation_id = "get_queue_stats_history"
+    )]
     async fn queue_history(
         &self,
         auth: Auth,
@@ -62,7 +66,11 @@ impl StatsRoutes {
     }
 
     /// A topic's counts of the last hour
-    #[oai(path = "/topics/:topic/history", method = "get", operation_id = "get_topic_history")]
+    #[oai(
+        path = "/topics/:topic/stats/history",
+        method = "get",
+        operation_id = "get_topic_stats_history"
+    )]
     async fn topic_history(
         &self,
         auth: Auth,
@@ -74,9 +82,9 @@ impl StatsRoutes {
 
     /// A subscription's counts of the last hour
     #[oai(
-        path = "/topics/:topic/subscriptions/:subscription/history",
+        path = "/topics/:topic/subscriptions/:subscription/stats/history",
         method = "get",
-        operation_id = "get_subscription_history"
+        operation_id = "get_subscription_stats_history"
     )]
     async fn subscription_history(
         &self,

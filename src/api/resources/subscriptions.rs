@@ -17,7 +17,7 @@ pub struct SubscriptionRoutes;
 #[OpenApi(prefix_path = "/v1")]
 impl SubscriptionRoutes {
     /// Try a message against filters
-    #[oai(path = "/topics/:topic/trials", method = "post", operation_id = "try_filters")]
+    #[oai(path = "/topics/:topic/filter-tests", method = "post", operation_id = "test_filters")]
     async fn test_filters(
         &self,
         auth: Auth,

@@ -73,7 +73,7 @@ impl TopicMessageRoutes {
         method = "get",
         operation_id = "browse_subscription_messages"
     )]
-    #[allow(clippy::too_many_arguments, reason = "each is a parameter of the route")]
+    #[allow(clippy::too_many_arguments, reason = "each argument is a route parameter")]
     async fn browse(
         &self,
         auth: Auth,
@@ -162,7 +162,7 @@ impl TopicMessageRoutes {
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/messages/:message_id/releases",
         method = "post",
-        operation_id = "end_subscription_lease"
+        operation_id = "force_release_subscription_message"
     )]
     async fn force_release(
         &self,

@@ -145,8 +145,8 @@ fn parse_owned(
             .map(broker::OwnershipPolicy::Transfer)
             .map_err(|error| invalid(error.to_string(), "name")),
         (OwnedResources::Transfer, None) => {
-            Err(invalid("it is required to transfer".into(), "required"))
+            Err(invalid("required with `owned=transfer`".into(), "required"))
         }
-        (_, Some(_)) => Err(invalid("only with owned=transfer".into(), "conflict")),
+        (_, Some(_)) => Err(invalid("allowed only with `owned=transfer`".into(), "conflict")),
     }
 }

@@ -18,20 +18,23 @@ use serde_yaml_ng::{Mapping, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_protocol::settings::Kind;
 
-const INTRODUCTION: &str = "A leaderless replicated message broker. Any request may go to any \
-node.\n\nTo try it here: `register_user`, then **Authorize** with *basic* (name and password) or \
-*bearer* (the token of `create_session`, or the secret of an API key). Authorize only one of the \
-two. Then `put_queue`, `send_messages`, `receive_messages`, and `ack_message` with the receipt \
-that you received.\n\nEverything that fails is an RFC 9457 `application/problem+json`; branch on \
-its `code`. Words in `code`, `status` and `state` may grow: take one you do not know as \"other\". \
-Answers leave optional fields out; in a request null means the same, except in a PATCH.\n\nThe \
-WebSocket `/v1/connect` has [a page of its own](/docs/websocket).";
+const INTRODUCTION: &str = "A leaderless replicated message broker. You can send any request \
+    to any node.\n\nTo try the API from this page, call `register_user`. Then select **Authorize** \
+    and use either *basic* (username and password) or *bearer* (a token from `create_session`, or \
+    an API key secret), but not both. Next, call `put_queue`, `send_messages` and \
+    `receive_messages`, and pass the receipt to `ack_message`.\n\nAll errors are RFC 9457 \
+    `application/problem+json` documents. Use the `code` field to handle them. New values may be \
+    added to `code`, `status` and `state`, so clients must tolerate unknown values. Responses omit \
+    optional fields that have no value. In requests, null is the same as omitting the field, \
+    except in a PATCH.\n\nThe WebSocket API at `/v1/connect` has \
+    [its own reference](/docs/websocket).";
 
 /// The whole document.
 #[must_use]
 pub fn document() -> Value {
     let text = OpenApiService::new(RESOURCES, TITLE, VERSION).spec();
-    let mut generated: Value = serde_json::from_str(&text).expect("the generator writes JSON");
+    let mut generated: Value =
+        serde_json::from_str(&text).expect("poem-openapi generates valid JSON");
     let mut document = Mapping::new();
     document.insert("openapi".into(), "3.0.3".into());
     document.insert("info".into(), info(TITLE, INTRODUCTION));
@@ -101,12 +104,12 @@ impl Take for Value {
 
 /// A value of the document, fields in their order.
 pub(crate) fn to_value(value: &impl Serialize) -> Value {
-    serde_yaml_ng::to_value(value).expect("the document is plain data")
+    serde_yaml_ng::to_value(value).expect("the value is serializable")
 }
 
 /// A value of the document from JSON text.
 fn parse_json(text: &str) -> Value {
-    serde_json::from_str(text).expect("examples are JSON")
+    serde_json::from_str(text).expect("examples are valid JSON")
 }
 
 /// A map of the document from pairs, in their order.
@@ -166,7 +169,7 @@ fn operation(op: &Operation, mut generated: Value) -> Value {
         match examples::variants(op.id) {
             [] => media["example"] = parse_json(example),
             extra => {
-                let variants = [("plain", "As simple as it gets", example)]
+                let variants = [("plain", "Minimal example", example)]
                     .into_iter()
                     .chain(extra.iter().copied());
                 let to_entry = |(name, description, text): (&str, &str, &str)| {
@@ -312,7 +315,7 @@ fn components(mut schemas: Value) -> Value {
         to_value(&json!({ "description": description, "schema": { "type": "string" } }))
     };
     let retry_after = to_value(&json!({
-        "description": "When to come back, in whole seconds.",
+        "description": "The number of seconds to wait before retrying.",
         "schema": { "type": "integer", "format": "int32" },
     }));
     // Unknown routes and methods are of no operation: nothing in the document shows their problem.
@@ -328,12 +331,12 @@ fn components(mut schemas: Value) -> Value {
         (
             "headers",
             map([
-                ("X-Request-Id", string_header("Names the request in the node's log.")),
-                ("ETag", string_header("Names this version of the object, for `If-Match`.")),
+                ("X-Request-Id", string_header("Identifies the request in the node's log.")),
+                ("ETag", string_header("The version of the resource, for use in `If-Match`.")),
                 (
                     "WWW-Authenticate",
                     string_header(
-                        "`Bearer`; also `Basic`, unless the request comes from a browser.",
+                        "`Bearer`, and also `Basic` unless the request comes from a browser.",
                     ),
                 ),
                 ("Retry-After", retry_after),
@@ -381,11 +384,11 @@ fn security_schemes() -> Value {
     to_value(&json!({
         "basic": {
             "type": "http", "scheme": "basic",
-            "description": "Name and password, on every request: nothing to open or close.",
+            "description": "Username and password on every request. No session is needed.",
         },
         "bearer": {
             "type": "http", "scheme": "bearer",
-            "description": "A session's token (`tts_…`) or an API key's secret (`ttk_…`).",
+            "description": "A session token (`tts_…`) or an API key secret (`ttk_…`).",
         },
     }))
 }

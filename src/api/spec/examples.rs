@@ -27,21 +27,19 @@ pub fn request(operation: &str) -> Option<&'static str> {
         "create_api_key" => r#"{"name": "laptop"}"#,
         "put_queue" => "{}",
         "update_queue" => r#"{"lease_seconds": 60}"#,
-        "put_queue_grant" => r#"{"rights": ["send", "receive"]}"#,
+        "put_queue_grant" => r#"{"permissions": ["send", "receive"]}"#,
         "put_topic" => "{}",
         "update_topic" => r#"{"retention_seconds": 86400}"#,
-        "put_topic_grant" => r#"{"rights": ["publish", "subscribe"]}"#,
+        "put_topic_grant" => r#"{"permissions": ["publish", "subscribe"]}"#,
         "put_subscription" => r#"{"filter": {"routing_key": "sports.#"}}"#,
         "update_subscription" => r#"{"lease_seconds": 60}"#,
         "redrive_queue" | "redrive_subscription" => r#"{"max_messages": 100}"#,
         "move_messages" => r#"{"to": "parked", "max_messages": 100}"#,
-        "try_filters" => {
+        "test_filters" => {
             r#"{"routing_key": "sports.football", "filter": {"routing_key": "*.football"}}"#
         }
         "reschedule_message" => r#"{"delay_seconds": 60}"#,
-        "send_messages" => {
-            r#"{"messages": [{"body": "hello", "attributes": {"kind": "greeting"}}]}"#
-        }
+        "send_messages" => r#"{"messages": [{"body": "hello", "attributes": {"source": "web"}}]}"#,
         "publish_messages" => {
             r#"{"messages": [{"body": "goal", "routing_key": "sports.football"}]}"#
         }
@@ -49,10 +47,10 @@ pub fn request(operation: &str) -> Option<&'static str> {
             r#"{"max_messages": 1, "wait_seconds": 5, "lease_seconds": 600}"#
         }
         "extend_lease" | "extend_subscription_lease" => r#"{"lease_seconds": 600}"#,
-        "end_lease" | "end_subscription_lease" => {
-            r#"{"outcome": "failed", "reason": "its consumer is gone"}"#
+        "force_release_message" | "force_release_subscription_message" => {
+            r#"{"outcome": "failed", "reason": "the consumer crashed"}"#
         }
-        "release_message" | "release_subscription_message" => r#"{"outcome": "handed_back"}"#,
+        "release_message" | "release_subscription_message" => r#"{"outcome": "requeue"}"#,
         "settle_messages" | "settle_subscription_messages" => {
             r#"{"ack": ["AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU"]}"#
         }
@@ -67,20 +65,20 @@ pub fn variants(operation: &str) -> &'static [(&'static str, &'static str, &'sta
         "send_messages" | "publish_messages" => &[
             (
                 "delay",
-                "Due in a minute",
+                "Delayed by one minute",
                 r#"{"messages": [{"body": "later", "delay_seconds": 60}]}"#,
             ),
             (
                 "key",
-                "Stored once, however often it is sent",
+                "Deduplicated by id",
                 r#"{"messages": [{"body": "once", "dedup_id": "order-17"}]}"#,
             ),
             (
                 "group",
-                "In order within its group",
-                r#"{"messages": [{"body": "first", "group": "table-4"}]}"#,
+                "Ordered within a group",
+                r#"{"messages": [{"body": "first", "group_id": "table-4"}]}"#,
             ),
-            ("bytes", "Bytes instead of text", r#"{"messages": [{"body_base64": "AAEC"}]}"#),
+            ("bytes", "Binary body", r#"{"messages": [{"body_base64": "AAEC"}]}"#),
         ],
         _ => &[],
     }
@@ -114,24 +112,23 @@ const SESSION: &str = r#"{"session_id": "c2Vzc2lvbl9vZl9hbGljZQ", "username": "a
     "created_at": "2026-01-02T03:04:05.678Z", "expires_at": "2026-01-02T15:04:05.678Z",
     "address": "127.0.0.1", "current": true}"#;
 const API_KEY: &str = r#"{"api_key_id": "YXBpX2tleV9vZl9hbGljZQ", "name": "laptop",
-    "scopes": ["send", "receive", "browse", "publish", "subscribe", "manage"], "limited": false,
     "created_at": "2026-01-02T03:04:05.678Z"}"#;
 const QUEUE: &str = r#"{"name": "orders", "owner": "alice", "state": "live",
     "created_at": "2026-01-02T03:04:05.678Z", "updated_at": "2026-01-02T03:04:05.678Z",
-    "etag": "MQ", "my_rights": ["send", "receive", "browse", "manage"],
+    "etag": "MQ", "my_permissions": ["send", "receive", "browse", "manage"],
     "config": {$SETTINGS},
     "stats": {"ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312,
-    "oldest_age_seconds": 7, "receivers_waiting": 0,
+    "oldest_age_seconds": 7, "consumers_waiting": 0,
     "replicas": [{"node": "5f0c1d2e3a4b5c6d", "state": "in_sync"}], "approximate": false}}"#;
 const MESSAGE: &str = r#"{"id": "Xk2abcdefgh", "body": "hello",
-    "content_type": "text/plain;charset=utf-8", "attributes": {"kind": "greeting"},
+    "content_type": "text/plain;charset=utf-8", "attributes": {"source": "web"},
     "sender": "alice", "sent_at": "2026-01-02T03:04:05.678Z", "receive_count": 1,
     "failure_count": 0, "state": "leased", "leased_by": "alice",
     "lease_expires_at": "2026-01-02T03:14:05.678Z",
     "explanation": "leased by alice for another 10 minutes"}"#;
 const TOPIC: &str = r#"{"name": "news", "owner": "alice",
     "created_at": "2026-01-02T03:04:05.678Z", "updated_at": "2026-01-02T03:04:05.678Z",
-    "etag": "MQ", "my_rights": ["publish", "subscribe", "manage"], "subscription_count": 1,
+    "etag": "MQ", "my_permissions": ["publish", "subscribe", "manage"], "subscription_count": 1,
     "config": {$SETTINGS},
     "stats": {"messages": 1, "bytes": 312, "approximate": false}}"#;
 const SUBSCRIPTION: &str = r#"{"topic": "news", "name": "sports", "owner": "alice",
@@ -139,37 +136,38 @@ const SUBSCRIPTION: &str = r#"{"topic": "news", "name": "sports", "owner": "alic
     "updated_at": "2026-01-02T03:04:05.678Z", "etag": "MQ",
     "config": {"filter": {"routing_key": "sports.#"}, "start": "new", $SETTINGS},
     "stats": {"ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312,
-    "oldest_age_seconds": 7, "receivers_waiting": 0,
+    "oldest_age_seconds": 7, "consumers_waiting": 0,
     "replicas": [{"node": "5f0c1d2e3a4b5c6d", "state": "in_sync"}], "approximate": false}}"#;
-const GRANT: &str = r#"{"username": "*", "rights": ["send", "receive"], "granted_by": "alice",
+const GRANT: &str = r#"{"username": "*", "permissions": ["send", "receive"], "granted_by": "alice",
     "granted_at": "2026-01-02T03:04:05.678Z"}"#;
 
 const CLUSTER: &str = r#"{"cluster_id": "9c1f5a0b7e3d2846", "node": "5f0c1d2e3a4b5c6d",
     "version": "0.1.0", "layout_version": 1, "healthy": true, "problems": [],
     "members": [{"node": "5f0c1d2e3a4b5c6d", "address": "broker1.example.com:7420",
-    "zone": "hall-1", "state": "alive", "role": "member", "version": "0.1.0", "streams": 2,
-    "under_replicated": 0, "under_replicated_seconds": 0, "disk": "ok", "streams_to_copy": 0,
-    "clock_ahead_seconds": 0, "damaged": false, "scrub_remaining": 0,
+    "zone": "zone-a", "state": "alive", "role": "member", "version": "0.1.0", "replica_count": 2,
+    "under_replicated": 0, "under_replicated_seconds": 0, "disk": "ok", "replicas_pending": 0,
+    "clock_offset_seconds": 0, "corrupt": false, "scrub_remaining": 0,
     "scrubbed_at": "2026-03-01T02:00:00Z"}]}"#;
 
 const STATS: &str = r#"{"items": [{"kind": "queue", "name": "orders", "owner": "alice",
-    "paused": false, "ready": 1, "leased": 0, "delayed": 0, "dead": 0, "dead_letters": 0, "bytes": 312,
-    "oldest_age_seconds": 7, "receivers_waiting": 0, "replicas_behind": 0, "in_per_second": 0.1,
-    "out_per_second": 0, "age_ms": 840}], "total_count": 1, "age_ms": 840}"#;
+    "paused": false, "ready": 1, "leased": 0, "delayed": 0, "dead": 0,
+    "is_dead_letter_queue": false, "bytes": 312, "oldest_age_seconds": 7, "consumers_waiting": 0,
+    "replicas_behind": 0, "in_per_second": 0.1, "out_per_second": 0, "stats_age_ms": 840}],
+    "total_count": 1, "stats_age_ms": 840}"#;
 const STATS_HISTORY: &str = r#"{"step_seconds": 10, "samples": [{"at": "2026-01-02T03:04:12.678Z",
     "ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312, "oldest_age_seconds": 7,
     "in_per_second": 0.1, "out_per_second": 0}]}"#;
 
 const LAYOUT: &str = r#"{"version": 1, "replicas": 3, "slots": 256,
-    "members": [{"node": "5f0c1d2e3a4b5c6d", "zone": "hall-1", "weight": 1, "resting": false}]}"#;
+    "members": [{"node": "5f0c1d2e3a4b5c6d", "zone": "zone-a", "weight": 1, "excluded": false}]}"#;
 const LAYOUT_CHANGE: &str = r#"{"version": 2, "kind": "replace", "node": "5f0c1d2e3a4b5c6d",
     "new_node": "8a1b2c3d4e5f6071", "joining": ["8a1b2c3d4e5f6071"], "leaving": ["5f0c1d2e3a4b5c6d"],
     "phase": "copy", "slots_done": 0, "slots_total": 256, "waiting_for": [], "at_risk_count": 0,
     "at_risk": []}"#;
 
-const TASK: &str = r#"{"name": "repair with 5f0c1d2e3a4b5c6d", "state": "failing",
+const TASK: &str = r#"{"name": "repair:5f0c1d2e3a4b5c6d", "state": "failing",
     "backlog": 2, "last_run_at": "2026-01-02T03:04:05.678Z",
-    "last_error": "the node does not answer"}"#;
+    "last_error": "the node is unreachable"}"#;
 
 /// An answer's body, by the name of its schema.
 #[must_use]
@@ -177,12 +175,12 @@ pub fn response(schema: &str) -> Option<String> {
     let page = |item: &str| format!(r#"{{"items": [{item}]}}"#);
     Some(match schema {
         "ClusterView" => CLUSTER.to_owned(),
-        "BacklogPage" => STATS.to_owned(),
-        "History" => STATS_HISTORY.to_owned(),
-        "TrialResult" => r#"{"subscriptions": ["sports"], "filter_matches": true}"#.to_owned(),
+        "StatsPage" => STATS.to_owned(),
+        "StatsHistory" => STATS_HISTORY.to_owned(),
+        "FilterTestResult" => r#"{"subscriptions": ["sports"], "filter_matches": true}"#.to_owned(),
         "LayoutView" => LAYOUT.to_owned(),
         "LayoutChange" => LAYOUT_CHANGE.to_owned(),
-        "WorkerPage" => page(TASK),
+        "TaskPage" => page(TASK),
         "UserView" => USER.to_owned(),
         "UserPage" => page(USER),
         "SessionCreated" => r#"{"token": "tts_bm90X2FfcmVhbF90b2tlbg",
@@ -191,9 +189,7 @@ pub fn response(schema: &str) -> Option<String> {
             .to_owned(),
         "SessionPage" => page(SESSION),
         "ApiKeyCreated" => r#"{"api_key_id": "YXBpX2tleV9vZl9hbGljZQ", "name": "laptop",
-            "secret": "ttk_bm90X2FfcmVhbF9rZXk",
-            "scopes": ["send", "receive", "browse", "publish", "subscribe", "manage"],
-            "limited": false, "created_at": "2026-01-02T03:04:05.678Z"}"#
+            "secret": "ttk_bm90X2FfcmVhbF9rZXk", "created_at": "2026-01-02T03:04:05.678Z"}"#
             .to_owned(),
         "ApiKeyPage" => page(API_KEY),
         "QueueView" => with_defaults::<QueueChange>(QUEUE),
@@ -224,15 +220,15 @@ fn message_response(schema: &str) -> Option<String> {
         "ReceiveResponse" => {
             r#"{"messages": [{"id": "Xk2abcdefgh",
             "receipt": "AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU", "body": "hello",
-            "content_type": "text/plain;charset=utf-8", "attributes": {"kind": "greeting"},
+            "content_type": "text/plain;charset=utf-8", "attributes": {"source": "web"},
             "sender": "alice", "sent_at": "2026-01-02T03:04:05.678Z", "receive_count": 1,
-            "failure_count": 0, "fence": 1, "lease_expires_at": "2026-01-02T03:14:05.678Z",
+            "failure_count": 0, "fencing_token": 1, "lease_expires_at": "2026-01-02T03:14:05.678Z",
             "lease_remaining_ms": 599940}]}"#
         }
         "LeaseView" => {
             r#"{"receipt": "AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU",
             "lease_expires_at": "2026-01-02T03:14:05.678Z", "lease_remaining_ms": 599940,
-            "fence": 1}"#
+            "fencing_token": 1}"#
         }
         "SettlementResponse" => {
             r#"{"results": [{"action": "ack", "index": 0,
@@ -271,5 +267,6 @@ pub fn problem(code: Code) -> Problem {
 /// Replaces `$SETTINGS` in an example with the default settings.
 fn with_defaults<C: Change>(example: &str) -> String {
     let object = serde_json::to_string(&Settings::<C>::from_config(&C::Config::default()));
-    example.replace("$SETTINGS", object.expect("settings are plain data").trim_matches(['{', '}']))
+    example
+        .replace("$SETTINGS", object.expect("settings are serializable").trim_matches(['{', '}']))
 }

@@ -44,7 +44,7 @@ static LINKS: &[OperationLinks] = &[
     },
     OperationLinks {
         from: "receive_messages",
-        to: &["end_lease"],
+        to: &["force_release_message"],
         parameters: &[QUEUE, ("message_id", "$response.body#/messages/0/id")],
     },
     OperationLinks { from: "put_topic", to: &["publish_messages"], parameters: &[TOPIC] },

@@ -35,7 +35,7 @@ pub fn json() -> String {
 
 /// A document as JSON.
 pub(super) fn to_json(document: &Value) -> String {
-    let mut text = serde_json::to_string_pretty(document).expect("the document is plain data");
+    let mut text = serde_json::to_string_pretty(document).expect("the document is serializable");
     text.push('\n');
     text
 }
@@ -51,7 +51,7 @@ pub fn yaml() -> String {
 
 /// A document as YAML.
 pub(super) fn to_yaml(document: &Value) -> String {
-    let text = serde_yaml_ng::to_string(document).expect("the document is plain data");
+    let text = serde_yaml_ng::to_string(document).expect("the document is serializable");
     let lines = text.lines().map(|line| match line.split_once(": ") {
         // Older readers take a bare time for something else than text.
         Some((key, value)) if is_timestamp(value) => format!("{key}: '{value}'\n"),

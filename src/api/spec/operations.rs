@@ -46,33 +46,36 @@ impl AccessRule {
     #[must_use]
     pub fn description(self) -> String {
         match self {
-            Self::Public => "Public: needs no credentials.".to_owned(),
-            Self::OpenRegistration => "Public while registration is open, else for \
-                administrators. Credentials are not needed, but wrong ones are refused."
+            Self::Public => "Does not require authentication.".to_owned(),
+            Self::OpenRegistration => "Open to anyone while registration is open, otherwise \
+                restricted to administrators. Credentials are optional, but invalid ones are \
+                rejected."
                 .to_owned(),
-            Self::AnyUser => "Needs: any user.".to_owned(),
-            Self::Admin => "Needs: an administrator.".to_owned(),
-            Self::SelfOrAdmin => "Needs: that user, or an administrator.".to_owned(),
-            Self::OwnerOrAdmin => "Needs: whose it is, or an administrator.".to_owned(),
-            Self::QueueOwner => "Needs: the queue's owner, or an administrator.".to_owned(),
-            Self::TopicOwner => "Needs: the topic's owner, or an administrator.".to_owned(),
-            Self::AnyTopicPermission => "Needs: any right on the topic.".to_owned(),
+            Self::AnyUser => "Available to any authenticated user.".to_owned(),
+            Self::Admin => "Restricted to administrators.".to_owned(),
+            Self::SelfOrAdmin => "Restricted to the specified user and administrators.".to_owned(),
+            Self::OwnerOrAdmin => "Restricted to the owner and administrators.".to_owned(),
+            Self::QueueOwner => "Restricted to the queue's owner and administrators.".to_owned(),
+            Self::TopicOwner => "Restricted to the topic's owner and administrators.".to_owned(),
+            Self::AnyTopicPermission => "Requires any permission on the topic.".to_owned(),
             Self::TopicPermission(permission) => {
                 format!(
-                    "Needs: the right `{permission}` on the topic; owner and administrators have it."
+                    "Requires the `{permission}` permission on the topic. The owner and \
+                    administrators always have it."
                 )
             }
             Self::CreatorOrTopicOwner => {
-                "Needs: the subscription's creator, the topic's owner, or an administrator."
+                "Restricted to the subscription's creator, the topic's owner and administrators."
                     .to_owned()
             }
             Self::SubscriptionCreator => {
-                "Needs: the subscription's creator, or an administrator.".to_owned()
+                "Restricted to the subscription's creator and administrators.".to_owned()
             }
-            Self::AnyQueuePermission => "Needs: any right on the queue.".to_owned(),
+            Self::AnyQueuePermission => "Requires any permission on the queue.".to_owned(),
             Self::QueuePermission(permission) => {
                 format!(
-                    "Needs: the right `{permission}` on the queue; owner and administrators have it."
+                    "Requires the `{permission}` permission on the queue. The owner and \
+                    administrators always have it."
                 )
             }
         }
@@ -172,7 +175,7 @@ impl Operation {
     /// identities and the node. What is new is not, until it is named here.
     #[must_use]
     pub fn accepts_scoped_keys(&self) -> bool {
-        matches!(self.tag, "queues" | "messages" | "topics" | "subscriptions" | "backlogs")
+        matches!(self.tag, "queues" | "messages" | "topics" | "subscriptions" | "stats")
     }
 
     /// Whether an API key with scopes may be refused: everywhere but where credentials are not
@@ -184,8 +187,8 @@ impl Operation {
                 "list_queues"
                     | "list_topics"
                     | "list_subscriptions"
-                    | "list_backlogs"
-                    | "get_history"
+                    | "list_stats"
+                    | "get_stats_history"
             )
     }
 
@@ -205,18 +208,21 @@ const BODY_CODES: &[Code] = &[
 
 /// Tags, in the document's order.
 pub const TAGS: &[(&str, &str)] = &[
-    ("users", "Who may connect. Start here: register, then authorize."),
-    ("sessions", "Connect and disconnect with state: the token is the connection."),
-    ("api_keys", "Long-lived secrets for programs, sent as Bearer."),
-    ("queues", "Queues and who may use them. Declare a queue at every start: it is idempotent."),
-    ("messages", "Send; receive under a lease; acknowledge, extend or give back."),
+    ("users", "User accounts. Start here: register a user, then authorize."),
+    ("sessions", "Log in to get a bearer token, and log out to revoke it."),
+    ("api_keys", "Long-lived credentials for applications, sent as bearer tokens."),
+    (
+        "queues",
+        "Queues and their grants. Creating a queue is idempotent, so do it on every startup.",
+    ),
+    ("messages", "Send, receive, acknowledge and release messages, and extend their leases."),
     (
         "topics",
-        "Topics and who may use them: each message reaches every subscription that wants it.",
+        "Topics and their grants. A topic delivers each message to every matching subscription.",
     ),
-    ("subscriptions", "Named readers of a topic, each with its own place and filter."),
-    ("backlogs", "What waits where, now and over the last hour."),
-    ("operations", "The node's state, for those who run it."),
+    ("subscriptions", "Named consumers of a topic, each with its own position and filter."),
+    ("stats", "Current message counts and rates, and their history for the last hour."),
+    ("operations", "Health checks, metrics and cluster administration."),
 ];
 
 /// The paths that are served beside the operations, all by `GET`.

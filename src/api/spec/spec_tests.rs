@@ -61,7 +61,7 @@ fn document_uses_only_widely_supported_features() {
         assert!(!is_inline || path.contains("/example"), "inline object at {path}");
     });
     for (name, schema) in document["components"]["schemas"].as_object().unwrap() {
-        assert!(is_referenced(name), "{name} is used nowhere");
+        assert!(is_referenced(name), "{name} is never referenced");
         for (field, property) in schema["properties"].as_object().into_iter().flatten() {
             assert!(property["type"] != "object" || property["additionalProperties"].is_object());
             assert!(property["description"].is_string(), "{name}.{field} has no description");
@@ -84,7 +84,7 @@ fn document_uses_only_widely_supported_features() {
         }
         if let Some(reference) = fields.get("$ref").and_then(Value::as_str) {
             let pointer = reference.strip_prefix('#').unwrap();
-            assert!(document.pointer(pointer).is_some(), "{reference} leads nowhere");
+            assert!(document.pointer(pointer).is_some(), "{reference} does not resolve");
         }
     });
 }
@@ -128,12 +128,15 @@ fn assert_matches_schema(document: &Value, schema: &Value, value: &Value, path: 
         "object" => {
             let fields = value.as_object().unwrap();
             for required in schema["required"].as_array().into_iter().flatten() {
-                assert!(fields.contains_key(required.as_str().unwrap()), "{path} lacks {required}");
+                assert!(
+                    fields.contains_key(required.as_str().unwrap()),
+                    "{path} is missing {required}"
+                );
             }
             for (name, value) in fields {
                 let property =
                     schema["properties"].get(name).unwrap_or(&schema["additionalProperties"]);
-                assert!(property.is_object(), "{path}.{name} is unknown");
+                assert!(property.is_object(), "{path}.{name} is not in the schema");
                 assert_matches_schema(document, property, value, &format!("{path}.{name}"));
             }
         }
@@ -189,7 +192,7 @@ fn request_examples_are_accepted() {
     assert_accepted::<subscriptions::SubscriptionConfig>("update_subscription");
     assert_accepted::<browse::RedriveRequest>("redrive_queue");
     assert_accepted::<browse::MoveRequest>("move_messages");
-    assert_accepted::<subscriptions::FilterTestRequest>("try_filters");
+    assert_accepted::<subscriptions::FilterTestRequest>("test_filters");
     assert_accepted::<messages::SendRequest>("send_messages");
     assert_accepted::<messages::ReceiveRequest>("receive_messages");
     assert_accepted::<settlements::LeaseExtension>("extend_lease");

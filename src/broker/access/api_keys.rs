@@ -30,12 +30,12 @@ impl Access {
         let now_ms = self.clock.wall_ms();
         check_name(name)?;
         if scopes.as_ref().is_some_and(BTreeSet::is_empty) {
-            let message = "a key without any right opens nothing; leave it out for all rights";
+            let message = "API key scopes must not be empty; list at least one permission, or omit `scopes` for an unrestricted key";
             return Err(BrokerError::invalid("scopes", "length", message));
         }
         if expires_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms) {
-            let message = "a key ends in the future";
-            return Err(BrokerError::invalid("expires_at", "past", message));
+            let message = "API key expiry is in the past; set a future time or omit `expires_at`";
+            return Err(BrokerError::invalid("expires_at", "in-the-past", message));
         }
         self.check_expiry_limit(caller, expires_ms)?;
         // Read before the caller is judged again: a key must not outlive a password that has just changed.
@@ -88,7 +88,7 @@ impl Access {
         let caller_key = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
         match caller_key.and_then(|record| record.api_key()?.expires_ms) {
             Some(limit_ms) if expires_ms.is_none_or(|new_ms| new_ms > limit_ms) => {
-                let message = "a key that expires makes only keys that expire no later than itself";
+                let message = "the new API key would outlive the key used to create it; set `expires_at` no later than that key's expiry";
                 Err(BrokerError::invalid("expires_at", "range", message))
             }
             _ => Ok(()),
@@ -136,11 +136,12 @@ impl Access {
 
 fn check_name(name: &str) -> BrokerResult<()> {
     if !(1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
-        let message = format!("a key's name has 1 to {NAME_CHARS_MAX} characters");
+        let message =
+            format!("API key name is empty or too long; use 1 to {NAME_CHARS_MAX} characters");
         return Err(BrokerError::invalid("name", "length", message));
     }
     if name.chars().any(char::is_control) {
-        let message = "a key's name has no control characters";
+        let message = "API key name must contain no control characters; remove them";
         return Err(BrokerError::invalid("name", "pattern", message));
     }
     Ok(())

@@ -88,7 +88,7 @@ impl Access {
             }
         }
         if self.promote_to_admin(&name).await? {
-            audit_first_admin(name.as_str(), "as configured");
+            audit_first_admin(name.as_str(), "configured administrator");
         }
         let rule = |latest: Option<&Arc<Record>>| {
             let (generation, value) = (Generation::random(&*self.rng), Value::FirstAdmin(user.id));
@@ -137,7 +137,7 @@ impl Access {
             && let Some((name, _)) = self.catalog.user_by_id(first)
             && self.promote_to_admin(&name).await?
         {
-            audit_first_admin(name.as_str(), "the first user of this cluster");
+            audit_first_admin(name.as_str(), "first user of the cluster");
         }
         Ok(())
     }

@@ -62,7 +62,9 @@ impl Access {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
         }
         self.restore_user(key, before, updated).await?;
-        tracing::warn!("the last administrators removed each other at once: one of them stays");
+        tracing::warn!(
+            "rolled back a user change because the last administrators removed each other concurrently"
+        );
         Err(LAST_ADMIN_ERROR)
     }
 

@@ -103,8 +103,9 @@ impl LoginLimiter {
         let network = network_of(address);
         if self.counts.add(name, network, is_success) {
             let attempt = LoginAttempt { name: name.to_string(), network, is_success };
-            self.registers
-                .notify(postcard::to_stdvec(&attempt).expect("plain data always encodes"));
+            self.registers.notify(
+                postcard::to_stdvec(&attempt).expect("a login attempt is always serializable"),
+            );
         }
     }
 }
@@ -165,7 +166,10 @@ mod tests {
             }
             assert!(is_limited(&broker, PASSWORD, attacker_ip(last_octet)).await);
         }
-        assert!(is_limited(&broker, PASSWORD, OTHER_IP).await, "a hundred guesses are the limit");
+        assert!(
+            is_limited(&broker, PASSWORD, OTHER_IP).await,
+            "the limit is 100 failures across all addresses"
+        );
         broker.access.log_in("ana", PASSWORD, 60, CLIENT_IP).await.unwrap();
         // A node that has started since knows the addresses of sessions.
         let restarted = LoginLimiter::new(&broker.access.registers, broker.access.clock.clone());

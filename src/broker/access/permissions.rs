@@ -421,6 +421,9 @@ mod tests {
             no_scope
         );
         update(&ana).await.unwrap();
-        assert!(update(&gus).await.is_ok(), "repeating what the owner has chosen gives nothing");
+        assert!(
+            update(&gus).await.is_ok(),
+            "repeating the owner's setting requires no extra permission"
+        );
     }
 }

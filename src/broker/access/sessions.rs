@@ -111,7 +111,7 @@ impl Access {
             && session.address != format_address(origin.address)
         {
             let id = session.id.to_string();
-            let (event, object, outcome) = ("use_session", ("session", &*id), "elsewhere");
+            let (event, object, outcome) = ("use_session", ("session", &*id), "wrong_address");
             AuditEntry { event, actor: name.as_str(), object, outcome, detail: "" }.log(&origin);
             return Err(BrokerError::Unauthenticated);
         }
@@ -263,7 +263,7 @@ impl Access {
             return Err(BrokerError::SessionNotFound);
         }
         self.records.revoke(&key).await?;
-        caller.audit("end_session", ("session", &id.to_string()), "");
+        caller.audit("revoke_session", ("session", &id.to_string()), "");
         Ok(())
     }
 
@@ -458,8 +458,9 @@ fn session_ttl_ms(ttl_seconds: i32) -> BrokerResult<u64> {
             Ok(seconds * 1_000)
         }
         _ => {
-            let message =
-                format!("a session lives {SESSION_SECONDS_MIN} to {SESSION_SECONDS_MAX} s");
+            let message = format!(
+                "session TTL is out of range; use {SESSION_SECONDS_MIN} to {SESSION_SECONDS_MAX} s"
+            );
             Err(BrokerError::invalid("ttl_seconds", "range", message))
         }
     }

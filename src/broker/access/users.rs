@@ -27,7 +27,7 @@ const PASSWORD_CHARS: (usize, usize) = (8, 128);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The refusal when too many passwords wait to be hashed.
 pub(super) const HASHERS_BUSY: BrokerError =
-    BrokerError::Overloaded { reason: "too many passwords are being checked" };
+    BrokerError::Overloaded { reason: "too many password checks are in progress; retry shortly" };
 
 /// What is to change of a user; what is absent stays.
 #[derive(Clone, Default)]
@@ -268,7 +268,7 @@ impl Access {
     /// [R42]: what is not done in time is swept later, or freed when the user has too many sessions.
     async fn free_best_effort(&self, keys: Vec<RecordKey>) {
         if !matches!(timeout(CLEANUP_TIMEOUT, self.records.free_all(keys)).await, Ok(Ok(_))) {
-            tracing::debug!("records of ended credentials are left to be swept");
+            tracing::debug!("deferred the cleanup of revoked credentials to the sweep");
         }
     }
 
@@ -353,7 +353,8 @@ impl Access {
             return Ok(None);
         }
         let Some(current) = &patch.current_password else {
-            let message = "changing the own password needs the current one";
+            let message =
+                "changing your own password requires the current one; set `current_password`";
             return Err(BrokerError::invalid("current_password", "required", message));
         };
         match self.check_password(name.as_str(), current, &caller.origin, "set_password").await {
@@ -441,7 +442,11 @@ fn audit_update(caller: &Caller, name: &UserName, patch: &UserPatch) {
 }
 
 fn wrong_password() -> BrokerError {
-    BrokerError::invalid("current_password", "wrong", "this is not the current password")
+    BrokerError::invalid(
+        "current_password",
+        "invalid",
+        "password is incorrect; enter your current password",
+    )
 }
 
 pub(crate) fn validate_new_user(name: &str, password: &str) -> BrokerResult<UserName> {
@@ -458,14 +463,14 @@ pub(crate) fn validate_new_user(name: &str, password: &str) -> BrokerResult<User
 fn validate_password(name: &str, password: &str) -> Result<(), FieldViolation> {
     let (min, max) = PASSWORD_CHARS;
     if !(min..=max).contains(&password.chars().count()) {
-        let message = format!("a password has {min} to {max} characters");
+        let message = format!("password is too short or too long; use {min} to {max} characters");
         return Err(FieldViolation::new("password", "length", message));
     }
     if password == name {
         return Err(FieldViolation::new(
             "password",
             "same-as-name",
-            "the password is not the name",
+            "password must differ from the username; choose another",
         ));
     }
     Ok(())

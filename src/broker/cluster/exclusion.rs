@@ -56,7 +56,7 @@ impl ClusterControl {
             };
             for node in tracker.update(offline, Instant::now()) {
                 match self.request_change(LayoutCommand::Exclude(node)).await {
-                    Ok(()) => tracing::warn!(%node, "a member that is away for long rests"),
+                    Ok(()) => tracing::warn!(%node, "excluded offline member from placement"),
                     Err(reason) => error = Some(reason),
                 }
             }
@@ -98,9 +98,13 @@ impl ClusterControl {
     pub(super) async fn request_change(&self, command: LayoutCommand) -> Result<(), String> {
         let request = ChangeRequest { command, accept_loss: false, is_dry_run: false };
         let result = self.submit_change(request).await;
-        result
-            .map(|_| ())
-            .map_err(|error| format!("{:?} of node {}: {error}", command.kind(), command.node()))
+        result.map(|_| ()).map_err(|error| {
+            format!(
+                "layout change {:?} for node {} failed: {error}",
+                command.kind(),
+                command.node()
+            )
+        })
     }
 }
 

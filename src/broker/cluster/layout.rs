@@ -126,7 +126,7 @@ impl ClusterControl {
                 detail += &format!(" by {new}");
             }
             if accept_loss {
-                detail += ", what only it had is given up";
+                detail += ", data loss accepted";
             }
             caller.audit("change_layout", ("node", &command.node().to_string()), &detail);
         }
@@ -235,8 +235,7 @@ impl ClusterControl {
         if command.kind() == ChangeKind::Exclude
             && !self.at_risk(placement, &next.member_ids().filter(is_excluded).collect()).is_empty()
         {
-            let message =
-                "the other replicas may lack messages that only this node has; it cannot rest";
+            let message = "the node cannot be excluded because other replicas may lack its messages; restart it instead";
             return Err(BrokerError::invalid("node", "only_copies", message));
         }
         Ok(())
@@ -283,15 +282,15 @@ impl ClusterControl {
             && layout.is_member(node)
             && !self.coordinator.is_up(node)
         {
-            let message =
-                "the node does not answer, and cannot hand anything over; `remove` gives it up";
-            return Err(BrokerError::invalid("node", "away", message));
+            let message = "the node is unreachable and cannot be drained; restart it, or use `remove` if it is lost";
+            return Err(BrokerError::invalid("node", "node-unreachable", message));
         }
         if let LayoutCommand::Exclude(node) = command
             && !self.is_offline(node)
         {
-            let message = "the node answers: it would only copy everything anew";
-            return Err(BrokerError::invalid("node", "there", message));
+            let message =
+                "the node is reachable and would rejoin immediately; stop it before excluding it";
+            return Err(BrokerError::invalid("node", "node-reachable", message));
         }
         let new_node = command.joining_node().filter(|node| !layout.is_participant(*node));
         let Some(node_id) = new_node else { return Ok(()) };
@@ -307,14 +306,14 @@ impl ClusterControl {
             Ok(Ok(members)) if is_foreign(&members) => Err(BrokerError::invalid(
                 field,
                 "elsewhere",
-                "the node is of a cluster of its own; start it again with an empty data folder and with \
-                 cluster.seeds that name this one",
+                "the node belongs to another cluster; restart it with an empty data directory and with \
+                 `cluster.seeds` pointing to this cluster",
             )),
             Ok(Ok(_)) => Ok(()),
             _ => Err(BrokerError::invalid(
                 field,
                 "unknown",
-                "no such node is in the cluster; start it, and see GET /v1/cluster for its id",
+                "the node was not found in the cluster; start it and check its id with GET /v1/cluster",
             )),
         }
     }
@@ -353,24 +352,24 @@ impl ClusterControl {
         let participants =
             layout.participants().into_iter().filter(|node| !departing.contains(node));
         let waiting_for = participants.filter_map(|node| match is_up(&node) {
-            false => Some(format!("node {node} does not answer")),
+            false => Some(format!("node {node} is unreachable")),
             true if copiers.contains(&node) && !change.copied.contains(&node) => {
                 let data = match change.phase {
-                    ChangePhase::Copy => "what it is to keep",
-                    ChangePhase::Joint => "what came meanwhile",
+                    ChangePhase::Copy => "its new replicas",
+                    ChangePhase::Joint => "recent changes",
                 };
                 let remaining = match self.replicas_pending(node) {
                     0 => String::new(),
-                    1 => ": one queue or topic is left".to_owned(),
-                    remaining => format!(": {remaining} queues and topics are left"),
+                    1 => ": 1 queue or topic remaining".to_owned(),
+                    remaining => format!(": {remaining} queues and topics remaining"),
                 };
-                Some(format!("node {node} copies {data}{remaining}"))
+                Some(format!("node {node} is copying {data}{remaining}"))
             }
             true => None,
         });
         let leavers = self.blocking_leavers(layout, placement).into_iter().map(|node| {
             format!(
-                "node {node} does not answer, and the others may lack its data: start it again, or \
+                "node {node} is unreachable and other replicas may lack its data; restart it, or \
                  remove it with accept_loss"
             )
         });
@@ -421,7 +420,7 @@ fn map_invalid_change(command: LayoutCommand, error: InvalidChange) -> BrokerErr
         InvalidChange::NotMember | InvalidChange::LastMember => "node",
         InvalidChange::AlreadyMember | InvalidChange::FormerMember => new_node_field(command),
     };
-    BrokerError::invalid(field, "unfit", error.to_string())
+    BrokerError::invalid(field, "invalid", error.to_string())
 }
 
 fn map_layout_error(error: &ChangeError) -> BrokerError {

@@ -38,7 +38,11 @@ impl ClusterControl {
                 layouts.wait_for_newer(active.layout.version).await;
                 continue;
             };
-            tracing::info!(reason, version = active.layout.version, "a change of the layout waits");
+            tracing::info!(
+                reason,
+                version = active.layout.version,
+                "postponed layout change; will retry"
+            );
             let jitter = Duration::from_millis(self.rng.below(500));
             tokio::time::sleep(HANDOFF_BACKOFF + jitter).await;
         }
@@ -98,11 +102,17 @@ impl ClusterControl {
             self.registers.confirm(key).await.map_err(|error| error.to_string())?;
         }
         if !self.coordinator.layouts().has_finished_old_requests() {
-            return Err("something is under way that began before".to_owned());
+            return Err(
+                "operations that started under an earlier layout are still in flight".to_owned()
+            );
         }
         let streams = self.repairer.drop_moved(active).await?;
         self.registers.remove_stale_votes().await.map_err(|error| error.to_string())?;
-        tracing::debug!(version = active.layout.version, streams, "what others keep is removed");
+        tracing::debug!(
+            version = active.layout.version,
+            streams,
+            "dropped replicas assigned to other nodes"
+        );
         Ok(())
     }
 
@@ -129,17 +139,20 @@ impl ClusterControl {
             .chain(queues)
             .all(|view| self.repairer.is_covered_by(&view, &responding))
         {
-            return Err("too few of the members tell what they have decided so far".to_owned());
+            return Err(
+                "too few members responded with their decided records; check for offline nodes"
+                    .to_owned(),
+            );
         }
         // Reading a stream back does not reach the pages that are in the cache [R2].
         if !is_joining && !self.repairer.verify_cached(None).await {
-            return Err("this node's tables are damaged".to_owned());
+            return Err("this node's tables are corrupt; check its log and its disk".to_owned());
         }
         let is_copied = self.copy_all(&responding).await;
         self.coordinator.replica().corruption().set_replicas_pending(0);
         if !is_copied {
             return Err(
-                "too few replicas of a queue or topic respond, or one is being repaired".to_owned()
+                "a queue or topic has too few reachable replicas or is being repaired".to_owned()
             );
         }
         if phase == ChangePhase::Joint {
@@ -216,7 +229,7 @@ impl ClusterControl {
             && stream.view.old_set_only().contains(self.cluster.node)
             && let Err(error) = self.repairer.verify_stream(stream.generation).await
         {
-            tracing::info!(?error, stream = %stream.generation, "a stream cannot be read back");
+            tracing::info!(?error, stream = %stream.generation, "failed to verify stream");
             return self.coordinator.find_stream(stream.generation).is_none();
         }
         for node in pending {
@@ -224,7 +237,7 @@ impl ClusterControl {
                 Ok(copy) => drop(copies.insert(node, copy)),
                 Err(error) => {
                     let stream = stream.generation;
-                    tracing::info!(%error, %node, %stream, "a stream is not copied yet");
+                    tracing::info!(%error, %node, %stream, "failed to copy stream; will retry");
                 }
             }
         }
@@ -302,6 +315,6 @@ impl ClusterControl {
                 Err(error) => return Err(error.to_string()),
             }
         }
-        Err("others change the layout at the same time".to_owned())
+        Err("too many concurrent layout updates".to_owned())
     }
 }

@@ -21,10 +21,10 @@ impl ClusterControl {
                 // Never with `accept_loss`: giving up data is an operator's decision.
                 match self.request_change(LayoutCommand::Replace { old, new, zone: None }).await {
                     Ok(()) => {
-                        tracing::warn!(%old, %new, "replacing a member whose store is damaged")
+                        tracing::warn!(%old, %new, "started replacing member with corrupt store")
                     }
                     Err(reason) => {
-                        tracing::warn!(%old, %new, reason, "a member whose store is damaged cannot be replaced yet");
+                        tracing::warn!(%old, %new, reason, "failed to replace member with corrupt store; will retry");
                         error = Some(reason);
                     }
                 }

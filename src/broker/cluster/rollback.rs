@@ -39,7 +39,10 @@ impl ClusterControl {
             task.start_run();
             let result = self.update_layout(version, |layout| layout.roll_back()).await;
             if result.is_ok() {
-                tracing::warn!(version, "a node went away: the members decide without it again");
+                tracing::warn!(
+                    version,
+                    "rolled layout change back to the copy phase because a node went offline"
+                );
             }
             task.finish_run(0, result.err());
         }

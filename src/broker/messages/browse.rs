@@ -91,8 +91,9 @@ impl Messaging {
             .items
             .into_iter()
             .filter_map(|snapshot| self.to_browsed_message(&info, snapshot, &memory));
-        let encode =
-            |position: Position| postcard::to_stdvec(&position).expect("a place always encodes");
+        let encode = |position: Position| {
+            postcard::to_stdvec(&position).expect("a position is always serializable")
+        };
         let next = page.next.map(|position| list.encode_cursor(&self.keys, &encode(position)));
         Ok(Page { items: items.collect(), next })
     }
@@ -272,22 +273,24 @@ fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
             } else {
                 String::new()
             };
-            format!("not due for another {duration}{suffix}")
+            format!("delayed for another {duration}{suffix}")
         }
         MessageState::Dead | MessageState::Failed => {
             let cause = match snapshot.dead_letter.map(|record| record.reason) {
                 Some(DeadLetterReason::Poison) => {
-                    "dead because a consumer called it poison".to_owned()
+                    "dead-lettered because a consumer released it as poison".to_owned()
                 }
-                Some(DeadLetterReason::Expired) => "dead because its time was over".to_owned(),
-                Some(DeadLetterReason::MaxFailures) | None => format!("dead after {failures}"),
+                Some(DeadLetterReason::Expired) => "dead-lettered because it expired".to_owned(),
+                Some(DeadLetterReason::MaxFailures) | None => {
+                    format!("dead-lettered after {failures}")
+                }
             };
-            format!("{cause}: redrive it, receive it with from=dead, or delete it")
+            format!("{cause}; redrive it, receive it with from=dead, or delete it")
         }
-        MessageState::Blocked => "waits for an older message of its group".to_owned(),
+        MessageState::Blocked => "blocked by an older message in its group".to_owned(),
         MessageState::Ready if is_paused => "ready, but the queue is paused".to_owned(),
-        MessageState::Ready => "ready: waits for a receive".to_owned(),
-        MessageState::Settled | MessageState::Expired => "it is gone".to_owned(),
+        MessageState::Ready => "ready for delivery".to_owned(),
+        MessageState::Settled | MessageState::Expired => "settled or expired".to_owned(),
     }
 }
 

@@ -425,7 +425,11 @@ impl Handle {
         {
             let mut state = self.0.lock();
             if state.credit + amount > max {
-                let message = format!("{} are left; together at most {max}", state.credit);
+                let message = format!(
+                    "the consumer's credit is {}, and adding {amount} would exceed the limit of \
+                     {max}; add less credit",
+                    state.credit
+                );
                 return Err(BrokerError::invalid("credit", "range", message));
             }
             state.credit += amount;

@@ -65,7 +65,9 @@ impl Fixture {
 }
 
 async fn next(consumer: &mut Consumer) -> Result<ReceivedMessage, StopReason> {
-    tokio::time::timeout(Duration::from_secs(10), consumer.next()).await.expect("nothing comes")
+    tokio::time::timeout(Duration::from_secs(10), consumer.next())
+        .await
+        .expect("no message arrived")
 }
 
 /// Whether the consumer waits: one poll is enough where all is decided in memory.
@@ -81,8 +83,8 @@ async fn deliveries_use_credit_and_caller_adds_it() {
     let first = next(&mut consumer).await.unwrap();
     next(&mut consumer).await.unwrap();
     fixture.settle(&first, Action::Ack).await;
-    assert!(is_blocked(&mut consumer).await, "a settled message is no credit");
-    assert_eq!(fixture.receive(10).await.len(), 3, "and the rest is for others");
+    assert!(is_blocked(&mut consumer).await, "a settlement should not add credit");
+    assert_eq!(fixture.receive(10).await.len(), 3, "the other messages should not be leased");
     consumer.handle().add_credit(1000).unwrap();
     assert!(matches!(consumer.handle().add_credit(1), Err(BrokerError::Invalid(_))));
     fixture.send(1).await;
@@ -96,9 +98,9 @@ async fn settlement_or_lease_expiry_frees_capacity() {
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;
     let first = next(&mut consumer).await.unwrap();
     let second = next(&mut consumer).await.unwrap();
-    assert!(is_blocked(&mut consumer).await, "two are unsettled");
+    assert!(is_blocked(&mut consumer).await, "two unsettled messages should fill the window");
     fixture.settle(&second, Action::Extend { lease_seconds: 600 }).await;
-    assert!(is_blocked(&mut consumer).await, "an extended lease is none that ended");
+    assert!(is_blocked(&mut consumer).await, "an extension should not free capacity");
     fixture.settle(&first, Action::Ack).await;
     next(&mut consumer).await.unwrap();
     assert!(is_blocked(&mut consumer).await);
@@ -127,7 +129,7 @@ async fn lease_extended_via_other_node_is_released_on_close() {
     let first = next(&mut consumer).await.unwrap();
     fixture.settle_via_other_node(&first, SettleAction::Extend { duration_ms: 600_000 }).await;
     fixture.clock.advance_ms(70_000);
-    assert!(is_blocked(&mut consumer).await, "the lease goes on");
+    assert!(is_blocked(&mut consumer).await, "the lease should still be active");
     consumer.close(CloseMode::Requeue).await;
     assert_eq!(fixture.receive(1).await[0].id, first.id);
 }
@@ -141,7 +143,7 @@ async fn close_releases_unsettled_messages() {
         let first = next(&mut consumer).await.unwrap();
         consumer.close(mode).await;
         let redelivered = fixture.receive(10).await;
-        assert_eq!(redelivered.len(), 3, "what was leased ahead is back too");
+        assert_eq!(redelivered.len(), 3, "prefetched messages should be released too");
         for message in &redelivered {
             let was_delivered = message.id == first.id;
             let counts = (message.receive_count, message.failure_count);
@@ -205,7 +207,7 @@ async fn r45_permissions_are_checked_on_each_delivery() {
     assert_eq!(next(&mut consumer).await.unwrap_err(), forbidden);
     consumer.close(CloseMode::Failed).await;
     let failures: i32 = fixture.receive(10).await.iter().map(|m| m.failure_count).sum();
-    assert_eq!(failures, 1, "who lost its right gives back all the same");
+    assert_eq!(failures, 1, "messages should be released even without the permission");
 }
 
 #[tokio::test]
@@ -263,7 +265,7 @@ async fn subscription_consumer_supports_pause_and_release() {
     let receipt = first.receipt.unwrap();
     assert_eq!(broker.messages.receipt_source(&receipt).await, Ok(source.clone()));
     broker.objects.update_subscription(&ana, "t", "s", &change(true), None).await.unwrap();
-    assert!(is_blocked(&mut consumer).await, "what is leased ahead stays here");
+    assert!(is_blocked(&mut consumer).await, "prefetched messages should wait while paused");
     broker.objects.update_subscription(&ana, "t", "s", &change(false), None).await.unwrap();
     let second = next(&mut consumer).await.unwrap();
     let settlement = Settlement::new(receipt, Action::Ack);

@@ -51,8 +51,8 @@ impl Messaging {
                 let result = self.maintain_stream(generation).await;
                 has_remaining |= result.as_ref().is_ok_and(|remaining| *remaining);
                 if let Err(error) = result {
-                    tracing::warn!(stream = %generation, %error, "what is left has to wait");
-                    metrics::counter!("tertulia_upkeep_failures_total").increment(1);
+                    tracing::warn!(stream = %generation, %error, "deferred stream maintenance");
+                    metrics::counter!("tertulia_maintenance_errors_total").increment(1);
                     (deferred_count, last_error) = (deferred_count + 1, Some(error.to_string()));
                     self.retry_later(&retries, generation);
                 }
@@ -91,8 +91,11 @@ impl Messaging {
         let Some(stream) = self.objects.live_stream(&record) else { return Ok(false) };
         let mut has_remaining = false;
         let to_error = |error| {
-            tracing::debug!(%error, stream = %generation, "upkeep was refused");
-            BrokerError::Overloaded { reason: "upkeep was refused" }
+            tracing::debug!(%error, stream = %generation, "replica rejected maintenance");
+            BrokerError::Overloaded {
+                reason: "a replica rejected maintenance of a queue or topic; \
+                      the broker will retry automatically",
+            }
         };
         let cell = self.coordinator.replica().cell(generation).await.map_err(to_error)?;
         for reader in cell.decide(|state| state.readers()) {
@@ -103,10 +106,11 @@ impl Messaging {
                 .map_err(to_error)?;
             has_remaining |= report.has_remaining;
             if report.dead_lettered > 0 {
-                metrics::counter!("tertulia_messages_dead_total").increment(report.dead_lettered);
+                metrics::counter!("tertulia_messages_dead_lettered_total")
+                    .increment(report.dead_lettered);
             }
             if report.expired + report.dead_lettered > 0 {
-                tracing::debug!(stream = %generation, ?report, "messages ended");
+                tracing::debug!(stream = %generation, ?report, "expired or dead-lettered messages");
             }
         }
         has_remaining |= self.move_dead_letters(&key, &record, &stream).await;
@@ -165,7 +169,7 @@ impl Messaging {
             return;
         }
         if let Err(error) = maintenance.expire_head(stream, reader, retention_ms).await {
-            tracing::debug!(%error, stream = %stream.generation, "expired messages have to wait");
+            tracing::debug!(%error, stream = %stream.generation, "failed to drop expired messages");
         }
     }
 }

@@ -60,7 +60,7 @@ impl Messaging {
                 Some(SettleStatus::Done { .. }) => {
                     let detail =
                         format!("message={id} failed={}", outcome != ReleaseOutcome::Requeue);
-                    caller.audit("end_lease", (address.kind(), &address.to_string()), &detail);
+                    caller.audit("force_release", (address.kind(), &address.to_string()), &detail);
                     return Ok(());
                 }
                 Some(SettleStatus::Lost | SettleStatus::Invalid) => {}

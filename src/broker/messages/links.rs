@@ -177,7 +177,7 @@ impl Messaging {
             .chain_update(reader.0)
             .chain_update(record.generation.0)
             .finalize();
-        let id = LinkId::for_dead_letters(hash[..16].try_into().expect("16 of 32 bytes"));
+        let id = LinkId::for_dead_letters(hash[..16].try_into().expect("the slice has 16 bytes"));
         let target = self.objects.stream_ref(&record, queue).ok()?;
         Some(Link { id, source, reader, target, provenance: Provenance::DeadLetter(origin) })
     }
@@ -225,7 +225,7 @@ impl Messaging {
             let result = self.move_all(&link).await;
             has_remaining |= !matches!(result, Ok(true));
             if let Err(error) = result {
-                tracing::debug!(%error, stream = %source.generation, "the dead stay in place");
+                tracing::debug!(%error, stream = %source.generation, "failed to move dead letters");
                 metrics::counter!("tertulia_dead_letters_stuck_total").increment(1);
             }
         }

@@ -25,11 +25,14 @@ async fn queue_needs_maintenance_only_with_lease_long_poll_or_dedup_key() {
     let needs_maintenance = || !replica.cells_needing_maintenance().is_empty();
     send(&broker, &ana, None).await;
     assert_eq!((replica.loaded_cells().len(), needs_maintenance()), (1, false));
-    assert!(replica.active_cells().is_empty(), "the next round does not look at it");
+    assert!(replica.active_cells().is_empty(), "the next round should skip the queue");
 
     let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
     let mut messages = broker.messages.receive(&ana, Q, request.clone(), || ()).await.unwrap();
-    assert!(needs_maintenance() && needs_maintenance(), "a lease, in each round");
+    assert!(
+        needs_maintenance() && needs_maintenance(),
+        "a lease should need maintenance in every round"
+    );
     let ack = Settlement::new(messages.remove(0).receipt.unwrap(), Action::Ack);
     broker.messages.settle(&ana, Q, vec![ack]).await.unwrap();
     assert!(!needs_maintenance());
@@ -40,7 +43,7 @@ async fn queue_needs_maintenance_only_with_lease_long_poll_or_dedup_key() {
         (needs_maintenance(), replica.awaited_streams().len())
     };
     tokio::select! {
-        _ = broker.messages.receive(&ana, Q, long_poll, || idle.notify_one()) => panic!("it has not waited"),
+        _ = broker.messages.receive(&ana, Q, long_poll, || idle.notify_one()) => panic!("the receive did not wait"),
         state = observe => assert_eq!(state, (true, 1)),
     }
     assert!(!needs_maintenance());

@@ -66,8 +66,14 @@ impl Messaging {
     }
 
     async fn resolve_route(&self, caller: &Caller, from: &str, to: &str) -> BrokerResult<Route> {
-        let invalid_target =
-            || BrokerError::invalid("to", "unfit", "it must name another queue of the same owner");
+        let invalid_target = || {
+            BrokerError::invalid(
+                "to",
+                "invalid",
+                "the target queue does not exist, is the source queue, or has a different owner; \
+                 choose another queue of the same owner",
+            )
+        };
         self.resolve_source(caller, Source::Queue(from), Permission::Manage).await?;
         // The caller may be able to read the messages in the other queue.
         let from = self.resolve_source(caller, Source::Queue(from), Permission::Receive).await?;
@@ -118,7 +124,8 @@ impl Messaging {
         }
         if report.moved == 0 {
             return Err(BrokerError::Overloaded {
-                reason: "too many of the first messages have to stay: name others by id",
+                reason: "too many of the oldest messages in the source queue cannot be moved; \
+                      select other messages with message_ids",
             });
         }
         let stats_query = self.operations.stats(&from.stream, from.reader);

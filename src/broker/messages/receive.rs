@@ -21,12 +21,16 @@ use tertulia_replication::replica::stream_cell::Side;
 use tokio::time::Instant;
 
 /// The refusal of a try that found messages and won none.
-const CONTENDED: BrokerError =
-    BrokerError::Overloaded { reason: "others got every message that was found" };
+const CONTENDED: BrokerError = BrokerError::Overloaded {
+    reason: "other consumers leased the available messages of this queue or subscription first; \
+          retry the receive",
+};
 
 /// The refusal of a receiver that would have to wait.
-const TOO_MANY_WAITERS: BrokerError =
-    BrokerError::Overloaded { reason: "you have your share of the receivers that may wait" };
+const TOO_MANY_WAITERS: BrokerError = BrokerError::Overloaded {
+    reason: "your user has too many consumers waiting for messages on this node; \
+          run fewer concurrent long polls, or retry later",
+};
 
 /// Receivers that put off their first try at once; others try at once. Each keeps the slot of its request meanwhile.
 pub(super) const DELAYED_RECEIVES_MAX: usize = 64;
@@ -110,7 +114,7 @@ impl Messaging {
         let info = self.authorize_consumer(caller, source).await?;
         if request.auto_ack && request.key.is_some() {
             // Messages that are settled already cannot be handed out again.
-            let message = "not with auto_ack: nothing stays leased under the key";
+            let message = "an Idempotency-Key cannot be combined with auto_ack; remove one of them";
             return Err(BrokerError::invalid("header.Idempotency-Key", "conflict", message));
         }
         let side = if request.from_dead { Side::Dead } else { Side::Ready };
@@ -234,7 +238,8 @@ impl Messaging {
         batch.retain_active();
         if batch.deliveries.is_empty() {
             return Err(BrokerError::Overloaded {
-                reason: "the leases ran out before they were handed out",
+                reason: "the message leases expired before delivery; \
+                      retry the receive, or increase lease_seconds",
             });
         }
         // Before anything is settled: a refusal gives the leases back.
@@ -323,7 +328,7 @@ fn keyed_requester(info: &SourceInfo, caller: &Caller, key: &str) -> RequesterId
         .chain_update(caller.user.0)
         .chain_update(key)
         .finalize();
-    RequesterId(hash[..16].try_into().expect("16 of 32 bytes"))
+    RequesterId(hash[..16].try_into().expect("the slice has 16 bytes"))
 }
 
 pub(crate) fn saturating_i32(n: u64) -> i32 {
@@ -409,7 +414,7 @@ mod tests {
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, "first").await;
         let q = Source::Queue("q");
-        let on_idle = || panic!("a try has found nothing");
+        let on_idle = || panic!("unexpected empty attempt");
         broker.messages.receive(&ana, q, long_poll(), on_idle).await.unwrap();
         let mut receive = Box::pin(broker.messages.receive(&ana, q, long_poll(), on_idle));
         assert!((&mut receive).now_or_never().is_none());
@@ -418,7 +423,10 @@ mod tests {
     }
 
     async fn join_with_timeout<T>(task: tokio::task::JoinHandle<T>) -> T {
-        tokio::time::timeout(Duration::from_secs(10), task).await.expect("nobody woke it").unwrap()
+        tokio::time::timeout(Duration::from_secs(10), task)
+            .await
+            .expect("the receive was not woken")
+            .unwrap()
     }
 
     #[tokio::test]
@@ -465,7 +473,11 @@ mod tests {
             let result = broker.messages.deliver(&eva, q, &info, batch, auto_ack).await;
             assert_eq!(result.unwrap_err(), BrokerError::Forbidden { required: "receive" });
             let next = broker.messages.receive(&ana, q, long_poll(), || {}).await.unwrap();
-            assert_eq!((next.len(), next[0].receive_count), (1, 1), "nobody had it before");
+            assert_eq!(
+                (next.len(), next[0].receive_count),
+                (1, 1),
+                "the message should count as a first delivery"
+            );
             broker
                 .objects
                 .put_grant(&ana, "q", "eva", BTreeSet::from([Permission::Receive]))
@@ -509,7 +521,11 @@ mod tests {
         first.abort();
         send(&broker, &ana, "hello").await;
         let messages = join_with_timeout(second).await.unwrap();
-        assert_eq!((messages.len(), messages[0].receive_count), (1, 1), "nobody had it before");
+        assert_eq!(
+            (messages.len(), messages[0].receive_count),
+            (1, 1),
+            "the message should count as a first delivery"
+        );
     }
 
     #[tokio::test]
@@ -550,7 +566,7 @@ mod tests {
         let (a, b) = (a.unwrap(), b.unwrap());
         assert_eq!((a.len(), b.len()), (1, 1));
         assert_ne!(a[0].id, b[0].id);
-        assert!(receive().await.unwrap().is_empty(), "both are leased");
+        assert!(receive().await.unwrap().is_empty(), "both dead letters should be leased");
     }
 
     #[tokio::test]
@@ -588,7 +604,7 @@ mod tests {
         assert_eq!(join_with_timeout(task).await.unwrap_err(), BrokerError::QueueNotFound);
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let task = spawn_receive(&broker, &ana).await;
-        send(&broker, &ana, "anew").await;
+        send(&broker, &ana, "recreated").await;
         assert_eq!(join_with_timeout(task).await.unwrap().len(), 1);
     }
 
@@ -614,7 +630,7 @@ mod tests {
         assert_eq!((messages.len(), messages[0].receive_count), (1, 1));
         assert!(
             broker.memory.used_bytes() >= 100_000,
-            "the message is charged until it is dropped"
+            "the reservation should last until the message is dropped"
         );
     }
 

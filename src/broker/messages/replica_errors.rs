@@ -50,45 +50,54 @@ impl Messaging {
 
     fn translate_other(&self, address: &Address, error: op::ReplicaError) -> BrokerError {
         match error {
-            op::ReplicaError::DiskFull => {
-                BrokerError::Overloaded { reason: "the disk is full up to its reserve" }
-            }
-            op::ReplicaError::Overloaded => {
-                BrokerError::Overloaded { reason: "too many writes are waiting" }
-            }
+            op::ReplicaError::DiskFull => BrokerError::Overloaded {
+                reason: "a node that stores this queue or topic is out of disk space; \
+                      consume or purge messages, or add disk space",
+            },
+            op::ReplicaError::Overloaded => BrokerError::Overloaded {
+                reason: "a node that stores this queue or topic has too many pending writes; \
+                      retry later",
+            },
             op::ReplicaError::ContentConflict => BrokerError::IdempotencyMismatch,
             op::ReplicaError::Full => {
                 let limit = usize::try_from(self.bytes_max(address)).unwrap_or(0);
-                BrokerError::QuotaExceeded { resource: "bytes (max_bytes)", limit }
+                BrokerError::QuotaExceeded {
+                    resource: "bytes in this queue or topic; \
+                               consume or purge messages, or raise max_bytes",
+                    limit,
+                }
             }
             op::ReplicaError::TooManyKeys => BrokerError::QuotaExceeded {
-                resource: "remembered keys",
+                resource: "deduplication keys in this queue or topic; \
+                           retry after older keys expire",
                 limit: limits::DEDUP_KEYS_MAX,
             },
             op::ReplicaError::DeliveryMetaLimit => BrokerError::Overloaded {
-                reason: "the owner has its share of the messages that wait with a time or a group",
+                reason: "the owner of this queue or topic has too many messages with a delay, \
+                      time to live or group id; retry after some of them are consumed",
             },
-            op::ReplicaError::StaleSet => {
-                BrokerError::Overloaded { reason: "the subscriptions keep changing" }
-            }
+            op::ReplicaError::StaleSet => BrokerError::Overloaded {
+                reason: "the topic's subscriptions kept changing during the request; retry it",
+            },
             // A replica that was down may not have the subscription yet.
             op::ReplicaError::NoReader if self.has_subscription(address) => CHANGED_CONCURRENTLY,
             op::ReplicaError::NoReader => BrokerError::SubscriptionNotFound,
-            op::ReplicaError::Behind => {
-                BrokerError::Overloaded { reason: "a replica is catching up" }
-            }
-            op::ReplicaError::Corrupt => BrokerError::Overloaded {
-                reason: "the queue or topic is damaged on the disk of this node, and no other replica answers",
+            op::ReplicaError::Behind => BrokerError::Overloaded {
+                reason: "a replica of this queue or topic is still catching up; retry later",
             },
-            op::ReplicaError::Stopping => {
-                BrokerError::Overloaded { reason: "the node is stopping" }
-            }
+            op::ReplicaError::Corrupt => BrokerError::Overloaded {
+                reason: "the queue or topic is corrupt on this node's disk and no other replica is \
+                      reachable; retry when another replica is back online",
+            },
+            op::ReplicaError::Stopping => BrokerError::Overloaded {
+                reason: "the node is shutting down; retry on another node",
+            },
             op::ReplicaError::Sealed => CHANGED_CONCURRENTLY,
             op::ReplicaError::ViewChanged
             | op::ReplicaError::NotMember
             | op::ReplicaError::StaleIncarnation
             | op::ReplicaError::ClockAhead => {
-                tracing::error!(%error, "a replica refused an operation of this node");
+                tracing::error!(%error, "replica rejected an operation from this node");
                 BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }
             }
         }

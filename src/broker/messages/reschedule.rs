@@ -73,7 +73,7 @@ impl Messaging {
                 .await;
         }
         Err(BrokerError::Overloaded {
-            reason: "another request is moving or rescheduling the message",
+            reason: "another request is moving or rescheduling the message; retry later",
         })
     }
 
@@ -141,12 +141,19 @@ fn new_delay_ms(
         Due::Default => ("delay_seconds", 0),
     };
     if delay_ms > retention_ms {
-        let message = format!("later than the retention of {} s from now", retention_ms / 1_000);
+        let message = format!(
+            "the delay exceeds the queue's retention of {} s; \
+             choose an earlier time, or raise retention_seconds",
+            retention_ms / 1_000
+        );
         return Err(BrokerError::invalid(field, "range", message));
     }
     let ttl_ms = snapshot.expires_in_ms.max(1);
     if snapshot.header.ttl_ms > 0 && ttl_ms <= delay_ms {
-        let message = format!("the message's time to live ends before, in {} s", ttl_ms / 1_000);
+        let message = format!(
+            "the message expires in {} s, before it would be due; choose an earlier time",
+            ttl_ms / 1_000
+        );
         return Err(BrokerError::invalid(field, "range", message));
     }
     Ok(delay_ms)

@@ -12,8 +12,9 @@ use tertulia_protocol::record::{DeletionState, Permission, Queue, Record};
 use tertulia_protocol::settings::TopicConfig;
 use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, StoreOutcome};
 
-const UNKNOWN_OUTCOME: &str =
-    "no majority confirmed in time: the message may or may not be delivered, once";
+const UNKNOWN_OUTCOME: &str = "a majority of replicas did not confirm the message in time, \
+    so it may or may not be delivered; send it again, which may create a duplicate unless both \
+    sends use the same Idempotency-Key or dedup_id";
 
 /// A message on its way in.
 #[derive(Clone, Debug)]
@@ -208,7 +209,7 @@ impl Messaging {
             delay_ms,
             ttl_ms,
             requested_times: postcard::to_stdvec(&(requested_due, ttl_ms))
-                .expect("numbers always encode"),
+                .expect("integers are always serializable"),
             content: message.content,
         }
     }
@@ -261,7 +262,10 @@ fn check_batch(count: usize) -> BrokerResult<()> {
     if (1..=limits::SEND_BATCH_MAX).contains(&count) {
         return Ok(());
     }
-    let message = format!("between 1 and {} messages", limits::SEND_BATCH_MAX);
+    let message = format!(
+        "the batch has {count} messages; send between 1 and {} per request",
+        limits::SEND_BATCH_MAX
+    );
     Err(BrokerError::Invalid(vec![FieldViolation {
         field: "messages".into(),
         message,
@@ -276,7 +280,9 @@ fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerResul
         (None, Some(index)) => format!("messages[{index}].dedup_id"),
         (None, None) => return Ok(()),
     };
-    let message = "nothing is remembered here: dedup_window_seconds is 0".to_owned();
+    let message = "deduplication is disabled on this queue or topic; \
+                   omit the key, or set dedup_window_seconds above 0"
+        .to_owned();
     Err(BrokerError::Invalid(vec![FieldViolation { field, message, code: "no-dedup" }]))
 }
 
@@ -293,13 +299,19 @@ fn check_times(messages: &[OutgoingMessage], target: &SendTarget, now_ms: u64) -
         };
         if matches!(message.due, Due::At(at_ms) if at_ms > latest_ms) {
             let field = format!("messages[{index}].deliver_at");
-            let message = format!("later than the retention of {retention_seconds} s from now");
+            let message = format!(
+                "the delay exceeds the queue's or topic's retention of {retention_seconds} s; \
+                 choose an earlier time, or raise retention_seconds"
+            );
             violations.push(FieldViolation { field, message, code: "range" });
         }
         for (name, seconds) in [("delay_seconds", delay), ("ttl_seconds", message.ttl_seconds)] {
             if seconds.is_some_and(|seconds| seconds > retention_seconds) {
                 let field = format!("messages[{index}].{name}");
-                let message = format!("more than the retention of {retention_seconds} s");
+                let message = format!(
+                    "{name} exceeds the queue's or topic's retention of {retention_seconds} s; \
+                     lower it, or raise retention_seconds"
+                );
                 violations.push(FieldViolation { field, message, code: "range" });
             }
         }
@@ -311,7 +323,10 @@ fn check_times(messages: &[OutgoingMessage], target: &SendTarget, now_ms: u64) -
         if message.ttl_seconds.is_some_and(|ttl| due_in_ms > 0 && ms(ttl) <= due_in_ms) {
             let field = format!("messages[{index}].ttl_seconds");
             let due_in = due_in_ms.div_ceil(1_000);
-            let message = format!("over before the message is due, in {due_in} s: make it more");
+            let message = format!(
+                "the message would expire before it is due in {due_in} s; \
+                 increase ttl_seconds, or shorten the delay"
+            );
             violations.push(FieldViolation { field, message, code: "range" });
         }
     }
@@ -326,7 +341,9 @@ fn check_unique_dedup_ids(messages: &[OutgoingMessage]) -> BrokerResult<()> {
             && !dedup_ids.insert(id)
         {
             let field = format!("messages[{index}].dedup_id");
-            let message = "each dedup_id at most once in a request".to_owned();
+            let message = "an earlier message in this request has the same dedup_id; \
+                           give each message its own"
+                .to_owned();
             return Err(BrokerError::Invalid(vec![FieldViolation {
                 field,
                 message,

@@ -213,7 +213,7 @@ impl Messaging {
                 })
             }
             Action::Release { outcome, .. } => {
-                metrics::counter!("tertulia_messages_dead_total")
+                metrics::counter!("tertulia_messages_dead_lettered_total")
                     .increment(self.causes_dead_letter(receipt, outcome).into());
                 None
             }
@@ -254,7 +254,10 @@ fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
     Err(BrokerError::invalid(
         "receipts",
         "size",
-        format!("between 1 and {max} receipts in all lists together"),
+        format!(
+            "the request has too few or too many receipts; \
+             send between 1 and {max} across all lists"
+        ),
     ))
 }
 
@@ -265,7 +268,10 @@ fn check_delays(settlements: &[Settlement], retention_ms: u64) -> BrokerResult<(
     let is_too_long = |s: &Settlement| matches!(s.action, Action::Release { delay_seconds: Some(delay), .. } if delay > seconds);
     let violations =
         settlements.iter().enumerate().filter(|(_, s)| is_too_long(s)).map(|(i, _)| {
-            let message = format!("more than the retention of {seconds} s");
+            let message = format!(
+                "the delay exceeds the queue's or topic's retention of {seconds} s; \
+             lower delay_seconds, or raise retention_seconds"
+            );
             FieldViolation::new(&format!("settlements[{i}].delay_seconds"), "range", message)
         });
     match violations.collect::<Vec<_>>() {
@@ -283,9 +289,9 @@ fn record_metric(action: Action, outcome: SettleOutcome) {
     let outcome = match outcome {
         SettleOutcome::Done => "done",
         SettleOutcome::Lost => "lost",
-        SettleOutcome::Rejected(_) => "refused",
+        SettleOutcome::Rejected(_) => "rejected",
         SettleOutcome::Unknown => "unknown",
     };
-    metrics::counter!("tertulia_settles_total", "action" => action, "outcome" => outcome)
+    metrics::counter!("tertulia_settlements_total", "action" => action, "outcome" => outcome)
         .increment(1);
 }

@@ -275,7 +275,11 @@ mod tests {
         meter.send_modify(|meter| {
             (meter.earliest_recount, meter.valid_until) = (Some(now), Some(far_future))
         });
-        assert_eq!(send(&broker, &ana, "b", 1).await, Ok(()), "it counts anew before it refuses");
+        assert_eq!(
+            send(&broker, &ana, "b", 1).await,
+            Ok(()),
+            "usage should be recounted before a rejection"
+        );
         set_quota(&broker, &root, Quota::Bytes, 1_000).await.unwrap();
         assert_eq!(send(&broker, &ana, "b", 1_000).await, quota_exceeded(Quota::Bytes, 1_000));
         set_quota(&broker, &root, Quota::Bytes, 0).await.unwrap();

@@ -23,8 +23,9 @@ use tertulia_replication::replica::scan;
 
 /// Attempts at a deletion when other requests change the record at the same time.
 const ATTEMPTS_MAX: usize = 16;
-const CONTENDED: BrokerError =
-    BrokerError::Overloaded { reason: "others keep changing the same object" };
+const CONTENDED: BrokerError = BrokerError::Overloaded {
+    reason: "the queue or topic was modified concurrently; retry the deletion",
+};
 /// How often the worker runs without being notified.
 const PERIOD: Duration = Duration::from_secs(10);
 
@@ -87,12 +88,12 @@ impl Objects {
                 Ok(outcome) => {
                     let (event, detail) = match (T::KIND, policy) {
                         (Kind::Topic, MessagePolicy::IfEmpty) => {
-                            ("delete_topic", "messages=refuse")
+                            ("delete_topic", "messages=if_empty")
                         }
                         (Kind::Topic, _) => ("delete_topic", "messages=discard"),
                         (_, MessagePolicy::Discard) => ("delete_queue", "messages=discard"),
                         (_, MessagePolicy::Drain) => ("delete_queue", "messages=drain"),
-                        (_, MessagePolicy::IfEmpty) => ("delete_queue", "messages=refuse"),
+                        (_, MessagePolicy::IfEmpty) => ("delete_queue", "messages=if_empty"),
                     };
                     caller.audit(event, (T::KIND_NAME, &record_name(&key)), detail);
                     return Ok(outcome);
@@ -386,14 +387,18 @@ impl Objects {
         let mut last_error = None;
         for (key, _) in self.catalog.sealed_records() {
             if let Err(error) = self.finish_deletion(&key).await {
-                tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "a deletion has to wait");
+                tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "failed to complete deletion");
                 last_error = Some(error.to_string());
             }
         }
         self.reconcile_subscriptions().await;
         for (key, record) in self.draining_queues() {
             if let Err(error) = self.delete_if_drained(&key, &record).await {
-                tracing::warn!(queue = record_name(&key), ?error, "a drained queue has to wait");
+                tracing::warn!(
+                    queue = record_name(&key),
+                    ?error,
+                    "failed to finish draining queue"
+                );
                 last_error = Some(error.to_string());
             }
         }
@@ -417,7 +422,7 @@ impl Objects {
             }
             let drops = self.repairer.drop_rows(generation).await;
             if let Err(reason) = drops.map(|()| self.coordinator.forget(generation)) {
-                tracing::warn!(stream = %generation, reason, "data of what is deleted has to wait");
+                tracing::warn!(stream = %generation, reason, "failed to drop deleted stream");
                 self.pending_drops
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
@@ -441,7 +446,7 @@ impl Objects {
             Err(BrokerError::NotEmpty) => return Ok(()),
             result => result?,
         }
-        tracing::info!(queue = record_name(key), "a drained queue ends");
+        tracing::info!(queue = record_name(key), "started deleting drained queue");
         self.seal_and_delete(key, record, value.clone(), DeletionState::Discard).await
     }
 
@@ -457,7 +462,7 @@ impl Objects {
             let streams = match result {
                 Ok(streams) => streams,
                 Err(error) => {
-                    tracing::error!(%error, "streams cannot be listed");
+                    tracing::error!(%error, "failed to list streams");
                     return;
                 }
             };

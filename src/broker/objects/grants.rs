@@ -155,12 +155,15 @@ impl Objects {
             next.grants_mut().insert(grantee, grant.clone());
             if next.grants().len() > GRANTS_PER_OBJECT_MAX {
                 let limit = GRANTS_PER_OBJECT_MAX;
-                return Err(BrokerError::QuotaExceeded { resource: "grants on one object", limit });
+                return Err(BrokerError::QuotaExceeded {
+                    resource: "grants per queue or topic",
+                    limit,
+                });
             }
             Ok(Step::Write(self.update_draft(latest, next)))
         };
         self.records.update_with(&key, grantee_key(&grant.grantee_name).as_slice(), rule).await?;
-        let detail = format!("user={} rights={permission_names}", grant.grantee_name);
+        let detail = format!("user={} permissions={permission_names}", grant.grantee_name);
         caller.audit("grant", (T::KIND_NAME, &record_name(&key)), &detail);
         Ok(grant)
     }
@@ -234,15 +237,17 @@ fn validate_permissions(
     let mut set = BTreeSet::new();
     for (index, permission) in permissions.into_iter().enumerate() {
         if !allowed.contains(&permission) {
-            let message =
-                format!("there is no right to {} on a {kind}", permission_name(permission));
-            return Err(BrokerError::invalid(&format!("rights[{index}]"), "kind", message));
+            let message = format!(
+                "permission `{}` does not apply to a {kind}; remove it from the grant",
+                permission_name(permission)
+            );
+            return Err(BrokerError::invalid(&format!("permissions[{index}]"), "kind", message));
         }
         set.insert(permission);
     }
     if set.is_empty() {
-        let message = "a grant gives at least one right; to take all, delete it";
-        return Err(BrokerError::invalid("rights", "length", message));
+        let message = "the grant has no permissions; add at least one, or delete the grant";
+        return Err(BrokerError::invalid("permissions", "length", message));
     }
     Ok(set)
 }
@@ -349,14 +354,14 @@ mod tests {
             broker.objects.put_grant(&ana, queue, username, permissions)
         };
         assert_eq!(put("x", "eva", permissions()).await, Err(BrokerError::QueueNotFound));
-        assert_eq!(put("q", "nobody", permissions()).await, Err(BrokerError::UserNotFound));
+        assert_eq!(put("q", "unknown", permissions()).await, Err(BrokerError::UserNotFound));
         assert_eq!(
             invalid_field(&put("q", "eva", permission_set(&[])).await.unwrap_err()),
-            "rights"
+            "permissions"
         );
         let mixed = vec![Permission::Browse, Permission::Publish, Permission::Subscribe];
         let error = broker.objects.put_grant(&ana, "q", "eva", mixed).await.unwrap_err();
-        assert_eq!(invalid_field(&error), "rights[1]");
+        assert_eq!(invalid_field(&error), "permissions[1]");
         broker
             .objects
             .put_grant(&ana, "q", "eva", Queue::PERMISSIONS.iter().copied())
@@ -372,7 +377,7 @@ mod tests {
         );
         let delete = |queue, username| broker.objects.delete_grant(&ana, queue, username);
         assert_eq!(delete("x", "eva").await, Err(BrokerError::QueueNotFound));
-        assert_eq!(delete("q", "nobody").await, Err(BrokerError::UserNotFound));
+        assert_eq!(delete("q", "unknown").await, Err(BrokerError::UserNotFound));
     }
 
     #[tokio::test]
@@ -447,7 +452,7 @@ mod tests {
         let limit = GRANTS_PER_OBJECT_MAX;
         assert_eq!(
             result,
-            Err(BrokerError::QuotaExceeded { resource: "grants on one object", limit })
+            Err(BrokerError::QuotaExceeded { resource: "grants per queue or topic", limit })
         );
         broker
             .objects

@@ -172,8 +172,8 @@ impl Objects {
         let record = self.records.find(&user_key(to), BrokerError::UserNotFound).await?;
         let new_owner = record.user().ok_or(BrokerError::UserNotFound)?.id;
         if new_owner == from {
-            let message = "the new owner is the user to be deleted";
-            return Err(BrokerError::invalid("query.new_owner", "same", message));
+            let message = "the new owner is the user being deleted; choose a different user";
+            return Err(BrokerError::invalid("query.new_owner", "invalid", message));
         }
         self.check_transfer_limits(new_owner, from).map(|()| new_owner)
     }

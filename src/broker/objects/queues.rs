@@ -140,21 +140,30 @@ impl Objects {
         target: Option<&str>,
     ) -> BrokerResult<()> {
         let Some(target) = target.filter(|name| !name.is_empty()) else { return Ok(()) };
-        let reject = |message: &str| Err(BrokerError::invalid("dead_letter", "unfit", message));
+        let reject =
+            |message: &str| Err(BrokerError::invalid("dead_letter_queue", "invalid", message));
         let mut next = Some(target.to_owned());
         for hop in 0..=LINK_HOPS_MAX {
             let Some(name) = next else { return Ok(()) };
             if name == source.as_str() {
-                return reject("dead letters would come back to this queue");
+                return reject(
+                    "the dead-letter queue leads back to this queue; \
+                     choose one that does not form a cycle",
+                );
             }
             let record = QueueName::parse(&name).ok().and_then(|name| self.catalog.queue(&name));
             let queue = record.as_ref().and_then(|record| record.queue());
             if hop == 0 && queue.is_none_or(|queue| queue.owner != owner) {
-                return reject("it must name a queue of the same owner: create that queue first");
+                return reject(
+                    "the dead-letter queue does not exist or has a different owner; \
+                     create it first, or choose a queue with the same owner",
+                );
             }
             next = queue.and_then(|queue| queue.config.dead_letter_queue.clone());
         }
-        reject("dead letters would go on from queue to queue too often")
+        reject(
+            "the chain of dead-letter queues is too long; shorten it or choose a different queue",
+        )
     }
 
     /// Refuses a caller that names a queue for dead letters and may not send there: it could send by letting

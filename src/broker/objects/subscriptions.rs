@@ -273,18 +273,30 @@ impl Objects {
         subscription: &Subscription,
     ) -> Option<&'static str> {
         if !self.access.permissions_of(subscription.owner, topic).contains(&Permission::Subscribe) {
-            return Some("its creator lacks the right `subscribe` on the topic");
+            return Some(
+                "the subscription's creator lacks the `subscribe` permission on the topic; \
+                 grant it, or enable the user if disabled",
+            );
         }
         let target = subscription.deliver_to.as_ref()?;
         let Some((_, record)) = self.catalog.stream_by_generation(target.generation) else {
-            return Some("the queue that it delivers into is gone");
+            return Some(
+                "the subscription's target queue was deleted; \
+                 recreate the subscription with an existing queue",
+            );
         };
         let Some(queue) = record.queue() else {
-            return Some("the queue that it delivers into is being deleted");
+            return Some(
+                "the subscription's target queue is being deleted; \
+                 recreate the subscription with another queue",
+            );
         };
         let can_send =
             self.access.permissions_of(subscription.owner, queue).contains(&Permission::Send);
-        (!can_send).then_some("its creator lacks the right `send` on the queue")
+        (!can_send).then_some(
+            "the subscription's creator lacks the `send` permission on the target queue; \
+             grant it to resume delivery",
+        )
     }
 
     /// [`Self::suspension_reason`] for callers that know only the topic's name.
@@ -369,10 +381,7 @@ impl Objects {
         let count = self.catalog.count_subscriptions_of(topic_record.generation);
         if count >= SUBSCRIPTIONS_PER_TOPIC_MAX {
             let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
-            return Err(BrokerError::QuotaExceeded {
-                resource: "subscriptions of one topic",
-                limit,
-            });
+            return Err(BrokerError::QuotaExceeded { resource: "subscriptions per topic", limit });
         }
         let now_ms = self.clock.wall_ms();
         let subscription = Subscription {
@@ -416,8 +425,9 @@ impl Objects {
         if let Some(queue) = queue.filter(|queue| queue.owner == owner) {
             return self.access.require(caller, queue, Permission::Send);
         }
-        let message = "it must name a queue that the subscription's creator owns";
-        Err(BrokerError::invalid("dead_letter", "unknown", message))
+        let message = "the dead-letter queue does not exist or is not owned by the subscription's \
+            creator; create it first, or choose a queue that the creator owns";
+        Err(BrokerError::invalid("dead_letter_queue", "unknown", message))
     }
 
     /// The creator may see and delete its own subscriptions, the topic's owner all of them. An API key

@@ -336,7 +336,7 @@ mod tests {
         let messages_in: f64 = samples.iter().map(|it| it.1).sum();
         assert_eq!(messages_in.round(), f64::from(queues) * 3. * STEPS as f64);
         let levels: std::collections::BTreeSet<u64> = samples.iter().map(|it| it.0).collect();
-        assert!(levels.len() > 20, "the curve still has {} levels", levels.len());
+        assert!(levels.len() > 20, "only {} distinct levels remain", levels.len());
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub enum ResourceKind {
 
 /// The column by which the table is sorted. Names ascend; numbers descend, and equal ones go by name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each is a field of `Backlog`")]
+#[allow(missing_docs, reason = "each variant names a column of `ResourceStats`")]
 pub enum StatsSort {
     #[default]
     Name,

@@ -48,15 +48,12 @@ pub(super) fn prepare(
     {
         ensure!(
             highest <= count,
-            "{} is of a cluster of {highest} nodes; give --nodes {highest}, another --dir, or --reset",
+            "{} contains a cluster of {highest} nodes; use --nodes {highest}, another --dir, or --reset",
             dir.display()
         );
     }
     let last_port = port.checked_add(PORT_STEP * (count - 1) + 1);
-    ensure!(
-        port > 0 && last_port.is_some(),
-        "--port {port}: there is no room for {count} nodes above it"
-    );
+    ensure!(port > 0 && last_port.is_some(), "--port {port} is out of range for {count} nodes");
     let nodes: Vec<NodeDir> = (1..=count)
         .map(|number| {
             let name = format!("node-{number}");
@@ -90,7 +87,7 @@ fn existing_node_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
         }
     }
     if existing.is_empty() && has_other_files {
-        bail!("{} is not empty and holds no nodes; choose another --dir", dir.display());
+        bail!("{} is not empty and contains no nodes; choose another --dir", dir.display());
     }
     Ok(existing)
 }
@@ -175,7 +172,7 @@ mod tests {
         fs::remove_dir_all(&nodes[0].path).unwrap();
         fs::write(nodes[1].path.join("mine"), "x").unwrap();
         prepare(dir.path(), 3, 7420, false).unwrap();
-        assert_eq!(secret(&nodes[0]), first_secret, "the others have it");
+        assert_eq!(secret(&nodes[0]), first_secret, "the secret is copied from the other nodes");
         assert!(nodes[1].path.join("mine").exists());
         let larger = prepare(dir.path(), 5, 7420, true).unwrap();
         assert_ne!(secret(&larger[0]), first_secret);

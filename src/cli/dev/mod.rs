@@ -34,7 +34,7 @@ pub(super) struct DevFlags {
 fn parse_node_count(text: &str) -> Result<u16, String> {
     match text {
         "3" | "5" | "7" => Ok(text.parse().unwrap_or(3)),
-        _ => Err("give 3, 5 or 7: a majority of an even number needs no fewer nodes".to_owned()),
+        _ => Err("must be 3, 5 or 7: an even number of nodes adds no fault tolerance".to_owned()),
     }
 }
 
@@ -79,13 +79,13 @@ async fn run(dir: &Path, nodes: &[NodeDir]) -> Result<(), CliError> {
                 let (name, log) =
                     (&nodes[index].name, nodes[index].log_path().display().to_string());
                 break Some(anyhow!(
-                    "{name} ended before all were ready ({exit_status}); see {log}"
+                    "{name} exited before the cluster was ready ({exit_status}); see {log}"
                 ));
             }
             ChildEvent::Exited { index, exit_status } => {
                 print_best_effort(&exit_notice(&binary, &nodes[index], &exit_status))?;
                 if children.running_count() == 0 {
-                    break Some(anyhow!("no node that was started here runs any more"));
+                    break Some(anyhow!("all nodes have exited"));
                 }
             }
         }
@@ -109,7 +109,7 @@ fn print_best_effort(text: &str) -> Result<(), CliError> {
 fn exit_notice(binary: &Path, node: &NodeDir, exit_status: &str) -> String {
     let (name, data_dir) = (&node.name, node.path.display());
     format!(
-        "\n{name} has ended ({exit_status}). Start it again with\n\n  TERTULIA_DATA_DIR={data_dir} {} serve\n\n",
+        "\n{name} exited ({exit_status}). To restart it, run:\n\n  TERTULIA_DATA_DIR={data_dir} {} serve\n\n",
         binary.display()
     )
 }
@@ -121,12 +121,12 @@ fn banner(dir: &Path, nodes: &[NodeDir]) -> String {
         text += &format!("  {}  {url}  log {}\n", node.name, node.log_path().display());
     }
     let ca = dir.join(data_dir::CA);
-    text += &format!("\n  CA file {}  (what clients trust)\n", ca.display());
+    text += &format!("\n  CA file {}  (for clients to trust)\n", ca.display());
     let url = nodes.first().and_then(|node| node.url.get()).map_or("", String::as_str);
     text += &format!(
         "\nThe first user becomes the administrator:\n\n  curl --cacert {} -H 'content-type: \
          application/json' \\\n    -d '{{\"username\":\"alice\",\"password\":\"correct horse\"}}' \
-         {url}/v1/users\n\nCtrl-C ends them all.\n",
+         {url}/v1/users\n\nPress Ctrl-C to stop the cluster.\n",
         ca.display()
     );
     text

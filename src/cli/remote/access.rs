@@ -30,7 +30,7 @@ pub(super) enum Output {
 }
 
 #[derive(Clone, Debug, Args)]
-#[command(next_help_heading = "Which broker, and who asks")]
+#[command(next_help_heading = "Connection options")]
 pub(super) struct AccessFlags {
     /// A node; where several are given, the next is asked when one does not answer
     /// [env: TERTULIA_ENDPOINT, with commas between them]
@@ -157,13 +157,14 @@ fn local_ca() -> anyhow::Result<Option<String>> {
 /// The certificates that the system trusts.
 pub(super) fn system_ca() -> anyhow::Result<String> {
     let path = SYSTEM_CAS.iter().map(Path::new).find(|path| path.exists());
-    let path = path.ok_or_else(|| anyhow!("which certificate is to be trusted? See --ca"))?;
+    let path =
+        path.ok_or_else(|| anyhow!("no system CA bundle found; specify a certificate with --ca"))?;
     read_pem(path)
 }
 
 fn read_pem(path: &Path) -> anyhow::Result<String> {
     let text = std::fs::read_to_string(path);
-    text.with_context(|| format!("{}: the certificate to trust", path.display()))
+    text.with_context(|| format!("cannot read CA certificate {}", path.display()))
 }
 
 #[cfg(test)]
@@ -195,10 +196,16 @@ mod tests {
         assert!(is_token_sent("two", None, Some("own")));
         assert!(is_token_sent("three", None, Some("own")), "a node of the same cluster");
         assert!(is_token_sent("three", Some("own"), Some("own")));
-        assert!(!is_token_sent("three", None, None), "anybody has a certificate of the system's");
+        assert!(
+            !is_token_sent("three", None, None),
+            "anyone can get a certificate from a public CA"
+        );
         assert!(!is_token_sent("three", Some("other"), Some("own")));
         assert!(!is_token_sent("two", Some("other"), None));
-        assert!(!is_token_sent("http://localhost:1", None, Some("own")), "it shows no certificate");
+        assert!(
+            !is_token_sent("http://localhost:1", None, Some("own")),
+            "plain HTTP presents no certificate"
+        );
     }
 
     #[test]

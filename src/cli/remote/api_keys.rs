@@ -23,16 +23,16 @@ const FIELDS: &[&str] = &["api_key_id", "name", "scopes", "expires_at", "secret"
 #[derive(Debug, Subcommand)]
 pub(super) enum ApiKeyCommand {
     /// Create an API key, and print its secret: this once
-    #[command(after_help = "Examples:\n  tertulia key create till --scope send\n  \
-                            tertulia key create till -o json | jq -r .secret >till.key")]
+    #[command(after_help = "Examples:\n  tertulia api-key create checkout --scope send\n  \
+                            tertulia api-key create checkout -o json | jq -r .secret >checkout.key")]
     Create {
         /// What you call it
         name: String,
         /// All that it may do of what you may; may be repeated [default: the key is you]
-        #[arg(long = "scope", value_name = "RIGHT", value_delimiter = ',')]
+        #[arg(long = "scope", value_name = "PERMISSION", value_delimiter = ',')]
         scopes: Vec<Permission>,
         /// How long it lives [default: until it is deleted]
-        #[arg(long, value_name = "TIME", value_parser = seconds)]
+        #[arg(long, value_name = "DURATION", value_parser = seconds)]
         expires_in: Option<i32>,
     },
     /// List your API keys
@@ -60,7 +60,7 @@ impl ApiKeyCommand {
             }
             Self::List => CliRequest::list("/v1/api-keys", COLUMNS),
             Self::Delete { id } => {
-                let message = format!("the API key {id} is deleted");
+                let message = format!("API key {id} deleted");
                 // No other key ever has this id.
                 CliRequest::with_message(Method::DELETE, format!("/v1/api-keys/{id}"), message)
                     .retryable(true)

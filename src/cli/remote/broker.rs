@@ -120,7 +120,7 @@ impl fmt::Display for RequestError {
             }
         };
         if needs_warning {
-            write!(f, "\n  what was asked may have been done")?;
+            write!(f, "\n  the request may have taken effect")?;
         }
         Ok(())
     }
@@ -139,17 +139,21 @@ fn fmt_unreachable(
     {
         return write!(
             f,
-            "\n  give the broker's ca.pem with --ca; a broker that was made anew has a new one: log \
-             in again"
+            "\n  pass the broker's ca.pem with --ca; if the broker was recreated, it has a new CA: \
+             log in again"
         );
     }
-    write!(f, "\n  is the broker up? --endpoint says where it is")
+    write!(f, "\n  check that the broker is running, or set its address with --endpoint")
 }
 
 fn fmt_rejected(f: &mut fmt::Formatter<'_>, response: &Response) -> fmt::Result {
     let problem = Problem::parse(response);
     if problem.code.is_empty() {
-        return write!(f, "the answer was {}, and no reason was given", response.status);
+        return write!(
+            f,
+            "the broker returned status {} without an error description",
+            response.status
+        );
     }
     write!(f, "{}", problem.detail)?;
     // The detail of a single fault is often the fault itself.
@@ -196,7 +200,7 @@ impl RemoteBroker {
     pub(super) fn authorize(&mut self, token: &str) -> anyhow::Result<()> {
         let authorization = Authorization::bearer(token);
         let authorization =
-            authorization.ok_or_else(|| anyhow!("the token has characters that no token has"))?;
+            authorization.ok_or_else(|| anyhow!("the token contains invalid characters"))?;
         self.connection.authorize(&authorization);
         self.has_token = true;
         Ok(())
@@ -306,9 +310,9 @@ impl RemoteBroker {
             None => "`tertulia login NAME`".to_owned(),
         };
         let hint = if self.has_token {
-            anyhow!("the session is over, or the API key is deleted: {login}\n  {error}")
+            anyhow!("the session has expired or the API key was deleted; run {login}\n  {error}")
         } else {
-            anyhow!("you are not logged in: {login}, or give a token in TERTULIA_TOKEN")
+            anyhow!("not logged in; run {login} or set TERTULIA_TOKEN")
         };
         CliError { code: FAILURE, error: hint }
     }
@@ -335,8 +339,8 @@ async fn not_found_hint(broker: &mut RemoteBroker, code: &str, path: &str) -> Op
     let names = list_names(broker, &format!("{kind}s"), "").await;
     let distance = names.iter().map(|other| (strsim::osa_distance(name, other), other));
     Some(match distance.min().filter(|(distance, _)| *distance <= TYPO_DISTANCE_MAX) {
-        Some((_, suggestion)) => format!("no {kind} is called {name}: did you mean {suggestion}?"),
-        None => format!("no {kind} is called {name}: `tertulia {kind} create {name}` makes it"),
+        Some((_, suggestion)) => format!("{kind} {name} not found; did you mean {suggestion}?"),
+        None => format!("{kind} {name} not found; create it with `tertulia {kind} create {name}`"),
     })
 }
 

@@ -37,7 +37,7 @@ enum StateFlag {
 Examples:
   tertulia browse orders
   tertulia browse orders --state dead
-  tertulia browse orders 01JEXAMPLE     (one message, and why it is or is not delivered)")]
+  tertulia browse orders 01JEXAMPLE     # show one message and explain its state")]
 pub(super) struct BrowseFlags {
     /// A queue, or a subscription as TOPIC/NAME
     #[arg(value_parser = Source::parse)]
@@ -74,7 +74,7 @@ impl BrowseFlags {
             let mut text =
                 format_table(MESSAGE_COLUMNS, &items.iter().map(truncate_body).collect::<Vec<_>>());
             if !page["next_cursor"].is_null() {
-                text += "and more; see --max\n";
+                text += "more messages available; raise --max to list them\n";
             }
             text
         })
@@ -85,7 +85,7 @@ impl BrowseFlags {
 fn truncate_body(message: &Value) -> Value {
     let mut message = message.clone();
     message["body"] = match (message["body_base64"].as_str(), message["body"].as_str()) {
-        (Some(_), _) => json!("(no text)"),
+        (Some(_), _) => json!("(binary)"),
         (None, Some(text)) if text.chars().count() > BODY_CHARS_MAX => {
             json!(text.chars().take(BODY_CHARS_MAX).chain(['…']).collect::<String>())
         }
@@ -107,9 +107,9 @@ impl PurgeFlags {
     pub(super) fn into_request(self) -> CliRequest {
         CliRequest::new(Method::DELETE, self.source.path("messages"), |_, response| {
             let about = if response["approximate"] == true { "about " } else { "" };
-            format!("deleted {about}{} messages\n", response["purged_count"])
+            format!("{about}{} messages deleted\n", response["purged_count"])
         })
-        .with_confirmation(self.confirm_flags, format!("Delete all messages of {}?", self.source))
+        .with_confirmation(self.confirm_flags, format!("Delete all messages in {}?", self.source))
     }
 }
 
@@ -122,15 +122,16 @@ pub(super) struct RescheduleFlags {
     #[arg(value_parser = id)]
     id: String,
     /// It is due so long from now
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
     delay: i32,
 }
 
 impl RescheduleFlags {
     pub(super) fn into_request(self) -> CliRequest {
         let path = format!("/v1/queues/{}/messages/{}", self.queue, self.id);
-        let format_text =
-            |_, response: &Value| format!("it is due at {}\n", format_value(&response["ready_at"]));
+        let format_text = |_, response: &Value| {
+            format!("message rescheduled for {}\n", format_value(&response["ready_at"]))
+        };
         CliRequest::new(Method::PATCH, path, format_text)
             .with_body(json!({ "delay_seconds": self.delay }))
     }

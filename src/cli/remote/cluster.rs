@@ -22,8 +22,8 @@ const MEMBER_COLUMNS: &[Column] = &[
     ("STATE", "/state"),
     ("ROLE", "/role"),
     ("VERSION", "/version"),
-    ("STREAMS", "/streams"),
-    ("BEHIND", "/under_replicated"),
+    ("REPLICAS", "/replica_count"),
+    ("LAGGING", "/under_replicated"),
     ("SCRUBBING", "/scrub_remaining"),
     ("SCRUBBED", "/scrubbed_at"),
 ];
@@ -67,8 +67,9 @@ struct LeaveOptions {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Start the new node with an empty data folder and the cluster's settings; `tertulia cluster status` shows \
-the ids of both. The new one copies what it has to know, and is a member then.
+Start the new node with an empty data directory and the cluster's configuration.
+`tertulia cluster status` shows the ids of both nodes. The new node becomes a member once it has
+copied its data.
 
 Examples:
   tertulia cluster replace 5f0c1d2e3a4b5c6d 8a1b2c3d4e5f6071
@@ -86,8 +87,9 @@ pub(super) struct ReplaceFlags {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Start the new node with an empty data folder and the cluster's settings; `tertulia cluster status` shows \
-its id. It copies its share, and is a member then. A member that is about to leave stays.
+Start the new node with an empty data directory and the cluster's configuration.
+`tertulia cluster status` shows its id. The node becomes a member once it has copied its share of
+the data. For a member that is leaving, this command cancels the removal.
 
 Example:
   tertulia cluster join 8a1b2c3d4e5f6071")]
@@ -105,8 +107,9 @@ pub(super) struct JoinFlags {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-`drain` is for a member that runs, `remove` for one that never will again. Stop the node once `tertulia \
-cluster status` shows it as a gateway. One that is only about to be a member does not come then.
+Use `drain` for a running member and `remove` for one that is permanently lost. Stop the node once
+`tertulia cluster status` shows its role as non_member. For a node that is still joining, either
+command cancels the join.
 
 Example:
   tertulia cluster drain 5f0c1d2e3a4b5c6d")]
@@ -121,7 +124,7 @@ pub(super) struct LeaveFlags {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
-  tertulia cluster weigh 5f0c1d2e3a4b5c6d 2")]
+  tertulia cluster set-weight 5f0c1d2e3a4b5c6d 2")]
 pub(super) struct SetWeightFlags {
     /// The id of the member
     #[arg(value_parser = id)]
@@ -136,11 +139,11 @@ pub(super) struct SetWeightFlags {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-After 15 minutes that happens by itself. It is refused while another change is under way. Once the member is back \
-it copies its share anew.
+An offline member is excluded automatically after 15 minutes. The command fails while another
+layout change is in progress. When the member returns, it copies its share of the data again.
 
 Example:
-  tertulia cluster rest 5f0c1d2e3a4b5c6d")]
+  tertulia cluster exclude 5f0c1d2e3a4b5c6d")]
 pub(super) struct ExcludeFlags {
     /// The id of the member
     #[arg(value_parser = id)]
@@ -152,7 +155,7 @@ pub(super) struct ExcludeFlags {
 
 fn parse_weight(text: &str) -> Result<u8, String> {
     let weight = text.parse().ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));
-    weight.ok_or_else(|| format!("a number from 1 to {WEIGHT_MAX}"))
+    weight.ok_or_else(|| format!("must be a number from 1 to {WEIGHT_MAX}"))
 }
 
 impl ChangeCommand {
@@ -168,10 +171,10 @@ impl ChangeCommand {
             Self::Drain(flags) => flags.body("drain"),
             Self::Remove(flags) => flags.body("remove"),
             Self::SetWeight(SetWeightFlags { node, weight, dry_run }) => {
-                json!({ "kind": "weights", "node": node, "weight": weight, "dry_run": dry_run })
+                json!({ "kind": "set_weight", "node": node, "weight": weight, "dry_run": dry_run })
             }
             Self::Exclude(ExcludeFlags { node, dry_run }) => {
-                json!({ "kind": "rest", "node": node, "dry_run": dry_run })
+                json!({ "kind": "exclude", "node": node, "dry_run": dry_run })
             }
         };
         let path = "/v1/cluster/layout/changes".to_owned();
@@ -193,15 +196,14 @@ fn format_change(change: &Value) -> String {
     let (node, phase) = (format_value(&change["node"]), format_value(&change["phase"]));
     let mut text = match change["kind"].as_str() {
         Some("replace") => {
-            format!("{} takes the place of {node}: {phase}\n", format_value(&change["new_node"]))
+            format!("replace {node} with {}: {phase}\n", format_value(&change["new_node"]))
         }
         kind => format!("{} {node}: {phase}\n", kind.unwrap_or("change")),
     };
     if let Some(count) = change["at_risk_count"].as_u64().filter(|count| *count > 0) {
         let names = change["at_risk"].as_array().map_or(&[][..], Vec::as_slice);
         let names: Vec<String> = names.iter().map(format_value).collect();
-        text +=
-            &format!("at risk if the leaving members are lost: {count}: {}\n", names.join(", "));
+        text += &format!("{count} at risk if the leaving members are lost: {}\n", names.join(", "));
     }
     let waiting = change["waiting_for"].as_array().map_or(&[][..], Vec::as_slice);
     waiting.iter().for_each(|reason| text += &format!("waiting: {}\n", format_value(reason)));
@@ -234,5 +236,5 @@ pub(super) async fn status(broker: &mut RemoteBroker) -> Result<(), CliError> {
     }
     let problems = cluster["problems"].as_array().map_or(&[][..], Vec::as_slice);
     let problems: Vec<String> = problems.iter().map(format_value).collect();
-    Err(anyhow!("the cluster is not healthy: {}", problems.join("; ")).into())
+    Err(anyhow!("the cluster is unhealthy: {}", problems.join("; ")).into())
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 
 const COLUMNS: &[Column] =
-    &[("USER", "/username"), ("RIGHTS", "/rights"), ("GRANTED BY", "/granted_by")];
+    &[("USER", "/username"), ("PERMISSIONS", "/permissions"), ("GRANTED BY", "/granted_by")];
 
 /// What one may do.
 #[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
@@ -38,7 +38,7 @@ pub(super) enum GrantCommand {
         /// A user, or '*' for every user
         #[arg(value_parser = grantee)]
         user: String,
-        #[arg(value_name = "RIGHT", required = true, value_delimiter = ',')]
+        #[arg(value_name = "PERMISSION", required = true, value_delimiter = ',')]
         permissions: Vec<Permission>,
     },
     /// Take somebody's rights away
@@ -61,13 +61,13 @@ impl GrantCommand {
     pub(super) fn into_request(self, kind: &str) -> CliRequest {
         match self {
             Self::Grant { name, user, permissions } => {
-                let message = format!("{user} may use {name}");
+                let message = format!("permissions on {name} granted to {user}");
                 let path = format!("/v1/{kind}/{name}/grants/{user}");
                 CliRequest::with_message(Method::PUT, path, message)
-                    .with_body(json!({ "rights": permissions }))
+                    .with_body(json!({ "permissions": permissions }))
             }
             Self::Revoke { name, user } => {
-                let message = format!("{user} has no grant on {name} any more");
+                let message = format!("permissions on {name} revoked from {user}");
                 CliRequest::with_message(
                     Method::DELETE,
                     format!("/v1/{kind}/{name}/grants/{user}"),

@@ -65,7 +65,7 @@ pub(super) async fn send(
     while let Some(first) = lines.recv().await {
         let (mut batch, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some(line) = next {
-            let line = line.context("the input")?;
+            let line = line.context("cannot read the input")?;
             (number, bytes) = (number + 1, bytes + line.len());
             match format.to_message(number, line) {
                 Ok(message) => batch.extend(message.map(|message| (number, message))),
@@ -82,7 +82,7 @@ pub(super) async fn send(
     let LineSender { broker, bar, stored, failed, .. } = sender;
     drop(bar);
     let counts = json!({ "stored_count": stored, "failed_count": failed });
-    broker.print(&counts, |_| format!("{stored} messages are stored\n"))?;
+    broker.print(&counts, |_| format!("{stored} messages stored\n"))?;
     if failed == 0 { Ok(()) } else { Err(anyhow!("{failed} lines were not stored").into()) }
 }
 
@@ -100,7 +100,9 @@ fn spawn_reader(file: Option<File>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
             let read = match input.by_ref().take(BODY_BYTES_MAX as u64).read_until(b'\n', &mut line)
             {
                 Ok(0) => return,
-                Ok(BODY_BYTES_MAX) => Err(io::Error::other("a line is longer than any message")),
+                Ok(BODY_BYTES_MAX) => {
+                    Err(io::Error::other("a line exceeds the request size limit"))
+                }
                 read => read.map(|_| line),
             };
             if sender.send(read).await.is_err() {
@@ -122,11 +124,11 @@ impl LineFormat {
         }
         let line_fields = match self.is_json {
             true => serde_json::from_slice(line)
-                .map_err(|error| format!("no JSON at column {}", error.column()))?,
+                .map_err(|error| format!("invalid JSON at column {}", error.column()))?,
             false => message_from_bytes(line.to_vec()),
         };
         let Value::Object(line_fields) = line_fields else {
-            return Err(r#"no object like {"body": "…"}"#.to_owned());
+            return Err(r#"expected an object such as {"body": "…"}"#.to_owned());
         };
         let mut message = self.fields.clone();
         if let Some(key) = &self.key {
@@ -160,7 +162,7 @@ impl LineSender<'_> {
                 Err(error) => {
                     let failure = self.broker.explain(error).await;
                     let position = format!(
-                        "stopped at line {}, after {} stored messages",
+                        "stopped at line {} after storing {} messages",
                         chunk[0].0, self.stored
                     );
                     return Err(CliError { error: failure.error.context(position), ..failure });

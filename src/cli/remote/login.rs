@@ -23,9 +23,9 @@ const ENDPOINTS_MAX: usize = 5;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Without --endpoint the nodes of the last login are asked, or else https://localhost:7420. The node
-names the others of its cluster: they are asked when it does not answer. In a folder with
-tertulia-data/ca.pem or tertulia-dev/ca.pem that is the certificate to trust.
+Without --endpoint, the endpoints of the last login are used, or else https://localhost:7420. The
+other nodes of the cluster are discovered and saved for failover. If the current directory contains
+tertulia-data/ca.pem or tertulia-dev/ca.pem, that certificate is trusted.
 
 Examples:
   tertulia login alice
@@ -40,7 +40,7 @@ pub(super) struct LoginFlags {
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
     /// How long the session lives [default: 12h]
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
     ttl: Option<i32>,
 }
 
@@ -49,12 +49,12 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     let path = access.profile_path()?;
     let resolved = access.resolve_for_login()?;
     let name = flags.name.or_else(|| resolved.username.clone());
-    let name = name.ok_or_else(|| CliError::new(USAGE, anyhow!("who are you? Give a name")))?;
+    let name = name.ok_or_else(|| CliError::new(USAGE, anyhow!("a username is required")))?;
     let mut broker = RemoteBroker::new(resolved.clone(), access.output)?;
     let file = flags.password_file.as_deref();
     let password = match secret_from_file_or_env(file, PASSWORD_VARIABLE)? {
         Some(password) => password,
-        None => prompt_password(&format!("Password of {name}: "))?,
+        None => prompt_password(&format!("Password for {name}: "))?,
     };
     let mut body = json!({ "username": name, "password": *password });
     if let Some(ttl) = flags.ttl {
@@ -64,7 +64,7 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     let result = broker.call_json(Method::POST, "/v1/sessions", Some(&body), true).await;
     let (_, mut session) = result?;
     let Value::String(token) = session["token"].take() else {
-        return Err(anyhow!("{} opened no session", broker.endpoint()).into());
+        return Err(anyhow!("{} returned no session token", broker.endpoint()).into());
     };
     let token = Zeroizing::new(token);
     broker.authorize(&token)?;
@@ -79,7 +79,10 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     broker.print(&session, |session| {
         let name = session["username"].as_str().unwrap_or_default();
         let expires_at = session["expires_at"].as_str().unwrap_or_default();
-        format!("{name} is logged in at {node} until {expires_at}\n  kept in {}\n", path.display())
+        format!(
+            "logged in as {name} at {node} until {expires_at}\n  profile saved to {}\n",
+            path.display()
+        )
     })
 }
 
@@ -104,7 +107,7 @@ async fn discover_endpoints(broker: &mut RemoteBroker, endpoints: &mut Vec<Endpo
 pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
     let path = access.profile_path()?;
     let Some(profile) = Profile::read(&path)? else {
-        return print_status(access.output, "nobody is logged in");
+        return print_status(access.output, "not logged in");
     };
     let result = revoke_session(access, &profile).await;
     // Whatever the broker says, the token is not to lie about.
@@ -112,10 +115,10 @@ pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
     result.map_err(|failure| CliError {
         error: failure
             .error
-            .context("logged out here, but the session lives until its time is over"),
+            .context("logged out locally, but the session stays valid until it expires"),
         ..failure
     })?;
-    print_status(access.output, &format!("{} is logged out", profile.username))
+    print_status(access.output, &format!("{} logged out", profile.username))
 }
 
 async fn revoke_session(access: &AccessFlags, profile: &Profile) -> Result<(), CliError> {

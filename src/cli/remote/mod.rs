@@ -60,7 +60,7 @@ pub(super) struct RemoteSubcommand<T: Subcommand> {
 pub(super) struct NoFlags {}
 
 #[derive(Debug, Subcommand)]
-#[expect(private_interfaces, reason = "what a verb takes is between the verb and `carry_out`")]
+#[expect(private_interfaces, reason = "only `dispatch` uses the flags of a command")]
 pub(super) enum RemoteCommand {
     /// Log in, and remember it
     Login(RemoteArgs<login::LoginFlags>),

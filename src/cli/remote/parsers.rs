@@ -5,7 +5,7 @@ use tertulia_base::names::{NameError, QueueName, SubscriptionName, TopicName, Us
 
 /// Seconds of `90`, `90s`, `5m`, `2h` or `14d`.
 pub(super) fn seconds(text: &str) -> Result<i32, &'static str> {
-    const FORMAT_HINT: &str = "a time looks like 90s, 5m, 2h or 14d";
+    const FORMAT_HINT: &str = "expected a duration such as 90s, 5m, 2h or 14d";
     let (number, unit) = match text.char_indices().last() {
         Some((index, 's')) => (&text[..index], 1),
         Some((index, 'm')) => (&text[..index], 60),
@@ -17,12 +17,12 @@ pub(super) fn seconds(text: &str) -> Result<i32, &'static str> {
         return Err(FORMAT_HINT);
     }
     let number: i32 = number.parse().map_err(|_| FORMAT_HINT)?;
-    number.checked_mul(unit).ok_or("that is too long")
+    number.checked_mul(unit).ok_or("the duration is too long")
 }
 
 /// The two sides of `table=4`.
 pub(super) fn pair(text: &str) -> Result<(String, String), &'static str> {
-    let (key, value) = text.split_once('=').ok_or("an attribute looks like table=4")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as table=4")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
@@ -66,7 +66,7 @@ pub(super) fn name(text: &str) -> Result<String, NameError> {
 pub(super) fn id(text: &str) -> Result<String, &'static str> {
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     if text.is_empty() || !text.bytes().all(is_valid) {
-        return Err("an id has only letters, digits, '-' and '_'");
+        return Err("an id may contain only letters, digits, '-' and '_'");
     }
     Ok(text.to_owned())
 }
@@ -99,7 +99,7 @@ mod tests {
         for text in ["", "s", "-1", "+1", "1.5h", "5 m", "1w", "5ñ", "99999999999"] {
             assert!(seconds(text).is_err(), "{text}");
         }
-        assert_eq!(seconds("100000d"), Err("that is too long"));
+        assert_eq!(seconds("100000d"), Err("the duration is too long"));
     }
 
     #[test]

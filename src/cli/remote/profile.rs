@@ -52,7 +52,7 @@ pub(super) fn resolve_path(flag: Option<&Path>) -> anyhow::Result<PathBuf> {
     let config_dir = env_var("XDG_CONFIG_HOME").map(PathBuf::from).filter(|p| p.is_absolute());
     let config_dir = config_dir.or_else(|| Some(PathBuf::from(env_var("HOME")?).join(".config")));
     let config_dir = config_dir.ok_or_else(|| {
-        anyhow!("there is no HOME to keep a profile in; name a file with --profile or {PROFILE_VARIABLE}")
+        anyhow!("HOME is not set; specify a profile file with --profile or {PROFILE_VARIABLE}")
     })?;
     Ok(config_dir.join("tertulia/profile.json"))
 }
@@ -69,17 +69,17 @@ impl Profile {
         let display_path = path.display();
         if file.metadata()?.permissions().mode() & 0o077 != 0 {
             bail!(
-                "others may open {display_path}, which holds your session; `chmod 600 {display_path}`"
+                "profile {display_path} is accessible to other users; run `chmod 600 {display_path}`"
             );
         }
         let mut text = Zeroizing::new(String::new());
         file.read_to_string(&mut text).with_context(|| display_path.to_string())?;
         let profile: Self = serde_json::from_str(&text).map_err(|error| {
             // What it says of a value could be the token.
-            anyhow!("line {} of {display_path} is damaged; log in again", error.line())
+            anyhow!("line {} of profile {display_path} is invalid; log in again", error.line())
         })?;
         if profile.endpoints.is_empty() {
-            bail!("{display_path} names no endpoint; log in again");
+            bail!("profile {display_path} has no endpoints; log in again");
         }
         Ok(Some(profile))
     }

@@ -22,15 +22,15 @@ const FIELDS: &[&str] = &[
     "owner",
     "state",
     "created_at",
-    "my_rights",
-    "linked_from",
+    "my_permissions",
+    "source_subscriptions",
     "stats/ready",
     "stats/leased",
     "stats/delayed",
     "stats/dead",
     "stats/bytes",
     "stats/oldest_age_seconds",
-    "stats/receivers_waiting",
+    "stats/consumers_waiting",
     "config/*",
 ];
 
@@ -87,31 +87,33 @@ impl QueueCommand {
         let queue_path = |name: &str| format!("/v1/queues/{name}");
         match self {
             Self::Create { name, settings } => {
-                CliRequest::create(queue_path(&name), format!("the queue {name}"), settings.body())
+                CliRequest::create(queue_path(&name), format!("queue {name}"), settings.body())
             }
             Self::List(flags) => flags.to_request("queues", COLUMNS),
             Self::Show { name } => CliRequest::get(queue_path(&name), FIELDS),
             Self::Update { name, settings } => {
-                let message = format!("the queue {name} is changed");
+                let message = format!("queue {name} updated");
                 CliRequest::with_message(Method::PATCH, queue_path(&name), message)
                     .with_body(settings.body())
             }
             Self::Delete { name, messages, confirm_flags } => {
                 let (mode, message) = match messages {
-                    DeleteMode::Discard => ("discard", "is deleted"),
-                    DeleteMode::Drain => ("drain", "is deleted when its last message is settled"),
-                    DeleteMode::IfEmpty => ("refuse", "was empty and is deleted"),
+                    DeleteMode::Discard => ("discard", "deleted"),
+                    DeleteMode::Drain => {
+                        ("drain", "will be deleted once its last message is settled")
+                    }
+                    DeleteMode::IfEmpty => ("if_empty", "deleted"),
                 };
                 let path = format!("{}?messages={mode}", queue_path(&name));
                 let request = CliRequest::with_message(
                     Method::DELETE,
                     path,
-                    format!("the queue {name} {message}"),
+                    format!("queue {name} {message}"),
                 );
                 match messages {
                     DeleteMode::Discard => request.with_confirmation(
                         confirm_flags,
-                        format!("Delete the queue {name} with its messages?"),
+                        format!("Delete queue {name} and all its messages?"),
                     ),
                     DeleteMode::Drain | DeleteMode::IfEmpty => request,
                 }

@@ -42,7 +42,7 @@ const FIELDS: &[&str] = &[
     "sent_at",
     "topic",
     "routing_key",
-    "group",
+    "group_id",
     "attributes",
     "failure_count",
     "dead_letter",
@@ -51,8 +51,8 @@ const FIELDS: &[&str] = &[
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A message that is received is leased to you: acknowledge it in that time (`tertulia ack`), or it is
-handed out again. Where there is no message the exit code is 5.
+A received message is leased to you. If you do not acknowledge it with `tertulia ack` before the
+lease expires, it is redelivered. Exits with 5 if no message is available.
 
 Examples:
   tertulia receive orders --wait 20s
@@ -67,10 +67,10 @@ pub(super) struct ReceiveFlags {
     #[arg(long, value_name = "N")]
     max: Option<i32>,
     /// How long to wait for the first one, at most 30s [default: 0s]
-    #[arg(long, value_name = "TIME", value_parser = seconds, conflicts_with = "follow")]
+    #[arg(long, value_name = "DURATION", value_parser = seconds, conflicts_with = "follow")]
     wait: Option<i32>,
     /// How long they are yours [default: as the queue says]
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
     lease: Option<i32>,
     /// Go on until Ctrl-C. What is shown stays yours until then, and is given back if you have not
     /// acknowledged it; with `-o json` each message is a line
@@ -115,7 +115,10 @@ pub(super) async fn receive(
     };
     print_and_settle(broker, &flags, &chunks, &receipts(messages)).await?;
     if messages.is_empty() {
-        return Err(CliError::new(NO_MESSAGES, anyhow!("{} has no message for you", flags.source)));
+        return Err(CliError::new(
+            NO_MESSAGES,
+            anyhow!("no messages available in {}", flags.source),
+        ));
     }
     if !flags.ack {
         last.save(&flags.source, receipts(messages));
@@ -183,7 +186,9 @@ async fn acknowledge(
         }
         Err(failure) => Some(failure.error),
     };
-    error.map(|error| error.context("printed, but not acknowledged: it may come again"))
+    error.map(|error| {
+        error.context("messages were printed but not acknowledged, and may be redelivered")
+    })
 }
 
 /// Gives messages back as if they had never been handed out. Those that were settled meanwhile are
@@ -194,7 +199,7 @@ async fn requeue(
     receipts: &[String],
 ) -> Result<(), CliError> {
     for chunk in receipts.chunks(limits::SETTLEMENT_BATCH_MAX) {
-        let body = json!({ "release": per_receipt(chunk, &json!({ "outcome": "handed_back" })) });
+        let body = json!({ "release": per_receipt(chunk, &json!({ "outcome": "requeue" })) });
         post_settlements(broker, source, &body).await?;
     }
     Ok(())
@@ -227,7 +232,7 @@ async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), C
             () = &mut closed, if !stop.is_cancelled() => stop.cancel(),
             () = shutdown_signal(&mut terminate, &mut interrupt) => {
                 if stop.is_cancelled() {
-                    return Err(anyhow!("told twice: ended at once").into());
+                    return Err(anyhow!("received a second signal; exiting immediately").into());
                 }
                 stop.cancel();
             }
@@ -301,7 +306,7 @@ impl ActiveLeases {
                     self.print_batch(broker, flags, &response, stop).await?;
                 }
                 Err(error) if has_connected && error.is_transient() => {
-                    eprintln!("tertulia: {error}\n  trying again");
+                    eprintln!("tertulia: {error}\n  retrying");
                     tokio::select! {
                         () = stop.cancelled() => return Ok(()),
                         () = tokio::time::sleep(RECONNECT_DELAY) => {}
@@ -378,9 +383,7 @@ impl ActiveLeases {
                 let active = results.iter().filter(|result| !is_lost(result)).cloned();
                 self.receipts = receipts(&active.collect::<Vec<_>>());
             }
-            Err(failure) => {
-                eprintln!("tertulia: leases could not be extended: {:#}", failure.error)
-            }
+            Err(failure) => eprintln!("tertulia: failed to extend leases: {:#}", failure.error),
         }
     }
 }
@@ -411,9 +414,10 @@ fn decode_body(message: &Value) -> Vec<u8> {
 pub(super) fn describe(message: &Value, with_receipt: bool) -> String {
     let mut text = match message["body"].as_str() {
         Some(text) => escape_controls(text, &['\n', '\t']),
-        None => {
-            format!("({} bytes that are no text; --body writes them)", decode_body(message).len())
-        }
+        None => format!(
+            "({} bytes of binary data; use --body to print them)",
+            decode_body(message).len()
+        ),
     };
     if !text.ends_with('\n') {
         text.push('\n');
@@ -445,7 +449,7 @@ mod tests {
         assert_eq!(describe(&message, true), expected);
         let bytes = json!({ "id": "x", "body_base64": "/wA=", "failure_count": 2 });
         assert_eq!(decode_body(&bytes), [0xff, 0]);
-        let expected = "(2 bytes that are no text; --body writes them)\n  id             x\n  \
+        let expected = "(2 bytes of binary data; use --body to print them)\n  id             x\n  \
                         failure_count  2\n";
         assert_eq!(describe(&bytes, true), expected);
     }

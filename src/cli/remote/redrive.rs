@@ -15,8 +15,9 @@ const BATCH_MAX: u64 = 100;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Dead letters that are still in their queue become ready again. Those in a dead-letter queue go back
-to the queue or subscription in which they died. No more are moved than there are at the beginning.
+Dead letters that are still in their original queue become ready again. Those in a dead-letter queue
+return to their source queue or subscription. The command moves at most as many messages as there
+were when it started.
 
 Examples:
   tertulia redrive orders
@@ -56,7 +57,7 @@ pub(super) async fn redrive(
         let (_, response) = result.map_err(|failure| match moved {
             0 => failure,
             _ => CliError {
-                error: failure.error.context(format!("after {moved} messages")),
+                error: failure.error.context(format!("stopped after {moved} messages")),
                 ..failure
             },
         })?;
@@ -80,8 +81,8 @@ pub(super) async fn redrive(
     broker.print(&response, |response| {
         let skipped = match response["skipped_count"].as_u64().unwrap_or_default() {
             0 => String::new(),
-            count => format!("{count} stay: they are leased, are no dead letters, or have no queue that you may send them back to\n"),
+            count => format!("{count} skipped: leased, not dead-lettered, or without a source that you may send to\n"),
         };
-        format!("{moved} dead messages are ready again, {} are left\n{skipped}", response["remaining_count"])
+        format!("{moved} dead letters redriven, {} remaining\n{skipped}", response["remaining_count"])
     })
 }

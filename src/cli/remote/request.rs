@@ -42,7 +42,7 @@ fn confirm(prompt: &str) -> anyhow::Result<()> {
     std::io::stdin().read_line(&mut input)?;
     anyhow::ensure!(
         matches!(input.trim().to_lowercase().as_str(), "y" | "yes"),
-        "nothing was deleted"
+        "aborted; nothing was deleted"
     );
     Ok(())
 }
@@ -76,8 +76,8 @@ impl CliRequest {
     /// Creates a thing, or finds that it is there as it is wanted.
     pub(super) fn create(path: String, resource: String, body: Value) -> Self {
         let formatter = move |status, _: &Value| match status {
-            201 => format!("{resource} is created\n"),
-            _ => format!("{resource} is there already, and as you want it\n"),
+            201 => format!("{resource} created\n"),
+            _ => format!("{resource} already exists with the same settings\n"),
         };
         Self::new(Method::PUT, path, formatter).with_body(body)
     }

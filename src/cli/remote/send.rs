@@ -36,7 +36,7 @@ pub(super) struct MessageFlags {
     #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
     /// Words joined by dots, by which subscriptions choose
-    #[arg(long, value_name = "WORDS")]
+    #[arg(long, value_name = "KEY")]
     routing_key: Option<String>,
     /// What it is [default: text/plain, or application/octet-stream if it is no text]
     #[arg(long, value_name = "TYPE")]
@@ -45,10 +45,10 @@ pub(super) struct MessageFlags {
     #[arg(long, allow_hyphen_values = true)]
     idempotency_key: Option<String>,
     /// How long it waits before it may be received [default: as the queue says]
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
     delay: Option<i32>,
     /// How long it is kept at most [default: as the queue says]
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
     ttl: Option<i32>,
     /// Its group, where the queue is ordered by group
     #[arg(long)]
@@ -61,7 +61,7 @@ Examples:
   tertulia send orders 'two coffees'
   echo 'two coffees' | tertulia send orders -
   tertulia send orders --lines --file orders.txt
-  tertulia send orders --file order.json --attribute table=4 --key order-17")]
+  tertulia send orders --file order.json --attribute table=4 --idempotency-key order-17")]
 pub(super) struct SendFlags {
     #[arg(value_parser = name)]
     queue: String,
@@ -90,8 +90,8 @@ pub(super) async fn send(broker: &mut RemoteBroker, flags: SendFlags) -> Result<
     store(broker, &path, message, |result| {
         let id = result["id"].as_str().unwrap_or_default();
         match result["status"].as_str() {
-            Some("duplicate") if has_key => format!("{queue} has it already, as {id}\n"),
-            _ => format!("{queue} has it, as {id}\n"),
+            Some("duplicate") if has_key => format!("message {id} already sent to {queue}\n"),
+            _ => format!("message {id} sent to {queue}\n"),
         }
     })
     .await
@@ -107,9 +107,9 @@ pub(super) async fn publish(
     store(broker, &path, message, |result| {
         let count = result["matched_subscriptions"].as_i64().unwrap_or_default();
         match (count, result["id"].as_str().unwrap_or_default()) {
-            (0, _) => "it is published, and no subscription wants it\n".to_owned(),
-            (1, id) => format!("one subscription gets it, as {id}\n"),
-            (_, id) => format!("{count} subscriptions get it, as {id}\n"),
+            (0, _) => "message published; no subscriptions matched\n".to_owned(),
+            (1, id) => format!("message {id} published to 1 subscription\n"),
+            (_, id) => format!("message {id} published to {count} subscriptions\n"),
         }
     })
     .await
@@ -127,7 +127,7 @@ async fn store(
         if body.is_some_and(|body| body != "-") {
             return Err(CliError::new(
                 USAGE,
-                anyhow!("lines come from standard input, or from --file"),
+                anyhow!("--lines and --json-lines read from standard input or --file"),
             ));
         }
         let format = LineFormat { is_json: json_lines, fields, key: explicit_key };
@@ -136,7 +136,7 @@ async fn store(
     let mut message = message_from_bytes(read_body(body, file)?);
     let lines = message["body"].as_str().map_or(0, |text| text.lines().count());
     if lines >= MANY_LINES && std::io::stderr().is_terminal() {
-        eprintln!("these {lines} lines are one message; --lines sends each by itself");
+        eprintln!("sending {lines} lines as one message; use --lines to send each separately");
     }
     fields
         .as_object()
@@ -150,7 +150,7 @@ async fn store(
             let is_unknown = error.is_outcome_unknown;
             let mut failure = broker.explain(error).await;
             if is_unknown {
-                let hint = format!("sent again with --key {key} it is stored once, in any case");
+                let hint = format!("to retry without a duplicate, pass --idempotency-key {key}");
                 failure.error = anyhow!("{:#}\n  {hint}", failure.error);
             }
             Err(failure)
@@ -168,7 +168,7 @@ impl MessageFlags {
         let text_fields = [
             ("routing_key", &self.routing_key),
             ("content_type", &self.content_type),
-            ("group", &self.group_id),
+            ("group_id", &self.group_id),
         ];
         for (field, text) in text_fields {
             if let Some(text) = text {
@@ -201,7 +201,7 @@ fn read_limited(reader: impl Read) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     reader.take(u64::from(max_bytes) + 1).read_to_end(&mut bytes)?;
     if bytes.len() > max_bytes as usize {
-        bail!("a message has at most {max_bytes} bytes, and this is more");
+        bail!("the message exceeds the size limit of {max_bytes} bytes");
     }
     Ok(bytes)
 }

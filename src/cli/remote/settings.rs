@@ -88,7 +88,7 @@ fn setting_arg(setting: &Setting) -> Arg {
         .help(format!("{} [default: {default}]", setting.description().trim_end_matches('.')));
     match setting.kind {
         Kind::Integer { unit: Unit::Seconds, .. } => {
-            flag.value_name("TIME").value_parser(|text: &str| seconds(text).map(Value::from))
+            flag.value_name("DURATION").value_parser(|text: &str| seconds(text).map(Value::from))
         }
         Kind::Integer { unit, .. } => {
             let flag = flag.value_name(if unit == Unit::Bytes { "BYTES" } else { "N" });
@@ -99,7 +99,7 @@ fn setting_arg(setting: &Setting) -> Arg {
         }
         Kind::Boolean => flag
             .help(format!(
-                "{} --{long}=false turns it off [default: {default}]",
+                "{} Disable with --{long}=false [default: {default}]",
                 setting.description()
             ))
             .value_name("BOOL")
@@ -142,10 +142,10 @@ mod tests {
     #[test]
     fn flags_become_fields_of_the_request() {
         let line = "--backoff-max 2h --max-bytes 5000000000 --paused --dead-letter-expired=false \
-                    --dead-letter= --ordering best-effort";
+                    --dead-letter-queue= --ordering best-effort";
         let expected = json!({
             "backoff_max_seconds": 7_200, "max_bytes": 5_000_000_000_i64, "paused": true,
-            "dead_letter_expired": false, "dead_letter": "", "ordering": "best_effort",
+            "dead_letter_expired": false, "dead_letter_queue": "", "ordering": "best_effort",
         });
         assert_eq!(parse::<true>(line).unwrap(), expected);
     }

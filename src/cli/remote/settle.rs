@@ -56,7 +56,7 @@ pub(super) struct ReleaseFlags {
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// How long until it may be received again
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
     delay: Option<i32>,
 }
 
@@ -66,7 +66,7 @@ pub(super) struct ExtendFlags {
     #[command(flatten)]
     receipts: Receipts,
     /// The lease ends so long from now
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
     lease: i32,
 }
 
@@ -89,7 +89,7 @@ pub(super) async fn release(
     let outcome = match (flags.poison, flags.failed) {
         (true, _) => "poison",
         (false, true) => "failed",
-        (false, false) => "handed_back",
+        (false, false) => "requeue",
     };
     let mut release = json!({ "outcome": outcome });
     if let Some(reason) = flags.reason {
@@ -102,10 +102,10 @@ pub(super) async fn release(
         let path = flags.receipts.source.path(&format!("messages/{id}/releases"));
         // Asked again, it could end the lease of the next consumer.
         broker.call_json(Method::POST, &path, Some(&release), false).await?;
-        return broker.print(&json!({ "id": id }), |_| "1 message is given back\n".to_owned());
+        return broker.print(&json!({ "id": id }), |_| "1 message released\n".to_owned());
     }
     let (source, receipts) = flags.receipts.read(last)?;
-    settle(broker, &source, json!({ "release": per_receipt(&receipts, &release) }), "given back")
+    settle(broker, &source, json!({ "release": per_receipt(&receipts, &release) }), "released")
         .await
 }
 
@@ -136,7 +136,7 @@ impl Receipts {
             let source = self.source;
             let missing = || {
                 anyhow!(
-                    "name a receipt: the last `receive` on this terminal showed no message of {source}"
+                    "a receipt is required: the last `receive` on this terminal printed no message from {source}"
                 )
             };
             let receipts = last.receipts(&source).ok_or_else(|| CliError::new(USAGE, missing()))?;
@@ -149,7 +149,7 @@ impl Receipts {
         let text = text.context("standard input")?;
         let receipts: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
         if receipts.is_empty() {
-            return Err(anyhow!("there is no receipt in standard input").into());
+            return Err(anyhow!("no receipts on standard input").into());
         }
         Ok((self.source, receipts))
     }
@@ -167,8 +167,8 @@ async fn settle(
     let count = results.iter().filter(|result| result["status"] == "done").count();
     broker.print(&response, |_| match count {
         0 => String::new(),
-        1 => format!("1 message is {action}\n"),
-        _ => format!("{count} messages are {action}\n"),
+        1 => format!("1 message {action}\n"),
+        _ => format!("{count} messages {action}\n"),
     })?;
     summarize_failures(results).map_or(Ok(()), |error| Err(error.into()))
 }
@@ -189,5 +189,5 @@ pub(super) fn summarize_failures(results: &[Value]) -> Option<anyhow::Error> {
     let first = failures.next()?;
     let (count, total) = (1 + failures.count(), results.len());
     let reason = first["detail"].as_str().or(first["status"].as_str()).unwrap_or_default();
-    Some(anyhow!("{count} of {total}: {reason}"))
+    Some(anyhow!("{count} of {total} failed: {reason}"))
 }

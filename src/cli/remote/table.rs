@@ -101,17 +101,24 @@ mod tests {
     #[test]
     fn record_lists_nested_fields_separately() {
         let queue = json!({
-            "name": "orders", "my_rights": ["send", "receive"], "paused": false, "stats": { "ready": 2, "dead": 1 },
-            "config": { "lease_seconds": 60 }, "linked_from": [{ "topic": "news", "subscription": "all" }],
+            "name": "orders", "my_permissions": ["send", "receive"], "paused": false, "stats": { "ready": 2, "dead": 1 },
+            "config": { "lease_seconds": 60 }, "source_subscriptions": [{ "topic": "news", "subscription": "all" }],
         });
-        let fields =
-            ["name", "my_rights", "paused", "gone", "stats/ready", "config/*", "linked_from"];
-        let expected = "name           orders\n\
-                        my_rights      send, receive\n\
-                        paused         no\n\
-                        ready          2\n\
-                        lease_seconds  60\n\
-                        linked_from    subscription=all topic=news\n";
+        let fields = [
+            "name",
+            "my_permissions",
+            "paused",
+            "missing",
+            "stats/ready",
+            "config/*",
+            "source_subscriptions",
+        ];
+        let expected = "name                  orders\n\
+                        my_permissions        send, receive\n\
+                        paused                no\n\
+                        ready                 2\n\
+                        lease_seconds         60\n\
+                        source_subscriptions  subscription=all topic=news\n";
         assert_eq!(format_record(&fields, &queue), expected);
     }
 

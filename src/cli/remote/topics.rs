@@ -22,7 +22,7 @@ const TOPIC_FIELDS: &[&str] = &[
     "name",
     "owner",
     "created_at",
-    "my_rights",
+    "my_permissions",
     "subscription_count",
     "stats/messages",
     "stats/bytes",
@@ -90,23 +90,23 @@ impl TopicCommand {
         let topic_path = |name: &str| format!("/v1/topics/{name}");
         match self {
             Self::Create { name, settings } => {
-                CliRequest::create(topic_path(&name), format!("the topic {name}"), settings.body())
+                CliRequest::create(topic_path(&name), format!("topic {name}"), settings.body())
             }
             Self::List(flags) => flags.to_request("topics", TOPIC_COLUMNS),
             Self::Show { name } => CliRequest::get(topic_path(&name), TOPIC_FIELDS),
             Self::Update { name, settings } => {
-                let message = format!("the topic {name} is changed");
+                let message = format!("topic {name} updated");
                 CliRequest::with_message(Method::PATCH, topic_path(&name), message)
                     .with_body(settings.body())
             }
             Self::Delete { name, confirm_flags } => CliRequest::with_message(
                 Method::DELETE,
                 topic_path(&name),
-                format!("the topic {name} is deleted"),
+                format!("topic {name} deleted"),
             )
             .with_confirmation(
                 confirm_flags,
-                format!("Delete the topic {name} with its subscriptions?"),
+                format!("Delete topic {name} and all its subscriptions?"),
             ),
             Self::Grants(command) => command.into_request("topics"),
         }
@@ -188,7 +188,7 @@ pub(super) enum SubscriptionCommand {
 impl SubscriptionCommand {
     pub(super) fn into_request(self) -> CliRequest {
         let path = |topic: &str, name: &str| format!("/v1/topics/{topic}/subscriptions/{name}");
-        let label = |topic: &str, name: &str| format!("the subscription {topic}/{name}");
+        let label = |topic: &str, name: &str| format!("subscription {topic}/{name}");
         match self {
             Self::Create { topic, name, new } => {
                 CliRequest::create(path(&topic, &name), label(&topic, &name), new.body())
@@ -198,16 +198,16 @@ impl SubscriptionCommand {
             }
             Self::Show { topic, name } => CliRequest::get(path(&topic, &name), SUBSCRIPTION_FIELDS),
             Self::Update { topic, name, settings } => {
-                let message = format!("{} is changed", label(&topic, &name));
+                let message = format!("{} updated", label(&topic, &name));
                 CliRequest::with_message(Method::PATCH, path(&topic, &name), message)
                     .with_body(settings.body())
             }
             Self::Delete { topic, name, confirm_flags } => {
-                let message = format!("{} is deleted", label(&topic, &name));
+                let message = format!("{} deleted", label(&topic, &name));
                 CliRequest::with_message(Method::DELETE, path(&topic, &name), message)
                     .with_confirmation(
                         confirm_flags,
-                        format!("Delete {} with its messages?", label(&topic, &name)),
+                        format!("Delete {} and all its messages?", label(&topic, &name)),
                     )
             }
         }

@@ -38,7 +38,7 @@ pub(super) enum OwnedResources {
 pub(super) enum UserCommand {
     /// Register a user; the first one on the broker's own machine becomes its administrator
     #[command(
-        after_help = "Without --password-file and TERTULIA_PASSWORD the password is asked for."
+        after_help = "Prompts for the password unless --password-file or TERTULIA_PASSWORD is set."
     )]
     Create {
         #[arg(value_parser = name)]
@@ -62,7 +62,7 @@ pub(super) enum UserCommand {
         name: String,
     },
     /// Change your password; your other sessions and your API keys end
-    #[command(after_help = "What is in no file is asked for.")]
+    #[command(after_help = "Prompts for any password that is not provided.")]
     Password(PasswordFlags),
     /// Change what a user is (administrators)
     Update {
@@ -82,7 +82,7 @@ pub(super) enum UserCommand {
         #[arg(value_parser = name)]
         name: String,
         /// What becomes of the user's queues and topics
-        #[arg(long, value_enum, default_value = "refuse")]
+        #[arg(long, value_enum, default_value = "fail")]
         owned: OwnedResources,
         /// Who gets them
         #[arg(long, value_name = "USER", value_parser = name,
@@ -105,7 +105,7 @@ pub(super) struct PasswordFlags {
 }
 
 #[derive(Debug, Args, serde::Serialize)]
-#[command(next_help_heading = "Quotas (0 removes one)")]
+#[command(next_help_heading = "Quotas (0 removes a quota)")]
 pub(super) struct Quotas {
     /// Messages in all queues and topics that the user owns
     #[arg(long = "max-messages", value_name = "N")]
@@ -136,14 +136,14 @@ impl PasswordFlags {
         let current =
             match secret_from_file_or_env(self.current_file.as_deref(), PASSWORD_VARIABLE)? {
                 Some(current) => current,
-                None => prompt_password("Your password until now: ")?,
+                None => prompt_password("Current password: ")?,
             };
         let new = match self.new_file {
             Some(file) => read_secret(&file)?,
-            None => prompt_new_password("The new one: ")?,
+            None => prompt_new_password("New password: ")?,
         };
         let change = json!({ "password": *new, "current_password": *current, "keep_api_keys": self.keep_api_keys });
-        let message = "your password is changed".to_owned();
+        let message = "password changed".to_owned();
         // A second time the password until now would be another.
         let request = CliRequest::with_message(Method::PATCH, format!("/v1/users/{user}"), message);
         Ok(request.with_body(change).retryable(false))
@@ -171,8 +171,8 @@ impl UserCommand {
                 let format_text = |_, user: &Value| {
                     let name = user["username"].as_str().unwrap_or_default();
                     let admin = user["roles"].as_array().is_some_and(|roles| !roles.is_empty());
-                    let role = if admin { ", as administrator" } else { "" };
-                    format!("{name} is registered{role}\n  log in: tertulia login {name}\n")
+                    let role = if admin { " as administrator" } else { "" };
+                    format!("user {name} created{role}\n  to log in, run: tertulia login {name}\n")
                 };
                 let mut user = json!({ "username": name, "password": *password });
                 if let Some(file) = setup_token_file {
@@ -199,19 +199,19 @@ impl UserCommand {
                 CliRequest::with_message(
                     Method::PATCH,
                     user_path(&name),
-                    format!("{name} is changed"),
+                    format!("user {name} updated"),
                 )
                 .with_body(change)
             }
             Self::Delete { name, owned, new_owner } => {
                 let owned = match owned {
-                    OwnedResources::Fail => "refuse",
+                    OwnedResources::Fail => "fail",
                     OwnedResources::Delete => "delete",
                     OwnedResources::Transfer => "transfer",
                 };
                 let params = [("owned", Some(owned)), ("new_owner", new_owner.as_deref())];
                 let path = format!("{}{}", user_path(&name), query(&params));
-                CliRequest::with_message(Method::DELETE, path, format!("{name} is deleted"))
+                CliRequest::with_message(Method::DELETE, path, format!("user {name} deleted"))
             }
         })
     }

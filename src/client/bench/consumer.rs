@@ -214,8 +214,8 @@ mod tests {
 
     #[test]
     fn receive_response_is_parsed_without_copying() {
-        let text = "{\"messages\":[{\"id\":\"x\",\"receipt\":\"r\",\"body\":\"b\",\"fence\":4,\
-                    \"attributes\":{}},{\"receipt\":\"s\",\"body_base64\":\"AA==\",\"fence\":1}]}";
+        let text = "{\"messages\":[{\"id\":\"x\",\"receipt\":\"r\",\"body\":\"b\",\"fencing_token\":4,\
+                    \"attributes\":{}},{\"receipt\":\"s\",\"body_base64\":\"AA==\",\"fencing_token\":1}]}";
         let received: ReceiveResponse<'_> = serde_json::from_str(text).unwrap();
         assert!(matches!(received.messages[0].body, Cow::Borrowed("b")));
         assert_eq!((received.messages[0].receipt, received.messages[0].fencing_token), ("r", 4));

@@ -150,7 +150,7 @@ mod tests {
             let schedule = Schedule { rate, batch, seconds };
             let due = schedule.count_due(now_ns);
             let now_ns = now_ns.min(seconds * 1_000_000_000 - 1);
-            prop_assert!(due >= 1, "the first is due at once");
+            prop_assert!(due >= 1, "the first request is due immediately");
             prop_assert!(schedule.due_ns(due - 1) <= now_ns);
             prop_assert!(schedule.due_ns(due) > now_ns);
         }

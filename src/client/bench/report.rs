@@ -165,7 +165,7 @@ impl Report {
     /// As one JSON object on one line.
     #[must_use]
     pub fn to_json(&self) -> String {
-        let mut text = serde_json::to_string(self).expect("names and numbers are JSON");
+        let mut text = serde_json::to_string(self).expect("the report serializes to JSON");
         text.push('\n');
         text
     }
@@ -179,8 +179,8 @@ impl Report {
             let _ = writeln!(text, "{label:<14} {value}");
         };
         let rate = match self.rate_per_second {
-            0 => "as fast as answered".to_owned(),
-            rate => format!("{rate} messages/s asked for"),
+            0 => "unthrottled".to_owned(),
+            rate => format!("target {rate} messages/s"),
         };
         row("queue", self.queue.clone());
         row(
@@ -193,7 +193,7 @@ impl Report {
         row(
             "messages",
             format!(
-                "{} bytes, {} a send, up to {} a receive",
+                "{} bytes, {} per send, up to {} per receive",
                 self.size_bytes, self.batch, self.receive_batch
             ),
         );
@@ -220,17 +220,17 @@ impl Report {
             for (label, count) in [
                 ("recovered", r.recovered),
                 ("unexpected", r.unexpected),
-                ("refused, came", r.refused_but_came),
+                ("false rejects", r.refused_but_came),
             ] {
                 if count > 0 {
                     row(label, count.to_string());
                 }
             }
         } else {
-            row("lost", "not checked: nobody received".to_owned());
+            row("lost", "not checked: no consumers".to_owned());
         }
         if self.unsent_requests > 0 {
-            row("never begun", format!("{} requests that were due", self.unsent_requests));
+            row("unsent", format!("{} scheduled requests", self.unsent_requests));
         }
         row("errors", format_counts(self.errors_total, &self.errors));
         if self.retries_total > 0 {

@@ -22,10 +22,10 @@ pub enum BenchError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// A token that fits no header.
-    #[error("the token has characters that no token has")]
+    #[error("the token contains invalid characters")]
     Token,
     /// The broker was not reached.
-    #[error("{action}: {error}; is the broker up, and does --ca belong to it?")]
+    #[error("{action}: {error}; check that the broker is running and that --ca matches it")]
     Unreachable {
         /// What was tried.
         action: &'static str,
@@ -113,7 +113,9 @@ impl Fixture {
         let temp_name = format!("bench-{run}");
         let queue = match queue {
             Some(queue) => queue.clone(),
-            None => QueueName::parse(&temp_name).expect("a word and a run's name are a name"),
+            None => {
+                QueueName::parse(&temp_name).expect("a prefixed run name is a valid queue name")
+            }
         };
         let anonymous = Authorization::bearer("").ok_or(BenchError::Token)?;
         let mut fixture = Self {
@@ -169,7 +171,7 @@ impl Fixture {
     }
 
     async fn register(&mut self, username: &str, password: &str) -> Result<(), BenchError> {
-        let action = "registering a user for the run (or give --username or --token-file)";
+        let action = "registering a temporary user (use --username or --token-file to skip this)";
         let body = json!({ "username": username, "password": password });
         let response =
             call_with_retries(&mut self.connection, action, Method::POST, "/v1/users", &body)
@@ -181,7 +183,7 @@ impl Fixture {
             // The last administrator stays: whoever runs the bench must be able to log in as it.
             self.created_user = None;
             self.warnings.push(format!(
-                "this broker had no user, so {username} is its administrator now and stays; \
+                "the broker had no users, so {username} became its administrator and was not deleted; \
                  its password is {password}"
             ));
         }
@@ -201,7 +203,7 @@ impl Fixture {
 
     async fn ensure_queue(&mut self) -> Result<(), BenchError> {
         let path = format!("/v1/queues/{}", self.queue.as_str());
-        let action = "making the queue";
+        let action = "creating the queue";
         let response =
             call_with_retries(&mut self.connection, action, Method::PUT, &path, &json!({})).await?;
         match response.status {
@@ -234,7 +236,7 @@ impl Fixture {
             // The session goes with it.
             self.delete("deleting the user", &format!("/v1/users/{username}")).await;
         } else if self.created_session {
-            self.delete("ending the session", "/v1/sessions/current").await;
+            self.delete("logging out", "/v1/sessions/current").await;
         }
     }
 

@@ -38,7 +38,9 @@ async fn wait_until_fresh(registers: &Registers) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), fresh).await.expect("all others answer");
+    tokio::time::timeout(Duration::from_secs(30), fresh)
+        .await
+        .expect("all other members should respond");
 }
 
 /// No node sends the record as news. Only a comparison finds it, and the regular one is due in a minute.
@@ -54,7 +56,10 @@ async fn gossiped_digest_mismatch_finds_missed_record() {
     let mut changes = node2.catalog().watch_changes();
     let learned = changes.wait_for(|_| node2.catalog().get(&key).is_some());
     let timeout = COMPARE_RECORDS_INTERVAL / 2;
-    tokio::time::timeout(timeout, learned).await.expect("it is compared before its time").unwrap();
+    tokio::time::timeout(timeout, learned)
+        .await
+        .expect("the mismatch should trigger an early comparison")
+        .unwrap();
     assert_eq!(node2.catalog().digest(), node1.catalog().digest());
 }
 
@@ -63,11 +68,17 @@ async fn persistent_mismatch_triggers_one_comparison() {
     let (mut mismatch, digests) = (DigestMismatch::default(), Some((1, 2)));
     assert!(!mismatch.is_due(None) && !mismatch.is_due(digests));
     tokio::time::advance(DIGEST_MISMATCH_GRACE / 2).await;
-    assert!(!mismatch.is_due(digests) && !mismatch.is_due(Some((1, 3))), "something changes still");
+    assert!(
+        !mismatch.is_due(digests) && !mismatch.is_due(Some((1, 3))),
+        "the digests are still changing"
+    );
     tokio::time::advance(DIGEST_MISMATCH_GRACE).await;
     assert!(mismatch.is_due(Some((1, 3))));
     tokio::time::advance(DIGEST_MISMATCH_GRACE).await;
-    assert!(!mismatch.is_due(Some((1, 3))), "comparing again would find the same");
+    assert!(
+        !mismatch.is_due(Some((1, 3))),
+        "the same mismatch must not trigger a second comparison"
+    );
     assert!(!mismatch.is_due(None));
 }
 
@@ -82,7 +93,7 @@ async fn f28_new_member_drops_user_collected_by_others() {
     wait_until_fresh(&members[0]).await;
     let view = members[0].client.deps.layouts.current().voting_view;
     new_node.copy_votes_from(MEMBERS[0], view).await.unwrap();
-    assert_eq!(new_node.catalog().live(&key), Some(record), "nobody has forgotten any name");
+    assert_eq!(new_node.catalog().live(&key), Some(record), "no tombstone has been collected yet");
     for member in &members {
         let _ = member.client.floor.raise(Floor { version: 2, ..Floor::default() });
     }
@@ -105,7 +116,10 @@ async fn r41_record_created_during_quorum_read_stays_live() {
     node1.change(key.clone(), 0, draft).await.unwrap();
     let mut changes = node2.catalog().watch_changes();
     let learned = changes.wait_for(|_| node2.catalog().live(&key).is_some());
-    tokio::time::timeout(Duration::from_secs(30), learned).await.expect("it is told").unwrap();
+    tokio::time::timeout(Duration::from_secs(30), learned)
+        .await
+        .expect("the record should reach the second node")
+        .unwrap();
     read.await.unwrap();
     assert!(node2.catalog().live(&key).is_some());
 }
@@ -124,7 +138,7 @@ async fn r41_conflict_returns_latest_decided_record() {
     nodes.block_sync(MEMBERS[1]);
     node1.confirm(&key).await.unwrap();
     let recreated = node1.change(key.clone(), free.version, draft.clone()).await.unwrap();
-    assert_eq!(node2.catalog().get(&key), Some(free), "it is told no news");
+    assert_eq!(node2.catalog().get(&key), Some(free), "the second node must not receive changes");
     let stale_change = node2.change(key.clone(), first.version, draft).await;
     assert!(
         matches!(stale_change, Err(ChangeError::Conflict(Some(current))) if current == recreated)

@@ -389,7 +389,11 @@ fn r9_deletions_may_use_the_reserve() {
     let live = |value| record(RecordState::Live, value);
     let class = |next: &Record| write_class(None, next);
     assert_eq!(class(&live(user(1, true))), WriteClass::Growth);
-    assert_eq!(class(&live(session(1, 1, 1, 1))), WriteClass::Reserve, "who empties it logs in");
+    assert_eq!(
+        class(&live(session(1, 1, 1, 1))),
+        WriteClass::Reserve,
+        "users must be able to log in to empty a queue"
+    );
     assert_eq!(class(&live(queue(1, 1))), WriteClass::Growth);
     assert_eq!(class(&record(RecordState::Free, Value::Empty)), WriteClass::Reserve);
     assert_eq!(class(&record(RecordState::Sealed, queue(1, 1))), WriteClass::Reserve);
@@ -413,7 +417,7 @@ fn r9_deletions_may_use_the_reserve() {
     assert_eq!(
         write_class(Some(&granted), &granted),
         WriteClass::Reserve,
-        "a purge, or other settings"
+        "a purge or a settings change"
     );
     let row = Row { tag: rows::FORMAT, bytes: rows::encode(&granted).into() };
     assert_eq!(rows::decode(Kind::Queue, &row).unwrap(), granted);

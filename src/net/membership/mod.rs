@@ -119,7 +119,7 @@ pub struct MembershipDeps {
 
 /// Why there is no gossip.
 #[derive(Debug, thiserror::Error)]
-#[error("gossip does not start: {0}")]
+#[error("failed to start gossip: {0}")]
 pub struct GossipError(String);
 
 /// The nodes that seem alive; none before gossip is started.
@@ -137,7 +137,7 @@ impl Membership {
     pub async fn start(&self, deps: MembershipDeps, spawn: &dyn Spawn) -> Result<(), GossipError> {
         let to_error = |error: anyhow::Error| GossipError(error.to_string());
         let Some(addr) = deps.local.rpc else {
-            return Err(GossipError("it has no address".to_owned()));
+            return Err(GossipError("this node has no RPC address".to_owned()));
         };
         let (records, health) = (deps.status)();
         let local = Member { records: Some(records), health, ..deps.local };
@@ -145,7 +145,9 @@ impl Membership {
         let bytes: usize = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
         if bytes > limits::GOSSIP_NODE_BYTES_MAX {
             let max = limits::GOSSIP_NODE_BYTES_MAX;
-            return Err(GossipError(format!("{bytes} bytes of facts, at most {max} are told")));
+            return Err(GossipError(format!(
+                "the node's gossip state is {bytes} bytes, but the limit is {max}"
+            )));
         }
         let id = ChitchatId::new(deps.node.to_string(), local.incarnation.0, addr);
         let listen = deps.socket.local_addr();
@@ -213,11 +215,11 @@ impl GossipMonitor {
     async fn run(self) {
         let reason = tokio::select! {
             result = self.handle.termination_watcher() => {
-                result.err().map_or_else(|| "it was told to".to_owned(), |error| error.to_string())
+                result.err().map_or_else(|| "shutdown requested".to_owned(), |error| error.to_string())
             }
-            () = self.publish_loop() => "it answers no more".to_owned(),
+            () = self.publish_loop() => "the gossip task is unresponsive".to_owned(),
         };
-        tracing::error!(reason, "gossip has ended");
+        tracing::error!(reason, "gossip stopped");
         self.failed.cancel();
     }
 

@@ -45,7 +45,7 @@ impl TestNode {
     async fn wait_for(&self, condition: impl FnMut(&Members) -> bool) -> Members {
         let mut members = self.gossip.members();
         let result = tokio::time::timeout(TIMEOUT, members.wait_for(condition)).await;
-        result.expect("gossip gets there").unwrap().clone()
+        result.expect("gossip should converge").unwrap().clone()
     }
 }
 
@@ -133,10 +133,10 @@ async fn nodes_discover_each_other_and_recognize_restarts() {
     node2.wait_for(|members| members[&NodeId(3)].records == Some(u64::MAX - 1)).await;
     node3.stop();
     let members = node2.wait_for(|members| !is_alive(members, 3)).await;
-    assert_eq!(members[&NodeId(3)].rpc, Some(node3.addr), "it is remembered");
+    assert_eq!(members[&NodeId(3)].rpc, Some(node3.addr), "a dead node should stay in the list");
     let restarted = start(&secret, 3, 5, &[node1.addr]).await;
     let members = node2.wait_for(|members| is_alive(members, 3)).await;
-    assert_eq!(members.len(), 3, "one node, whatever its starts");
+    assert_eq!(members.len(), 3, "a restart should not add a node");
     assert_eq!(
         (members[&NodeId(3)].incarnation, members[&NodeId(3)].rpc),
         (Incarnation(5), Some(restarted.addr))
@@ -178,9 +178,13 @@ fn r38_gossip_state_is_small() {
     };
     let entries = gossip_entries(&typical);
     let keys: Vec<&str> = entries.iter().map(|(key, _)| key.as_str()).collect();
-    assert_eq!(keys, ["rpc", "http", "zone", "version", "layout", "records", "ails"], "at most 16");
+    assert_eq!(
+        keys,
+        ["rpc", "http", "zone", "version", "layout", "records", "ails"],
+        "at most 16 keys are allowed"
+    );
     assert_size(
-        "what is told of a node",
+        "gossip state of a node",
         entries.iter().map(|(key, value)| key.len() + value.len()).sum(),
         137,
     );

@@ -35,7 +35,7 @@ impl EncryptedTransport {
 impl Transport for EncryptedTransport {
     async fn open(&self, _addr: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("the socket is in use"))?))
+        Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("the gossip socket is already in use"))?))
     }
 }
 
@@ -53,13 +53,13 @@ impl EncryptedSocket {
     fn decode(&mut self, len: usize) -> Option<ChitchatMessage> {
         let decrypted = self.cipher.decrypt(&self.buffer[..len]);
         let Some((sender, fragment)) = decrypted else {
-            metrics::counter!("tertulia_gossip_refused_total").increment(1);
+            metrics::counter!("tertulia_gossip_rejected_total").increment(1);
             return None;
         };
         let message = self.reassembler.push(sender, &fragment)?;
         let result = ChitchatMessage::deserialize(&mut &message[..]);
         if result.is_err() {
-            metrics::counter!("tertulia_gossip_refused_total").increment(1);
+            metrics::counter!("tertulia_gossip_rejected_total").increment(1);
         }
         result.ok()
     }
@@ -74,7 +74,7 @@ impl Socket for EncryptedSocket {
             let ciphertext = self.cipher.encrypt(&fragment);
             // The far end is down or unreachable: the message counts as lost.
             if let Err(error) = self.socket.send(&ciphertext, to).await {
-                tracing::debug!(%error, %to, "a datagram was not sent");
+                tracing::debug!(%error, %to, "failed to send datagram");
                 return Ok(());
             }
         }
@@ -92,7 +92,7 @@ impl Socket for EncryptedSocket {
                 }
                 Err(error) => {
                     // The answer of a far end that does not listen comes in this way too.
-                    tracing::debug!(%error, "no datagram was received");
+                    tracing::debug!(%error, "failed to receive datagram");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }

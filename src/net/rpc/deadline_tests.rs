@@ -98,12 +98,16 @@ async fn r54_call_delayed_past_its_deadline_never_starts() {
     assert!(call(&client, Duration::from_secs(1)).await.is_ok());
     freezer.freeze();
     let second = Duration::from_secs(1);
-    assert_eq!(call(&client, second).await, Err(RpcError::Lost), "nobody answers");
+    assert_eq!(
+        call(&client, second).await,
+        Err(RpcError::Lost),
+        "the frozen server should not respond"
+    );
     sleep(second).await;
     freezer.thaw();
     // All that was sent before this call has been read.
     assert!(call(&client, second).await.is_ok());
-    assert_eq!(calls_started.load(Ordering::SeqCst), 2, "the frozen one was not begun");
+    assert_eq!(calls_started.load(Ordering::SeqCst), 2, "the delayed call should not have started");
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,9 +124,12 @@ async fn r54_call_delayed_within_its_deadline_starts() {
         })
         .0
     };
-    assert!(delayed_call.await.is_ok(), "half of its life was left");
+    assert!(delayed_call.await.is_ok(), "half of the deadline remained");
     assert_eq!(calls_started.load(Ordering::SeqCst), 1);
-    assert_eq!(RpcError::from(CallRejection::Late).to_string(), "the call came too late");
+    assert_eq!(
+        RpcError::from(CallRejection::Late).to_string(),
+        "the call arrived after its deadline"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -136,7 +143,11 @@ async fn r54_stalled_connection_closes_and_drops_its_calls() {
     assert!(started.elapsed() <= 2 * limits::PEER_IDLE_TIMEOUT, "{:?}", started.elapsed());
     freezer.thaw();
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(calls_started.load(Ordering::SeqCst), 0, "however long it might have lived");
+    assert_eq!(
+        calls_started.load(Ordering::SeqCst),
+        0,
+        "the call should not start, despite its long deadline"
+    );
 }
 
 #[tokio::test(start_paused = true)]

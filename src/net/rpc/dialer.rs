@@ -17,7 +17,7 @@ use tokio::sync::watch;
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// Its address is not known.
-    #[error("no address is known")]
+    #[error("the node's address is unknown")]
     NoAddress,
     /// No connection, or no TLS over it.
     #[error("{addr}: {error}")]
@@ -76,7 +76,7 @@ impl Dialer {
         let connector = tokio_rustls::TlsConnector::from(tls.client_config());
         let stream = connector.connect(PeerTls::host(), stream).await?;
         let cert = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let no_node_id = || io::Error::other("its certificate names no node");
+        let no_node_id = || io::Error::other("the peer certificate contains no node id");
         let cert = cert.and_then(node_id_of).ok_or_else(no_node_id)?;
         Ok((Box::new(stream), Some(cert)))
     }
@@ -97,12 +97,14 @@ impl Dialer {
         if let (Some(cert_node), Some(expected)) = (cert_node, expected)
             && cert_node != expected
         {
-            return Err(unreachable(io::Error::other("its certificate is another node's")));
+            return Err(unreachable(io::Error::other(
+                "the peer certificate belongs to a different node",
+            )));
         }
         let handshake =
             self.local.initiate_handshake(&mut stream, class, expected.or(cert_node)).await;
         let peer = handshake.map_err(|error| DialError::Handshake { addr, error })?;
-        tracing::debug!(node = %peer.node, boot = peer.incarnation.0, ?class, %addr, "connected");
+        tracing::debug!(node = %peer.node, boot = peer.incarnation.0, ?class, %addr, "connected to peer");
         Ok((PeerClient::new(stream, class, &*self.spawn), peer))
     }
 

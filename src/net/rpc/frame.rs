@@ -56,7 +56,7 @@ impl Frame {
         };
         out.reserve(body_len + HEADER_BYTES_MAX);
         postcard::to_io(self, out.writer())
-            .expect("a frame has a known length, and the buffer grows");
+            .expect("encoding a frame into a growable buffer cannot fail");
     }
 
     /// The frame that these bytes are; `None` when they are none. Its body is a part of them, not a copy.
@@ -115,16 +115,16 @@ impl Decoder for FrameCodec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CallRejection {
     /// It has too many calls under way; nothing was done.
-    #[error("the far end is overloaded")]
+    #[error("the peer is overloaded")]
     Overloaded,
     /// It knows no such kind of call; nothing was done.
-    #[error("the far end does not know this call")]
+    #[error("the peer does not support this kind of call")]
     UnknownKind,
     /// It began and could not finish: whether it was done is not known.
-    #[error("the far end failed")]
+    #[error("the call failed on the peer")]
     Failed,
     /// It came too late; nothing was done.
-    #[error("the call came too late")]
+    #[error("the call arrived after its deadline")]
     Late,
 }
 

@@ -52,16 +52,18 @@ pub struct LocalIdentity {
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     /// It went away.
-    #[error("the connection broke during the greeting: {0}")]
+    #[error("connection lost during the handshake: {0}")]
     Io(#[from] io::Error),
     /// It took too long.
-    #[error("no greeting came in time")]
+    #[error("the handshake timed out")]
     Timeout,
     /// It does not speak this protocol at all.
-    #[error("what came is no greeting")]
+    #[error("the peer sent a malformed handshake")]
     Malformed,
     /// It speaks other versions of the protocol.
-    #[error("it speaks protocols {min_version} to {max_version}, this node others")]
+    #[error(
+        "the peer supports protocol versions {min_version} to {max_version}, but this node supports none of them"
+    )]
     VersionMismatch {
         /// The oldest that it speaks.
         min_version: u16,
@@ -69,13 +71,13 @@ pub enum HandshakeError {
         max_version: u16,
     },
     /// It is in no cluster yet.
-    #[error("it is in no cluster yet")]
+    #[error("the peer has not joined a cluster yet")]
     NoCluster,
     /// It is of another cluster.
-    #[error("it belongs to another cluster")]
+    #[error("the peer belongs to another cluster")]
     ClusterMismatch,
     /// It says that it is another node than its certificate shows, or than was looked for.
-    #[error("it says that it is node {actual}, and is to be node {expected}")]
+    #[error("peer identity mismatch: expected node {expected}, got {actual}")]
     IdentityMismatch {
         /// What it says.
         actual: NodeId,
@@ -83,13 +85,13 @@ pub enum HandshakeError {
         expected: NodeId,
     },
     /// It looks for another node: this one has begun anew at that node's address.
-    #[error("it looks for node {target}, which is not here")]
+    #[error("the peer tried to reach node {target}, which is not at this address")]
     WrongTarget {
         /// The node that it looks for.
         target: NodeId,
     },
     /// It is this node itself, or has its identity.
-    #[error("it has this node's own identity")]
+    #[error("the peer has the same node id as this node")]
     DuplicateIdentity,
 }
 
@@ -188,8 +190,8 @@ async fn write(stream: &mut dyn ByteStream, handshake: &Handshake) -> Result<(),
 }
 
 fn encode(handshake: &Handshake) -> Vec<u8> {
-    let body = postcard::to_stdvec(handshake).expect("a greeting always encodes");
-    let length = u32::try_from(body.len()).expect("a greeting is short");
+    let body = postcard::to_stdvec(handshake).expect("encoding a handshake cannot fail");
+    let length = u32::try_from(body.len()).expect("a handshake's length fits in u32");
     [&MAGIC[..], &length.to_be_bytes(), &body].concat()
 }
 

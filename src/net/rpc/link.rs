@@ -44,7 +44,7 @@ impl PeerLink {
 
     fn connection(&self, class: Class) -> &Arc<ClassConnection> {
         let index = Class::ALL.iter().position(|c| *c == class);
-        &self.connections[index.expect("every class is in the list of all")]
+        &self.connections[index.expect("Class::ALL contains every class")]
     }
 }
 
@@ -204,8 +204,8 @@ impl ClassConnection {
                     let client = Arc::new(client);
                     self.state.send_replace(LinkState::Up(client.clone()));
                     client.closed().await;
-                    metrics::counter!("tertulia_peer_lost_total").increment(1);
-                    tracing::info!(%node, class = ?self.class, "the connection is gone");
+                    metrics::counter!("tertulia_peer_disconnects_total").increment(1);
+                    tracing::info!(%node, class = ?self.class, "peer connection closed");
                     if connected_at.elapsed() >= limits::PEER_BACKOFF_MAX {
                         back_off = limits::PEER_BACKOFF_MIN;
                         self.state.send_replace(LinkState::Dialing { is_retry: false });
@@ -217,9 +217,9 @@ impl ClassConnection {
                     if last_error.as_ref() != Some(&reason) {
                         // One warning for a node, and not one for each of its connections.
                         if self.class == Class::Control {
-                            tracing::warn!(%node, error = reason, "not connected");
+                            tracing::warn!(%node, error = reason, "peer not connected");
                         } else {
-                            tracing::debug!(%node, class = ?self.class, error = reason, "not connected");
+                            tracing::debug!(%node, class = ?self.class, error = reason, "peer not connected");
                         }
                         last_error = Some(reason);
                     }

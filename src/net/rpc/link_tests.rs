@@ -51,7 +51,7 @@ impl Dial for FakeDialer {
             assert_eq!(
                 self.concurrent_dials.fetch_add(1, Ordering::SeqCst),
                 0,
-                "one attempt at a time"
+                "dials should not overlap"
             );
             tokio::task::yield_now().await;
             self.concurrent_dials.fetch_sub(1, Ordering::SeqCst);
@@ -97,7 +97,7 @@ async fn concurrent_first_calls_share_one_connection() {
     let dialer = FakeDialer::new(PeerBehavior::Responsive);
     let link = link(&dialer);
     assert_eq!(dialer.dials.load(Ordering::SeqCst), 0);
-    assert!(link.is_up(), "nothing bad is known");
+    assert!(link.is_up(), "a new link should count as up");
     let calls = (0..50).map(|_| call(&link, 5_000));
     for response in futures_util::future::join_all(calls).await {
         assert_eq!(response.unwrap(), Bytes::from_static(b"hi"));
@@ -105,7 +105,7 @@ async fn concurrent_first_calls_share_one_connection() {
     assert_eq!(dialer.dials.load(Ordering::SeqCst), 1);
     let other = link.call(Class::Repair, 1, Bytes::new(), Duration::from_secs(5)).await;
     assert!(other.is_ok());
-    assert_eq!(dialer.dials.load(Ordering::SeqCst), 2, "a class has a connection of its own");
+    assert_eq!(dialer.dials.load(Ordering::SeqCst), 2, "each class should have its own connection");
 }
 
 #[tokio::test]
@@ -141,7 +141,10 @@ async fn assert_immediate_reconnect(new_address: PeerAddress) {
     let link = link(&dialer);
     let started = Instant::now();
     assert_eq!(call(&link, 60_000).await, Err(RpcError::NotSent));
-    assert!(started.elapsed() < Duration::from_secs(30), "not for as long as its deadline");
+    assert!(
+        started.elapsed() < Duration::from_secs(30),
+        "the call should fail before its deadline"
+    );
     // Waits until the pauses between attempts are longer than a call waits: from then on calls end at once.
     while !matches!(&*link.connection(Class::Data).state.borrow(), LinkState::Down(retry_at, _)
         if *retry_at > Instant::now() + limits::PEER_WAIT_TIMEOUT + Duration::from_millis(200))
@@ -150,13 +153,13 @@ async fn assert_immediate_reconnect(new_address: PeerAddress) {
     }
     let dials = dialer.dials.load(Ordering::SeqCst);
     assert_eq!(call(&link, 60_000).await, Err(RpcError::NotSent));
-    assert_eq!(dialer.dials.load(Ordering::SeqCst), dials, "nobody was called for it");
+    assert_eq!(dialer.dials.load(Ordering::SeqCst), dials, "the call should not trigger a dial");
     assert!(!link.is_up());
     *dialer.behavior.lock().unwrap() = PeerBehavior::Responsive;
     dialer.addresses.send_replace(BTreeMap::from([(NodeId(2), new_address)]));
     assert!(
         call(&link, 60_000).await.is_ok(),
-        "also by whoever calls before the line has heard of it"
+        "the call should succeed even before the reconnect task sees the change"
     );
     assert!(link.is_up());
 }
@@ -169,7 +172,10 @@ async fn unresponsive_peer_stays_down_while_redialing() {
     *dialer.behavior.lock().unwrap() = PeerBehavior::Hanging;
     let mut state = link.connection(Class::Data).state.subscribe();
     let dialing = state.wait_for(|state| matches!(state, LinkState::Dialing { .. }));
-    tokio::time::timeout(Duration::from_secs(30), dialing).await.expect("it is tried").unwrap();
+    tokio::time::timeout(Duration::from_secs(30), dialing)
+        .await
+        .expect("the link should redial")
+        .unwrap();
     assert!(!link.is_up());
 }
 
@@ -183,7 +189,10 @@ async fn silent_peer_is_disconnected_and_calls_fail() {
     let started = Instant::now();
     let (long, short) = tokio::join!(call(&link, 60_000), call(&link, 2_100));
     assert_eq!((long, short), (Err(RpcError::Lost), Err(RpcError::Lost)));
-    assert!(started.elapsed() < Duration::from_secs(50), "the long call ends with the connection");
+    assert!(
+        started.elapsed() < Duration::from_secs(50),
+        "the long call should fail when the connection closes"
+    );
     *dialer.behavior.lock().unwrap() = PeerBehavior::Responsive;
     assert!(call(&link, 5_000).await.is_ok());
 }
@@ -206,9 +215,11 @@ async fn removed_peer_is_not_dialed_until_it_returns() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), stopped).await.expect("its line ends");
+    tokio::time::timeout(Duration::from_secs(30), stopped)
+        .await
+        .expect("the reconnect task should exit");
     *dialer.behavior.lock().unwrap() = PeerBehavior::Responsive;
     set_address(Some(address(8, 1)));
-    assert!(link.is_up(), "else nobody would call it");
+    assert!(link.is_up(), "the link must count as up, or it would never be called");
     assert!(call(&link, 60_000).await.is_ok());
 }

@@ -35,13 +35,13 @@ pub struct PeerServer {
 /// Why a connection was not served.
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
-    #[error("the handshake failed: {0}")]
+    #[error("TLS handshake failed: {0}")]
     Tls(#[from] io::Error),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error("too many connections")]
     Full,
-    #[error("a later start of the same node is connected")]
+    #[error("a newer incarnation of the same node is already connected")]
     Outdated,
 }
 
@@ -117,7 +117,7 @@ impl PeerServer {
                         .task(Box::pin(state.clone().handle_connection(stream, from, slot)));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "no connection of a node accepted");
+                    tracing::warn!(%error, "failed to accept peer connection");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
@@ -163,9 +163,9 @@ impl ServerState {
             }
             Err(error) => {
                 let reason = error.reason();
-                metrics::counter!("tertulia_peer_refused_total", "reason" => reason).increment(1);
+                metrics::counter!("tertulia_peer_rejected_total", "reason" => reason).increment(1);
                 if self.log_limiter.should_log(from.ip(), &error) {
-                    tracing::warn!(%from, error = %error, "a connection to this node is refused");
+                    tracing::warn!(%from, error = %error, "rejected peer connection");
                 }
             }
         }
@@ -186,7 +186,7 @@ impl ServerState {
                     .map_err(elapsed)??;
                 let chain = tls.get_ref().1.peer_certificates();
                 let cert_node = chain.and_then(|chain| chain.first()).and_then(node_id_of);
-                let no_node_id = || io::Error::other("its certificate names no node");
+                let no_node_id = || io::Error::other("the peer certificate contains no node id");
                 let cert_node = cert_node.ok_or_else(no_node_id)?;
                 (Box::new(tls), Some(cert_node))
             }
@@ -260,7 +260,7 @@ mod tests {
         fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>> {
             Box::pin(async {
                 let next = self.0.lock().await.recv().await;
-                next.ok_or_else(|| io::Error::other("the test is over"))
+                next.ok_or_else(|| io::Error::other("the test has finished"))
             })
         }
 
@@ -335,9 +335,12 @@ mod tests {
         assert!(call(&first).await);
         // The disk of node 9 was lost, and node 1 began at its address.
         assert!(dial(9).await.is_err());
-        assert!(call(&first).await, "the good connection stays");
+        assert!(call(&first).await, "the existing connection should stay open");
         let second = dial(1).await.unwrap();
-        assert!(call(&second).await && !call(&first).await, "a newer one takes its place");
+        assert!(
+            call(&second).await && !call(&first).await,
+            "a newer connection should replace the old one"
+        );
     }
 
     #[test]

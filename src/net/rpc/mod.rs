@@ -110,7 +110,7 @@ pub enum RpcError {
     #[error("the call was not sent")]
     NotSent,
     /// It left, and no answer came: whether it was done is not known.
-    #[error("no answer came")]
+    #[error("no response from the peer")]
     Lost,
     /// The far end refused.
     #[error(transparent)]

@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(remaining(9_000, 9_000), Some(deadline + slack));
         assert_eq!(remaining(9_000, 8_000), Some(deadline + slack - Duration::from_secs(1)));
         let age = u64::try_from((deadline + slack).as_millis()).unwrap_or_default();
-        assert_eq!(remaining(age + 10, 10), None, "its whole life went by on the way");
+        assert_eq!(remaining(age + 10, 10), None, "the deadline passed in transit");
         assert_eq!(remaining(age + 9, 10), Some(Duration::from_millis(1)));
         // Nothing was heard yet: it is as old as the connection.
         assert_eq!(remaining(3_000, 0), None);

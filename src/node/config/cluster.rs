@@ -84,17 +84,21 @@ impl Settings {
         match self.cluster.bootstrap_expect {
             None | Some(0 | 1) if count == 0 => return Ok(()),
             Some(expected) if count == 0 => {
-                let problem = format!("{expected} nodes are expected and cluster.seeds names none");
-                return invalid("cluster.bootstrap_expect", problem, "name them in cluster.seeds");
+                let problem = format!("{expected} nodes are expected, but cluster.seeds is empty");
+                return invalid(
+                    "cluster.bootstrap_expect",
+                    problem,
+                    "list their addresses in cluster.seeds",
+                );
             }
             None => {
-                let problem = format!("cluster.seeds names {count} nodes and this does not say so");
+                let problem = format!("required because cluster.seeds lists {count} nodes");
                 return invalid("cluster.bootstrap_expect", problem, format!("set it to {count}"));
             }
             Some(expected) if expected != count => {
                 let problem =
-                    format!("{expected} nodes are expected and cluster.seeds names {count}");
-                let fix = "make the two agree, on every node alike";
+                    format!("{expected} nodes are expected, but cluster.seeds lists {count}");
+                let fix = "make the two settings match, and use the same values on every node";
                 return invalid("cluster.bootstrap_expect", problem, fix);
             }
             Some(_) => {}
@@ -103,8 +107,8 @@ impl Settings {
         if self.cluster.seeds.contains(&own_addr) {
             return Ok(());
         }
-        let problem = format!("this node's own address, {own_addr}, is not among them");
-        let fix = "add it, or set cluster.advertise to the one that is this node's";
+        let problem = format!("this node's address, {own_addr}, is not in the list");
+        let fix = "add it, or set cluster.advertise to this node's entry in the list";
         invalid("cluster.seeds", problem, fix)
     }
 }
@@ -126,11 +130,11 @@ pub(super) fn check(
         Some(Ok(listen)) => Some(listen),
         Some(Err(_)) => {
             let problem =
-                format!("`{}` is no IP address with a port", raw.listen.as_deref().unwrap_or(""));
+                format!("`{}` is not an IP address and port", raw.listen.as_deref().unwrap_or(""));
             return invalid(
                 "cluster.listen",
                 problem,
-                "write it like 127.0.0.1:7421 or [::1]:7421",
+                "use an address such as 127.0.0.1:7421 or [::1]:7421",
             );
         }
     };
@@ -152,18 +156,22 @@ pub(super) fn check(
 
 fn check_seeds(raw: &[String]) -> Result<BTreeSet<String>, InvalidSetting> {
     if raw.len() > limits::SEEDS_MAX {
-        let fix = format!("name at most {}", limits::SEEDS_MAX);
-        return invalid("cluster.seeds", format!("{} addresses", raw.len()), fix);
+        let fix = format!("list at most {}", limits::SEEDS_MAX);
+        return invalid("cluster.seeds", format!("too many addresses ({})", raw.len()), fix);
     }
     let mut seeds = BTreeSet::new();
     for seed in raw {
         let Some(address) = Advertise::parse(seed) else {
-            let problem = format!("`{seed}` is no host with a port");
-            return invalid("cluster.seeds", problem, "write each like broker1.example.com:7421");
+            let problem = format!("`{seed}` is not a host and port");
+            return invalid(
+                "cluster.seeds",
+                problem,
+                "use addresses such as broker1.example.com:7421",
+            );
         };
         if !seeds.insert(address.to_string().to_ascii_lowercase()) {
-            let problem = format!("`{seed}` stands there twice");
-            return invalid("cluster.seeds", problem, "name each node once");
+            let problem = format!("`{seed}` is listed twice");
+            return invalid("cluster.seeds", problem, "list each node once");
         }
     }
     Ok(seeds)

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
     /// No setting has this name.
-    #[error("{origin}: there is no setting `{key}`; the settings are {}", known_keys().join(", "))]
+    #[error("{origin}: unknown setting `{key}`; valid settings are {}", known_keys().join(", "))]
     UnknownKey {
         /// The name.
         key: String,
@@ -46,7 +46,7 @@ pub enum SettingsError {
         fix: String,
     },
     /// A settings file cannot be read.
-    #[error("the settings file {} cannot be read: {reason}", .file.display())]
+    #[error("config file {} cannot be read: {reason}", .file.display())]
     Unreadable {
         /// The file.
         file: PathBuf,
@@ -77,7 +77,7 @@ impl Settings {
     /// [`SettingsError::Invalid`].
     pub fn validate_for_bootstrap(&self) -> Result<(), SettingsError> {
         self.check_bootstrap().map_err(|settings::InvalidSetting { key, problem, fix }| {
-            let (key, origin) = (key.to_owned(), "needed for the birth of the cluster".to_owned());
+            let (key, origin) = (key.to_owned(), "required to bootstrap the cluster".to_owned());
             SettingsError::Invalid { key, origin, problem, fix }
         })
     }

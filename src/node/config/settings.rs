@@ -215,13 +215,13 @@ impl Settings {
 
     pub(super) fn check(raw: &RawSettings) -> Result<Self, InvalidSetting> {
         if raw.data_dir.as_os_str().is_empty() {
-            return invalid("data_dir", "an empty path", "name a folder");
+            return invalid("data_dir", "the path is empty", "specify a directory");
         }
         let duration = |key, seconds| check_range(key, seconds, 0, 3_600).map(Duration::from_secs);
         let delay = raw
             .shutdown
             .delay_seconds
-            .map(|it| duration("shutdown.notice_seconds", it))
+            .map(|it| duration("shutdown.delay_seconds", it))
             .transpose()?;
         let grace = duration("shutdown.grace_seconds", raw.shutdown.grace_seconds)?;
         let http = check_http(&raw.http)?;
@@ -243,7 +243,7 @@ fn check_range(key: &'static str, value: u64, min: u64, max: u64) -> Result<u64,
     if (min..=max).contains(&value) {
         return Ok(value);
     }
-    invalid(key, format!("{value} is out of bounds"), format!("give {min} to {max}"))
+    invalid(key, format!("{value} is out of range"), format!("use a value from {min} to {max}"))
 }
 
 fn check_byte_range(
@@ -258,29 +258,45 @@ fn check_byte_range(
 
 fn check_http(raw: &RawHttp) -> Result<HttpSettings, InvalidSetting> {
     let Ok(listen) = raw.listen.parse::<SocketAddr>() else {
-        let problem = format!("`{}` is no IP address with a port", raw.listen);
-        return invalid("http.listen", problem, "write it like 127.0.0.1:7420 or [::1]:7420");
+        let problem = format!("`{}` is not an IP address and port", raw.listen);
+        return invalid(
+            "http.listen",
+            problem,
+            "use an address such as 127.0.0.1:7420 or [::1]:7420",
+        );
     };
     let text = raw.advertise.as_deref();
     let advertise = check_advertise("http.advertise", text, listen.ip(), "clients")?;
     if !raw.tls && !listen.ip().is_loopback() {
-        let problem = "plain HTTP is spoken on loopback addresses only";
-        return invalid("http.tls", problem, "set it to true, or http.listen to 127.0.0.1:7420");
+        let problem = "plain HTTP is allowed only on loopback addresses";
+        return invalid(
+            "http.tls",
+            problem,
+            "set it to true, or set http.listen to 127.0.0.1:7420",
+        );
     }
     let certificate = match (&raw.certificate_file, &raw.key_file) {
         (None, None) => None,
         (Some(_), _) if !raw.tls => {
-            let problem = "plain HTTP (http.tls = false) uses no certificate";
-            return invalid("http.certificate_file", problem, "take one of the two settings out");
+            let problem = "a certificate cannot be used with plain HTTP (http.tls = false)";
+            return invalid("http.certificate_file", problem, "remove one of the two settings");
         }
         (Some(certificate), Some(key)) => {
             Some(CertificateFiles { certificate_file: certificate.clone(), key_file: key.clone() })
         }
         (Some(_), None) => {
-            return invalid("http.key_file", "http.certificate_file is given alone", "give both");
+            return invalid(
+                "http.key_file",
+                "required when http.certificate_file is set",
+                "set both",
+            );
         }
         (None, Some(_)) => {
-            return invalid("http.certificate_file", "http.key_file is given alone", "give both");
+            return invalid(
+                "http.certificate_file",
+                "required when http.key_file is set",
+                "set both",
+            );
         }
     };
     for origin in &raw.cors_origins {
@@ -294,7 +310,7 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, InvalidSetting> {
         advertise,
         max_body_bytes: check_byte_range("http.max_body_bytes", raw.max_body_bytes, 1 << 10, max)?,
         idle_timeout: Duration::from_secs(check_range(
-            "http.idle_seconds",
+            "http.idle_timeout_seconds",
             raw.idle_timeout_seconds,
             1,
             3_600,
@@ -310,9 +326,9 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, InvalidSetting> {
 
 fn check_permitted_names(texts: &[String]) -> Result<CertificateNames, InvalidSetting> {
     CertificateNames::parse(texts.iter().map(String::as_str)).or_else(|text| {
-        let problem = format!("`{text}` is no DNS name, IP address or network");
-        let fix = "write each like example.com (which includes all names below it) or 10.0.0.0/24";
-        invalid("http.certificate_names", problem, fix)
+        let problem = format!("`{text}` is not a DNS name, IP address or network");
+        let fix = "use entries such as example.com (which includes its subdomains) or 10.0.0.0/24";
+        invalid("http.ca_permitted_names", problem, fix)
     })
 }
 
@@ -320,10 +336,12 @@ fn check_metrics_access(text: &str) -> Result<MetricsAccess, InvalidSetting> {
     match text {
         "all" => Ok(MetricsAccess::All),
         "local" => Ok(MetricsAccess::Local),
-        "login" => Ok(MetricsAccess::Authenticated),
-        other => {
-            invalid("http.metrics", format!("`{other}` is unknown"), "give all, local or login")
-        }
+        "authenticated" => Ok(MetricsAccess::Authenticated),
+        other => invalid(
+            "http.metrics_access",
+            format!("unknown value `{other}`"),
+            "use all, local or authenticated",
+        ),
     }
 }
 
@@ -338,11 +356,11 @@ pub(super) fn check_advertise(
         None if listen.is_unspecified() => {
             let listen_key = key.replace("advertise", "listen");
             let problem =
-                format!("{listen_key} is a wildcard address, to which {audience} cannot connect");
+                format!("{listen_key} is a wildcard address, which {audience} cannot connect to");
             invalid(
                 key,
                 problem,
-                format!("set it to the host and port that {audience} use, like broker1:7420"),
+                format!("set it to the host and port that {audience} use, such as broker1:7420"),
             )
         }
         None => Ok(None),
@@ -350,8 +368,8 @@ pub(super) fn check_advertise(
             Some(advertise) => Ok(Some(advertise)),
             None => {
                 let problem =
-                    format!("`{text}` is no host with a port to which {audience} can connect");
-                invalid(key, problem, "write it like broker1.example.com:7420")
+                    format!("`{text}` is not a host and port that {audience} can connect to");
+                invalid(key, problem, "use an address such as broker1.example.com:7420")
             }
         },
     }
@@ -365,8 +383,12 @@ fn check_origin(origin: &str) -> Result<(), InvalidSetting> {
     if host.is_some_and(|host| !host.is_empty() && host.bytes().all(is_host_byte)) {
         return Ok(());
     }
-    let problem = format!("`{origin}` is no web origin");
-    invalid("http.cors_origins", problem, "write each like https://app.example.com, without a path")
+    let problem = format!("`{origin}` is not a valid origin");
+    invalid(
+        "http.cors_origins",
+        problem,
+        "use origins such as https://app.example.com, without a path",
+    )
 }
 
 /// An address, or a network of them.
@@ -374,7 +396,7 @@ fn check_proxy(text: &str) -> Result<IpNet, InvalidSetting> {
     let net = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     net.or_else(|_| {
         let problem = format!("`{text}` is neither an IP address nor a network");
-        invalid("http.trusted_proxies", problem, "write each like 10.0.0.5 or 10.0.0.0/24")
+        invalid("http.trusted_proxies", problem, "use entries such as 10.0.0.5 or 10.0.0.0/24")
     })
 }
 
@@ -384,8 +406,8 @@ fn check_auth(raw: &RawAuth) -> Result<AuthSettings, InvalidSetting> {
         "open" => RegistrationPolicy::Open,
         "closed" => RegistrationPolicy::Closed,
         other => {
-            let problem = format!("`{other}` is unknown");
-            return invalid("auth.registration", problem, "give auto, open or closed");
+            let problem = format!("unknown value `{other}`");
+            return invalid("auth.registration", problem, "use auto, open or closed");
         }
     };
     let first_admin = match (&raw.admin_username, &raw.admin_password_file) {
@@ -397,12 +419,12 @@ fn check_auth(raw: &RawAuth) -> Result<AuthSettings, InvalidSetting> {
             Some(FirstAdmin { username, password_file: file.clone() })
         }
         (Some(_), None) => {
-            let problem = "auth.admin_username is given alone";
-            return invalid("auth.admin_password_file", problem, "give both");
+            let problem = "required when auth.admin_username is set";
+            return invalid("auth.admin_password_file", problem, "set both");
         }
         (None, Some(_)) => {
-            let problem = "auth.admin_password_file is given alone";
-            return invalid("auth.admin_username", problem, "give both");
+            let problem = "required when auth.admin_password_file is set";
+            return invalid("auth.admin_username", problem, "set both");
         }
     };
     Ok(AuthSettings { registration, first_admin })
@@ -433,16 +455,17 @@ fn check_log(raw: &RawLog) -> Result<LogSettings, InvalidSetting> {
         "text" => LogFormat::Text,
         "json" => LogFormat::Json,
         other => {
-            let problem = format!("`{other}` is unknown");
-            return invalid("log.format", problem, "give text or json");
+            let problem = format!("unknown value `{other}`");
+            return invalid("log.format", problem, "use text or json");
         }
     };
     // A directive without a level would be read as a module's name, and a misspelt level with it.
     let is_valid = |d: &str| d.contains('=') || d.parse::<tracing::Level>().is_ok() || d == "off";
     let has_valid_directives = raw.level.split(',').all(|d| is_valid(d.trim()));
     if !has_valid_directives || tracing_subscriber::EnvFilter::try_new(&raw.level).is_err() {
-        let problem = format!("`{}` is no level", raw.level);
-        let fix = "give error, warn, info, debug or trace, or like info,tertulia_api=debug";
+        let problem = format!("`{}` is not a valid log level", raw.level);
+        let fix =
+            "use error, warn, info, debug or trace, or directives such as info,tertulia_api=debug";
         return invalid("log.level", problem, fix);
     }
     Ok(LogSettings { format, level: raw.level.clone() })

@@ -39,14 +39,14 @@ const KEYS: &[(&str, ValueType)] = &[
     ("http.listen", ValueType::String),
     ("http.advertise", ValueType::String),
     ("http.max_body_bytes", ValueType::Number),
-    ("http.idle_seconds", ValueType::Number),
+    ("http.idle_timeout_seconds", ValueType::Number),
     ("http.certificate_file", ValueType::String),
     ("http.key_file", ValueType::String),
     ("http.tls", ValueType::Bool),
     ("http.cors_origins", ValueType::List),
     ("http.trusted_proxies", ValueType::List),
-    ("http.certificate_names", ValueType::List),
-    ("http.metrics", ValueType::String),
+    ("http.ca_permitted_names", ValueType::List),
+    ("http.metrics_access", ValueType::String),
     ("auth.registration", ValueType::String),
     ("auth.admin_username", ValueType::String),
     ("auth.admin_password_file", ValueType::String),
@@ -55,7 +55,7 @@ const KEYS: &[(&str, ValueType)] = &[
     ("store.reserve_bytes", ValueType::Number),
     ("store.scrub_interval_seconds", ValueType::Number),
     ("store.scrub_bytes_per_second", ValueType::Number),
-    ("shutdown.notice_seconds", ValueType::Number),
+    ("shutdown.delay_seconds", ValueType::Number),
     ("shutdown.grace_seconds", ValueType::Number),
     ("log.format", ValueType::String),
     ("log.level", ValueType::String),
@@ -236,7 +236,9 @@ impl Overrides {
             ("log.level", text(&self.log_level)),
         ];
         let set_flags = flags.into_iter().filter_map(|(key, value)| Some((key, value?)));
-        set_flags.map(|(key, value)| Layer::single("a flag".to_owned(), key, value)).collect()
+        set_flags
+            .map(|(key, value)| Layer::single("command-line flag".to_owned(), key, value))
+            .collect()
     }
 }
 
@@ -302,8 +304,8 @@ pub(super) fn layers(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     overrides: &Overrides,
 ) -> Result<Figment, SettingsError> {
-    let defaults =
-        Layer::from_toml("default".to_owned(), DEFAULTS).expect("the embedded file is TOML");
+    let defaults = Layer::from_toml("default".to_owned(), DEFAULTS)
+        .expect("the embedded defaults are valid TOML");
     let mut upper_layers = read_env(environment)?;
     upper_layers.extend(overrides.layers());
     let merge_with = |file: Option<Layer>| {
@@ -336,8 +338,9 @@ fn check_data_dir(file: &Layer, dir: &Path) -> Result<(), SettingsError> {
     Err(SettingsError::Invalid {
         key: "data_dir".to_owned(),
         origin: file.origin.clone(),
-        problem: "a file in the data folder cannot name another data folder".to_owned(),
-        fix: "take the line out; use TERTULIA_DATA_DIR or --data-dir".to_owned(),
+        problem: "a config file inside the data directory cannot specify another data directory"
+            .to_owned(),
+        fix: "remove the line, and use TERTULIA_DATA_DIR or --data-dir instead".to_owned(),
     })
 }
 
@@ -365,7 +368,7 @@ fn read_env(
         if name == SECRET_VARIABLE || value.is_empty() {
             continue;
         }
-        let origin = format!("the variable {}", name.display());
+        let origin = format!("environment variable {}", name.display());
         let key = suffix.to_ascii_lowercase().replace("__", ".");
         let Some(value_type) = type_of(&key) else {
             return Err(SettingsError::UnknownKey { key, origin });
@@ -393,10 +396,10 @@ pub(super) fn extract(figment: &Figment) -> Result<RawSettings, SettingsError> {
     figment.extract().map_err(|error: figment::Error| {
         let key = error.path.join(".");
         let fix = match type_of(&key) {
-            Some(ValueType::Number) => "give a whole number, not below 0",
-            Some(ValueType::Bool) => "give true or false",
-            Some(ValueType::List) => "give a list of texts",
-            Some(ValueType::String) | None => "give a text in quotes",
+            Some(ValueType::Number) => "use a non-negative integer",
+            Some(ValueType::Bool) => "use true or false",
+            Some(ValueType::List) => "use a list of strings",
+            Some(ValueType::String) | None => "use a quoted string",
         };
         let origin = origin_of(figment, &key);
         SettingsError::Invalid { key, origin, problem: error.kind.to_string(), fix: fix.to_owned() }
@@ -410,5 +413,5 @@ pub(super) fn with_origin(figment: &Figment, error: InvalidSetting) -> SettingsE
 }
 
 fn origin_of(figment: &Figment, key: &str) -> String {
-    figment.find_metadata(key).map_or_else(|| "not given".to_owned(), |m| m.name.to_string())
+    figment.find_metadata(key).map_or_else(|| "not set".to_owned(), |m| m.name.to_string())
 }

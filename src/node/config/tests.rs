@@ -133,11 +133,11 @@ fn peer_address_defaults_to_next_port() {
 fn f13_invalid_bootstrap_seeds_report_key_and_fix() {
     for (file, key, fix) in [
         ("cluster.seeds = [\"127.0.0.1:7421\"]", "cluster.bootstrap_expect", "set it to 1"),
-        ("cluster.bootstrap_expect = 3", "cluster.bootstrap_expect", "name them"),
+        ("cluster.bootstrap_expect = 3", "cluster.bootstrap_expect", "list their addresses"),
         (
             "cluster.bootstrap_expect = 2\ncluster.seeds = [\"127.0.0.1:7421\"]",
             "cluster.bootstrap_expect",
-            "on every node alike",
+            "same values on every node",
         ),
         (
             "cluster.bootstrap_expect = 1\ncluster.seeds = [\"a:7421\"]",
@@ -202,16 +202,16 @@ fn config_file_is_read_from_data_dir() {
 #[test]
 fn unknown_settings_are_rejected() {
     let message = load_error("[http]\nlisten = \"127.0.0.1:1\"\nlisen = 3", &[]);
-    assert!(message.contains("there is no setting `http.lisen`"), "{message}");
+    assert!(message.contains("unknown setting `http.lisen`"), "{message}");
     assert!(message.contains("tertulia.toml") && message.contains("http.listen, "), "{message}");
     let message = load_error("", &[("TERTULIA_HTTP_LISTEN", "127.0.0.1:1")]);
     assert!(
         message.contains("TERTULIA_HTTP_LISTEN") && message.contains("`http_listen`"),
         "{message}"
     );
-    assert!(load_error("http = 3", &[]).contains("there is no setting `http`"));
-    assert!(load_error("[htp]\na = 1", &[]).contains("there is no setting `htp`"));
-    assert!(load_error("data_dir = \"/elsewhere\"", &[]).contains("another data folder"));
+    assert!(load_error("http = 3", &[]).contains("unknown setting `http`"));
+    assert!(load_error("[htp]\na = 1", &[]).contains("unknown setting `htp`"));
+    assert!(load_error("data_dir = \"/elsewhere\"", &[]).contains("another data directory"));
     assert!(load_error("[http", &[]).contains("cannot be read"));
 }
 
@@ -219,7 +219,7 @@ fn unknown_settings_are_rejected() {
 fn invalid_values_report_key_and_fix() {
     for (file, key, fix) in [
         ("http.listen = \"localhost\"", "http.listen", "127.0.0.1:7420"),
-        ("http.listen = 7420", "http.listen", "a text"),
+        ("http.listen = 7420", "http.listen", "a quoted string"),
         ("http.listen = \"0.0.0.0:7420\"", "http.advertise", "that clients use"),
         ("http.listen = \"[::]:7420\"", "http.advertise", "that clients use"),
         ("http.advertise = \"0.0.0.0:1\"", "http.advertise", "broker1.example.com:7420"),
@@ -227,25 +227,25 @@ fn invalid_values_report_key_and_fix() {
         ("http.advertise = \"a\"", "http.advertise", "broker1.example.com:7420"),
         ("http.listen = \"10.0.0.1:1\"\nhttp.tls = false", "http.tls", "true"),
         ("http.tls = \"no\"", "http.tls", "true or false"),
-        ("http.certificate_file = \"a\"", "http.key_file", "give both"),
-        ("http.key_file = \"a\"", "http.certificate_file", "give both"),
+        ("http.certificate_file = \"a\"", "http.key_file", "set both"),
+        ("http.key_file = \"a\"", "http.certificate_file", "set both"),
         (
             "http.tls = false\nhttp.certificate_file = \"a\"\nhttp.key_file = \"b\"",
             "http.certificate_file",
-            "take one",
+            "remove one",
         ),
         ("http.max_body_bytes = 1000", "http.max_body_bytes", "1024 to 29360128"),
-        ("http.max_body_bytes = -1", "http.max_body_bytes", "a whole number"),
+        ("http.max_body_bytes = -1", "http.max_body_bytes", "a non-negative integer"),
         ("http.cors_origins = [\"*\"]", "http.cors_origins", "https://app.example.com"),
         ("http.cors_origins = [\"https://a/\"]", "http.cors_origins", "without a path"),
         (
             "http.trusted_proxies = [\"lb1\"]",
             "http.trusted_proxies",
-            "like 10.0.0.5 or 10.0.0.0/24",
+            "such as 10.0.0.5 or 10.0.0.0/24",
         ),
         ("auth.registration = \"yes\"", "auth.registration", "auto, open or closed"),
-        ("auth.admin_username = \"a\"", "auth.admin_password_file", "give both"),
-        ("auth.admin_password_file = \"a\"", "auth.admin_username", "give both"),
+        ("auth.admin_username = \"a\"", "auth.admin_password_file", "set both"),
+        ("auth.admin_password_file = \"a\"", "auth.admin_username", "set both"),
         (
             "auth.admin_username = \"me\"\nauth.admin_password_file = \"a\"",
             "auth.admin_username",
@@ -256,14 +256,14 @@ fn invalid_values_report_key_and_fix() {
         ("cluster.zone = \"\"", "cluster.zone", "1 to 32 characters"),
         ("cluster.listen = \"broker1\"", "cluster.listen", "127.0.0.1:7421"),
         ("cluster.seeds = [\"broker1\"]", "cluster.seeds", "broker1.example.com:7421"),
-        ("cluster.seeds = [\"a:1\", \"A:1\"]", "cluster.seeds", "name each node once"),
+        ("cluster.seeds = [\"a:1\", \"A:1\"]", "cluster.seeds", "list each node once"),
         ("cluster.listen = \"0.0.0.0:7421\"", "cluster.advertise", "that other nodes use"),
         ("store.cache_bytes = 1", "store.cache_bytes", "1048576 to"),
         ("store.scrub_interval_seconds = 0", "store.scrub_interval_seconds", "1 to 31536000"),
         ("store.scrub_bytes_per_second = 0", "store.scrub_bytes_per_second", "65536 to"),
         ("store.segment_bytes = 1", "store.segment_bytes", "1048576 to 67108864"),
         ("store.reserve_bytes = 1", "store.reserve_bytes", "33554432 to"),
-        ("shutdown.notice_seconds = 3601", "shutdown.notice_seconds", "0 to 3600"),
+        ("shutdown.delay_seconds = 3601", "shutdown.delay_seconds", "0 to 3600"),
         ("shutdown.grace_seconds = 3601", "shutdown.grace_seconds", "0 to 3600"),
         ("log.format = \"xml\"", "log.format", "text or json"),
         ("log.level = \"infoo\"", "log.level", "error, warn"),
@@ -276,7 +276,9 @@ fn invalid_values_report_key_and_fix() {
         );
     }
     let message = load_error("", &[("TERTULIA_STORE__CACHE_BYTES", "much")]);
-    assert!(message.starts_with("store.cache_bytes (the variable TERTULIA_STORE__CACHE_BYTES)"));
+    assert!(
+        message.starts_with("store.cache_bytes (environment variable TERTULIA_STORE__CACHE_BYTES)")
+    );
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub enum LineFormat {
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The directives are not what [`EnvFilter`] reads.
-    #[error("`{directives}` says no log level: {source}")]
+    #[error("invalid log level `{directives}`: {source}")]
     Directives {
         /// As given.
         directives: String,
@@ -44,7 +44,7 @@ pub enum LogError {
     #[error(transparent)]
     AlreadyInitialized(#[from] TryInitError),
     /// The operating system starts no thread.
-    #[error("no thread for the log: {0}")]
+    #[error("cannot spawn the log thread: {0}")]
     Thread(#[from] io::Error),
 }
 
@@ -66,7 +66,7 @@ pub fn init_log(format: LineFormat, directives: &str) -> Result<(), LogError> {
     }
     #[expect(
         clippy::disallowed_methods,
-        reason = "the log outlives the runtime, and no simulation has one"
+        reason = "the log thread outlives the runtime and is not used in simulations"
     )]
     std::thread::Builder::new().name("log".to_owned()).spawn(write_lines)?;
     QUEUE.backlog().has_writer = true;
@@ -110,7 +110,7 @@ fn write_lines() {
         if dropped > 0 {
             tracing::warn!(
                 dropped,
-                "lines of this log are missing: standard error did not take them"
+                "dropped log lines because standard error was blocked or closed"
             );
         }
         if last_check.elapsed() >= REPEAT_CHECK_INTERVAL {

@@ -37,7 +37,7 @@ impl Metrics {
 
 /// There is no recorder, because something else installed one or a bucket list is empty.
 #[derive(Debug, thiserror::Error)]
-#[error("metrics cannot be recorded: {0}")]
+#[error("cannot install the metrics recorder: {0}")]
 pub struct MetricsError(#[from] BuildError);
 
 /// Installs the process's recorder; when it is there already, hands it out once more.
@@ -56,7 +56,7 @@ pub fn install() -> Result<Metrics, MetricsError> {
     let counters =
         METRICS.iter().filter(|it| it.kind == MetricKind::Counter && it.labels.is_empty());
     counters.for_each(|it| metrics::counter!(it.name).increment(0));
-    metrics::gauge!("tertulia_holes").set(0.0);
+    metrics::gauge!("tertulia_corrupt_messages").set(0.0);
     metrics::gauge!("tertulia_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     *installed = Some(metrics.clone());
     Ok(metrics)
@@ -112,23 +112,31 @@ mod tests {
         let mut seen = BTreeSet::new();
         for metric in METRICS {
             let name = metric.name;
-            assert!(seen.insert(name), "{name} twice");
+            assert!(seen.insert(name), "{name} is declared twice");
             let segments = name.strip_prefix("tertulia_").unwrap();
             let is_valid_segment =
                 |w: &str| !w.is_empty() && w.bytes().all(|b| b.is_ascii_lowercase());
             assert!(segments.split('_').all(is_valid_segment), "{name}");
             let is_counter = metric.kind == MetricKind::Counter;
-            assert_eq!(name.ends_with("_total"), is_counter, "{name}: counters, and only they");
+            assert_eq!(
+                name.ends_with("_total"),
+                is_counter,
+                "{name}: all counters, and only counters, end in _total"
+            );
             let base = name.strip_suffix("_total").unwrap_or(name);
             let unit = match metric.unit {
                 metrics::Unit::Seconds => "_seconds",
                 metrics::Unit::Bytes => "_bytes",
                 metrics::Unit::Count => "",
-                other => panic!("{name}: {other:?} is no base unit"),
+                other => panic!("{name}: {other:?} is not a base unit"),
             };
-            assert!(base.ends_with(unit), "{name}: the unit comes last");
+            assert!(base.ends_with(unit), "{name}: the name must end with its unit");
             let units = ["_seconds", "_bytes"].iter().filter(|u| base.ends_with(**u)).count();
-            assert_eq!(units, usize::from(!unit.is_empty()), "{name}: the unit is declared");
+            assert_eq!(
+                units,
+                usize::from(!unit.is_empty()),
+                "{name}: the suffix must match the declared unit"
+            );
             let reserved = ["_count", "_sum", "_bucket", "_info"];
             let has_reserved_suffix = reserved.iter().any(|r| name.ends_with(r));
             assert!(!has_reserved_suffix || name == "tertulia_build_info", "{name}");
@@ -159,8 +167,11 @@ mod tests {
             assert!(text.contains(&format!("# TYPE {name} {kind}\n")), "{name}");
             assert!(text.contains(&format!("# HELP {name} {}\n", metric.help)), "{name}");
         }
-        assert!(text.contains("tertulia_fsync_seconds_bucket{le=\"0.00005\"} 0\n"), "{text}");
-        assert!(text.contains("tertulia_fsync_seconds_bucket{le=\"0.5\"} 1\n"), "{text}");
+        assert!(
+            text.contains("tertulia_fsync_duration_seconds_bucket{le=\"0.00005\"} 0\n"),
+            "{text}"
+        );
+        assert!(text.contains("tertulia_fsync_duration_seconds_bucket{le=\"0.5\"} 1\n"), "{text}");
         assert!(text.contains("tertulia_commit_rows_bucket{le=\"8192\"} 1\n"), "{text}");
         assert!(text.contains("tertulia_commit_bytes_bucket{le=\"256\"} 1\n"), "{text}");
     }

@@ -44,9 +44,9 @@ impl Repeats {
         let should_log = !is_known && variants.len() < LOG_VARIANTS_MAX;
         if !is_known && !should_log {
             // A client that makes up a name for each try must not hide where the tries come from.
-            text = format!("(various lines of {}) {failure} {address}", metadata.target());
+            text = format!("(various lines from {}) {failure} {address}", metadata.target());
             if !variants.contains_key(&text) && variants.len() >= 2 * LOG_VARIANTS_MAX {
-                text = format!("(various lines of {}) {failure}", metadata.target());
+                text = format!("(various lines from {}) {failure}", metadata.target());
             }
         }
         let new_repeat = || Repeat { metadata, logged_at: Instant::now(), count: 0 };

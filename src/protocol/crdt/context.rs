@@ -279,7 +279,9 @@ fn deserialize_canonical<'de, D: Deserializer<'de>>(
     for (origin, set) in &numbered {
         let is_first = previous.is_none_or(|it| (it.route, it.node) != (origin.route, origin.node));
         if set.is_empty() || (set.contains(0) && !(set.is_all() && is_first)) {
-            return Err(D::Error::custom("an origin has no number, or 0, or is over twice"));
+            return Err(D::Error::custom(
+                "an origin is empty, contains sequence number 0, or is retired twice",
+            ));
         }
         previous = Some(*origin);
     }
@@ -315,12 +317,16 @@ mod tests {
         let mut set = DotSet::new();
         set.insert_range(origin(12), 1, 1_000_000);
         let one_interval = bytes(&set);
-        assert_size("a million messages of one life", one_interval, 18);
+        assert_size("a million messages from one incarnation", one_interval, 18);
         set.insert_range(origin(12), 1_000_002, 2_000_000);
-        assert_size("one more interval", bytes(&set) - one_interval, 6);
+        assert_size("an additional interval", bytes(&set) - one_interval, 6);
         let two_intervals = bytes(&set);
         set.retire(origin(13));
-        assert!(bytes(&set) <= two_intervals + 8, "lives that are over: {}", bytes(&set));
+        assert!(
+            bytes(&set) <= two_intervals + 8,
+            "size with retired incarnations: {}",
+            bytes(&set)
+        );
     }
 
     fn dot(n: u64) -> Dot {

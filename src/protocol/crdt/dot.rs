@@ -203,7 +203,7 @@ impl Dot {
 }
 
 fn truncate_hash(hash: Sha256) -> [u8; 16] {
-    hash.finalize()[..16].try_into().expect("16 of 32 bytes")
+    hash.finalize()[..16].try_into().expect("a SHA-256 digest has at least 16 bytes")
 }
 
 impl fmt::Display for Dot {
@@ -236,7 +236,7 @@ mod tests {
         assert_ne!(dedup_key(SendKey::Item("a", 0)), dedup_key(SendKey::Item("a", 1)));
         assert_ne!(dedup_key(SendKey::Dedup("a")), dedup_key(SendKey::Item("a", 0)));
         let other = DedupKey::new(Generation([1; 16]), 0, UserId([3; 16]), SendKey::Dedup("a"));
-        assert_ne!(dedup_key(SendKey::Dedup("a")), other, "a key belongs to its sender");
+        assert_ne!(dedup_key(SendKey::Dedup("a")), other, "keys are scoped to their sender");
     }
 
     #[test]
@@ -244,7 +244,7 @@ mod tests {
         let source = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(2), seq: 3 };
         let link = LinkId([1; 16]);
         let copy = source.derive_copy(link, 1);
-        assert_ne!(copy, source.derive_copy(link, 2), "redriven, it is another");
+        assert_ne!(copy, source.derive_copy(link, 2), "a redriven copy has a different id");
         assert_ne!(copy, source.derive_copy(LinkId([2; 16]), 1));
         let second_copy = copy.derive_copy(link, 2);
         assert!(matches!(second_copy, Dot::Keyed(_)));
@@ -263,7 +263,7 @@ mod tests {
             let conflicting = window.message_id(&[1; 32]);
             assert!(
                 *id != conflicting && id.0[0] == conflicting.0[0],
-                "rivals differ, and share a bucket"
+                "conflicting ids differ but share a bucket"
             );
         }
     }

@@ -193,12 +193,14 @@ fn deserialize_disjoint<'de, D: Deserializer<'de>>(
     let mut prev_last: Option<u64> = None;
     for (&first, &last) in &intervals {
         if last < first || prev_last.is_some_and(|prev_last| prev_last.saturating_add(1) >= first) {
-            return Err(D::Error::custom("the intervals meet, or end before they begin"));
+            return Err(D::Error::custom(
+                "intervals overlap, are adjacent, or end before they start",
+            ));
         }
         prev_last = Some(last);
     }
     if prev_last > Some(SEQ_MAX) {
-        return Err(D::Error::custom("the numbers are greater than any that was drawn"));
+        return Err(D::Error::custom("an interval exceeds the maximum sequence number"));
     }
     Ok(intervals)
 }

@@ -12,7 +12,7 @@ pub struct Versioned<V> {
 
 /// One version was decided twice, with different content: a bug [F8].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("version {version} exists with two different contents")]
+#[error("version {version} has two conflicting values")]
 pub struct VersionConflict {
     /// The version.
     pub version: u64,

@@ -151,43 +151,50 @@ pub enum Blocker {
 impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreachable { seed, reason } => write!(f, "{seed} does not answer: {reason}"),
+            Self::Unreachable { seed, reason } => write!(f, "{seed} does not respond: {reason}"),
             Self::SeedMismatch { seed, extra, missing } => {
-                write!(f, "{seed} has other cluster.seeds")?;
+                write!(f, "{seed} has different cluster.seeds")?;
                 if !extra.is_empty() {
-                    write!(f, ", it also names {}", extra.join(", "))?;
+                    write!(f, ", with extra {}", extra.join(", "))?;
                 }
                 if !missing.is_empty() {
-                    write!(f, ", it does not name {}", missing.join(", "))?;
+                    write!(f, ", missing {}", missing.join(", "))?;
                 }
-                write!(f, "; make the lists equal")
+                write!(f, "; use the same list on every node")
             }
             Self::DuplicateNode { node, seed } => {
-                write!(f, "{seed} is node {node} once more; cluster.seeds names a node twice")
+                write!(
+                    f,
+                    "{seed} is another address of node {node}; cluster.seeds must not list a node twice"
+                )
             }
             Self::ConflictingVote { seed } => write!(
                 f,
-                "{seed} has voted for a cluster with a node that is not there any more; nothing \
-                 was stored yet: empty the data folders of all seeds and start them again"
+                "{seed} voted for a cluster with a node that no longer exists; no data has been \
+                 stored yet, so empty the data directories of all seeds and restart them"
             ),
             Self::NotVoted { seed } => write!(f, "{seed} has not voted yet"),
             Self::ReplacedNode { seed } => write!(
                 f,
-                "{seed} is another node than this one voted with (was its data folder emptied?); \
-                 nothing was stored yet: empty the data folders of all seeds and start them again"
+                "{seed} is not the node that this node voted for (was its data directory emptied?); \
+                 no data has been stored yet, so empty the data directories of all seeds and \
+                 restart them"
             ),
             Self::OtherCluster { seed } => write!(
                 f,
-                "{seed} is in a cluster that this node did not vote for; empty this node's data \
-                 folder to have it enter that one"
+                "{seed} belongs to a cluster that this node did not vote for; to join that cluster, \
+                 empty this node's data directory"
             ),
             Self::MissingNode { node } => write!(
                 f,
-                "this node has voted for a cluster with node {node}, which is at none of \
-                 cluster.seeds; give it the seeds that it had"
+                "this node voted for a cluster with node {node}, which is not at any address in \
+                 cluster.seeds; restore the previous seed list"
             ),
             Self::TwoClusters { seeds: [first, second] } => {
-                write!(f, "{first} and {second} are in different clusters; take one of them out")
+                write!(
+                    f,
+                    "{first} and {second} belong to different clusters; remove one from cluster.seeds"
+                )
             }
             Self::NoMembers { replaces } => {
                 write!(f, "no member responds. {}", replacement_hint(*replaces))
@@ -200,10 +207,10 @@ impl fmt::Display for Blocker {
 #[must_use]
 pub fn replacement_hint(old: NodeId) -> String {
     format!(
-        "The store of member {old} was damaged or outdated, and is kept in `store.damaged-{old}`. This node takes its \
-         place once a majority of the members is up, unless that store had the only copy of a queue (see `tertulia \
-         cluster status`). If the other members are lost for good, stop this node, rename that directory to `store`, and \
-         run `tertulia cluster recover`"
+        "The store of member {old} was corrupt or outdated and has been moved to `store.damaged-{old}`. This node replaces \
+         the member once a majority of the members is up, unless that store held the only replica of a queue (see \
+         `tertulia cluster status`). If the other members are permanently lost, stop this node, rename that directory \
+         to `store`, and run `tertulia cluster recover`"
     )
 }
 

@@ -130,7 +130,7 @@ impl World {
                 Some(BootstrapState::Active { layout, is_member })
             }
             BootstrapStep::Wait(blockers) => {
-                assert!(!blockers.is_empty(), "whoever waits can say why");
+                assert!(!blockers.is_empty(), "a waiting node must report a blocker");
                 None
             }
         };
@@ -146,7 +146,10 @@ impl World {
                     (host.durable.clone(), layout.members.contains(&host.node)),
                     (BootstrapState::Voted(layout.clone()), true)
                 ),
-                false => assert!(self.bootstrapped.contains(&members), "what it enters was born"),
+                false => assert!(
+                    self.bootstrapped.contains(&members),
+                    "joined a cluster that never bootstrapped"
+                ),
             }
             self.bootstrapped.insert(members);
         }
@@ -249,13 +252,13 @@ fn f13_blockers_have_readable_messages() {
     use BootstrapState::{Active, Voted, Waiting};
     let offline = || Err("connection refused".to_owned());
     let step = step_after(Waiting, response_from(2, Waiting), offline());
-    assert_eq!(blocker_text(step), "n2:1 does not answer: connection refused");
+    assert_eq!(blocker_text(step), "n2:1 does not respond: connection refused");
     let mut other = response_from(3, Waiting).unwrap();
     other.seeds = [address(0), address(2), address(7)].into();
     let step = step_after(Waiting, response_from(2, Waiting), Ok(other));
     assert!(
         blocker_text(step)
-            .contains("it also names n7:1, it does not name n1:1; make the lists equal")
+            .contains("with extra n7:1, missing n1:1; use the same list on every node")
     );
     assert!(
         blocker_text(step_after(Waiting, response_from(2, Waiting), response_from(2, Waiting)))
@@ -270,13 +273,13 @@ fn f13_blockers_have_readable_messages() {
         response_from(2, Voted(layout_of([9, 2, 3]))),
         response_from(3, Waiting),
     );
-    assert!(blocker_text(conflicting).contains("empty the data folders of all seeds"));
+    assert!(blocker_text(conflicting).contains("empty the data directories of all seeds"));
     let replaced = step_after(
         Voted(layout_of([1, 2, 3])),
         response_from(2, Voted(layout_of([1, 2, 3]))),
         response_from(9, Waiting),
     );
-    assert!(blocker_text(replaced).contains("another node than this one voted with"));
+    assert!(blocker_text(replaced).contains("not the node that this node voted for"));
     let active =
         |node, nodes| response_from(node, Active { layout: layout_of(nodes), is_member: true });
     let other_cluster = step_after(Voted(layout_of([1, 2, 3])), active(9, [7, 8, 9]), offline());
@@ -338,7 +341,7 @@ fn f13_one_of_several_empty_single_node_clusters_survives() {
         classify(false, &[report(NodeId(1), seeds(), BootstrapState::Waiting)]),
         DiscoveredPeers::None
     );
-    assert_eq!(classify(false, &[single_node(9)]), DiscoveredPeers::None, "the other one goes");
+    assert_eq!(classify(false, &[single_node(9)]), DiscoveredPeers::None, "the other node yields");
     assert_eq!(
         classify(false, &[single_node(9), single_node(4)]),
         DiscoveredPeers::PreferredCluster
@@ -358,12 +361,12 @@ fn f13_one_of_several_empty_single_node_clusters_survives() {
     assert_eq!(
         classify(false, &[joined(1, 9)]),
         DiscoveredPeers::PreferredCluster,
-        "others count on that one"
+        "a node has joined the other cluster"
     );
     assert_eq!(
         classify(false, &[joined(1, 5), single_node(4)]),
         DiscoveredPeers::None,
-        "and on this one here"
+        "a node has joined this cluster"
     );
     let three_nodes = BootstrapState::Active { layout: layout_of([6, 7, 8]), is_member: true };
     assert_eq!(

@@ -112,20 +112,20 @@ pub enum LayoutCommand {
 pub enum InvalidChange {
     /// Orders that members give by themselves (rest, wake, locate) wait for the end of a change that an
     /// operator ordered. While the data of lost members is copied, joining may have to wait too.
-    #[error("another change is under way; wait until that is done")]
+    #[error("another layout change is in progress; wait for it to complete")]
     InProgress,
     /// The node has no seat.
-    #[error("the node is no member")]
+    #[error("the node is not a member")]
     NotMember,
     /// The new node has a seat of its own.
-    #[error("the new node is a member already")]
+    #[error("the new node is already a member")]
     AlreadyMember,
     /// At least one member has to keep the streams.
-    #[error("the node is the last member that keeps copies")]
+    #[error("the node is the last member that stores replicas")]
     LastMember,
     /// The node would return with outdated data.
     #[error(
-        "the node was a member before, and what it knows is old; start it again with an empty data folder"
+        "the node is a former member and its data is outdated; restart it with an empty data directory"
     )]
     FormerMember,
 }
@@ -472,7 +472,10 @@ mod tests {
     /// The next version, after all nodes have copied what this phase asks of them.
     fn finish_phase(layout: &Layout) -> Layout {
         let mark = |current: Layout, node| {
-            assert_eq!(current.version, layout.version, "not before all have copied");
+            assert_eq!(
+                current.version, layout.version,
+                "the version advanced before all nodes had copied"
+            );
             current.mark_copied(node).unwrap()
         };
         let next = Placement::new(layout).copiers().into_iter().fold(layout.clone(), mark);
@@ -517,7 +520,7 @@ mod tests {
             assert_eq!(
                 joint_view.old_set_only().replicas(),
                 old_view.replicas(),
-                "who was there comes first"
+                "the old replicas come first"
             );
             assert_eq!(joint_view.is_new(new), old_view.replicas() != expected);
             moved += usize::from(old_view.replicas() != expected);
@@ -559,10 +562,10 @@ mod tests {
         assert!(Placement::new(&second).copiers().is_subset(&[1, 2, 3].map(NodeId).into()));
         let after = complete(&second);
         assert_eq!((member_ids(&after), after.last_loss_version), (vec![1, 2, 3], after.version));
-        assert!(after.min_counter() > 1 << 32, "the two may have granted leases alone");
+        assert!(after.min_counter() > 1 << 32, "the lost members may have granted leases");
         let first = before.apply(replace(4, 8), LOST).unwrap();
         let second = first.apply(replace(5, 9), INTACT).unwrap();
-        assert_eq!(lost(&second), [NodeId(4)].into(), "of the other one nothing is given up");
+        assert_eq!(lost(&second), [NodeId(4)].into(), "the other leaving member is not lost");
         let after = complete(&second);
         assert_eq!(after.members.values().map(|it| it.node.0).collect::<Vec<_>>(), [1, 2, 3, 8, 9]);
         // One of the two was not lost after all.
@@ -594,14 +597,14 @@ mod tests {
         assert_eq!(
             (start_version(&first), start_version(&second)),
             (Some(2), Some(2)),
-            "the first keeps less now"
+            "the first node's share has shrunk"
         );
         assert!(second.change.as_ref().unwrap().has_narrowed);
         let restarted = second.apply(remove(9), INTACT).unwrap();
         assert_eq!(
             start_version(&restarted),
             Some(restarted.version),
-            "and what the other one was to get"
+            "the first node regains that share"
         );
         assert!(!restarted.change.as_ref().unwrap().has_narrowed);
     }
@@ -640,14 +643,14 @@ mod tests {
         assert_eq!(
             rolled_back.change.as_ref().unwrap().start_version,
             copying.version,
-            "it keeps what it has"
+            "copied data is retained"
         );
         assert_eq!((rolled_back.roll_back(), before.roll_back()), (None, None));
         let after = complete(&rolled_back);
         assert_eq!(sorted(deciding(&after)), sorted(vec![new]));
         assert!(
             after.members[&NodeId(8)].since > rolled_back.version,
-            "what it copied first is not enough"
+            "the first copy pass does not count"
         );
     }
 
@@ -658,7 +661,7 @@ mod tests {
         assert_eq!(second.joining_nodes().collect::<Vec<_>>(), [8, 9].map(NodeId));
         let change = second.change.as_ref().unwrap();
         assert_eq!((change.phase, change.start_version), (ChangePhase::Copy, 2));
-        assert_eq!(second.apply(join(8), INTACT).unwrap(), second, "that is under way");
+        assert_eq!(second.apply(join(8), INTACT).unwrap(), second, "the node is already joining");
         assert!(complete(&second).member_ids().eq([1, 8, 9].map(NodeId)));
         // One newcomer is lost: the other one goes on, and begins anew with the share of both.
         let one_left = second.apply(remove(8), INTACT).unwrap();
@@ -674,7 +677,11 @@ mod tests {
         let before = layout(1..8);
         let joint = before.apply(LayoutCommand::Drain(NodeId(3)), INTACT).unwrap();
         let copiers = Placement::new(&joint).copiers();
-        assert_eq!(copiers, [1, 2, 4, 5, 6, 7].map(NodeId).into(), "all get a part of it");
+        assert_eq!(
+            copiers,
+            [1, 2, 4, 5, 6, 7].map(NodeId).into(),
+            "every remaining member gets a part"
+        );
         let after = complete(&joint);
         assert!(after.former_members.contains(&NodeId(3)) && after.len() == 6);
         assert!(Placement::new(&after).views(3).all(|view| !view.contains(NodeId(3))));
@@ -700,13 +707,13 @@ mod tests {
     fn excluded_member_stays_a_member_but_replicates_nothing() {
         let before = layout(1..5);
         let joint = before.apply(exclude(3), INTACT).unwrap();
-        assert!(!Placement::new(&joint).copiers().contains(&NodeId(3)), "it is away");
+        assert!(!Placement::new(&joint).copiers().contains(&NodeId(3)), "the member is offline");
         let excluded = complete(&joint);
         assert_eq!((excluded.len(), excluded.excluded()), (4, [NodeId(3)].into()));
         let [old, new] = [&before, &excluded].map(Placement::new);
         assert!(new.views(3).all(|view| !view.contains(NodeId(3)) && view.replicas().len() == 3));
         let acceptors = |it: &Placement| it.acceptors().map(|it| it.replicas()).collect::<Vec<_>>();
-        assert_eq!(acceptors(&old), acceptors(&new), "records stay where they are");
+        assert_eq!(acceptors(&old), acceptors(&new), "records do not move");
         // A member that returns gets its old share, and copies all of it.
         let joint = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
         assert_eq!(Placement::new(&joint).copiers(), [NodeId(3)].into());
@@ -730,8 +737,12 @@ mod tests {
             (sets(&excluded, 3), sets(&rejoining, 3)),
             (vec![[a, b].into()], vec![[a, b, c].into()])
         );
-        assert_eq!(sets(&rejoining, 2)[0], [a, b].into(), "these are enough");
-        assert_eq!(Placement::new(&rejoining).copiers(), [c].into(), "it still has to copy");
+        assert_eq!(sets(&rejoining, 2)[0], [a, b].into(), "two replicas are enough");
+        assert_eq!(
+            Placement::new(&rejoining).copiers(),
+            [c].into(),
+            "the member still has to copy"
+        );
         let after = complete(&rejoining);
         assert_eq!((after.rejoining(), after.excluded()), (None, BTreeSet::new()));
         // When the member is away again, both others copy what only it and one of them had.
@@ -824,7 +835,7 @@ mod tests {
         assert_eq!(
             joining.apply(first, INTACT),
             Err(InvalidChange::InProgress),
-            "people come first"
+            "operator commands take priority"
         );
         assert_eq!(before.apply(first, INTACT).unwrap().apply(join(8), INTACT).unwrap().len(), 4);
     }
@@ -866,7 +877,7 @@ mod tests {
         assert_eq!(
             with_loss.apply(replace(1, 8), INTACT).unwrap(),
             with_loss,
-            "it is not taken back"
+            "the member remains lost"
         );
     }
 

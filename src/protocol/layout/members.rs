@@ -35,7 +35,9 @@ impl InitialLayout {
     #[must_use]
     pub fn id(&self) -> ViewId {
         let hash = self.hash();
-        let hash = u64::from_be_bytes(hash[..8].try_into().expect("eight of 32 bytes"));
+        let hash = u64::from_be_bytes(
+            hash[..8].try_into().expect("a SHA-256 digest has at least 8 bytes"),
+        );
         ViewId { version: self.version, hash }
     }
 

@@ -97,7 +97,8 @@ impl Placement {
     #[must_use]
     pub fn slot_of(&self, stream: Generation) -> u16 {
         let digest = Sha256::digest(stream.0);
-        let slots = u16::try_from(self.record_orders.len()).expect("slots are numbered by 16 bits");
+        let slots =
+            u16::try_from(self.record_orders.len()).expect("the slot count fits in 16 bits");
         u16::from_be_bytes([digest[0], digest[1]]) % slots
     }
 
@@ -170,13 +171,13 @@ impl Placement {
     }
 
     fn slots(&self) -> impl Iterator<Item = u16> + use<> {
-        0..u16::try_from(self.record_orders.len()).expect("slots are numbered by 16 bits")
+        0..u16::try_from(self.record_orders.len()).expect("the slot count fits in 16 bits")
     }
 
     /// The nodes that become replicas or homes only by the change that is under way: one set per slot, for
     /// each number of copies and for records.
     pub(super) fn new_replicas(&self) -> Vec<BTreeSet<NodeId>> {
-        let max_replicas = usize::try_from(REPLICAS_MAX).expect("a few");
+        let max_replicas = usize::try_from(REPLICAS_MAX).expect("the replica limit is small");
         let streams = (1..=max_replicas).flat_map(|replica_count| self.views(replica_count));
         let views = streams.chain(self.slots().map(|slot| self.acceptors_in(slot)));
         let new_nodes = |view: View| {
@@ -190,7 +191,7 @@ impl Placement {
     /// one of them, even without a slot: it will vote on the next layouts.
     #[must_use]
     pub fn copiers(&self) -> BTreeSet<NodeId> {
-        let max_replicas = usize::try_from(REPLICAS_MAX).expect("a few");
+        let max_replicas = usize::try_from(REPLICAS_MAX).expect("the replica limit is small");
         let views = (1..=max_replicas)
             .flat_map(|replica_count| self.views(replica_count))
             .chain(self.acceptors());
@@ -241,7 +242,9 @@ fn score(slot: u16, placement_id: NodeId, round: u8) -> u64 {
     if round > 0 {
         digest.update([round]);
     }
-    u64::from_be_bytes(digest.finalize()[..8].try_into().expect("eight of 32 bytes"))
+    u64::from_be_bytes(
+        digest.finalize()[..8].try_into().expect("a SHA-256 digest has at least 8 bytes"),
+    )
 }
 
 #[cfg(test)]
@@ -285,7 +288,7 @@ mod tests {
                 nodes.iter().flat_map(|first| nodes.iter().map(move |other| [*first, *other]))
             {
                 let has_majority = |view: &View| {
-                    let [acceptors] = view.sets() else { panic!("no change is under way") };
+                    let [acceptors] = view.sets() else { panic!("no change is in progress") };
                     acceptors.iter().filter(|node| !offline.contains(node)).count()
                         > acceptors.len() / 2
                 };
@@ -401,7 +404,7 @@ mod tests {
             let before = in_zones(1..=count, zones);
             let zone = before.members[&NodeId(1)].zone;
             let command = LayoutCommand::Join { node: NodeId(new), weight: 2, zone };
-            let joining = before.apply(command, |_| false).expect("it is new");
+            let joining = before.apply(command, |_| false).expect("the node is new");
             prop_assert_eq!(Placement::new(&joining).copiers(), BTreeSet::from([NodeId(new)]));
         }
 
@@ -418,7 +421,7 @@ mod tests {
                 let remaining = members.iter().copied().filter(|n| *n != leaving.0);
                 let after = placement(remaining).view_of(Generation(stream), replica_count).replicas();
                 let is_stable = before[1..].iter().all(|n| after.contains(n));
-                prop_assert!(is_stable, "only the leaver's place moves");
+                prop_assert!(is_stable, "only the leaving member's replica moves");
             }
         }
     }

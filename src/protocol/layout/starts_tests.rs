@@ -63,7 +63,7 @@ impl World {
         for index in 0..2 {
             if reached[index] && notified[index] {
                 let merged = NodeStart::merge(self.peers[index], start);
-                assert!(merged.is_same(&start), "nobody else starts this node");
+                assert!(merged.is_same(&start), "no other copy of this node has started");
                 self.peers[index] = Some(merged);
                 self.ahead[index] = true;
                 has_voted = true;
@@ -102,7 +102,7 @@ proptest! {
         for event in events {
             match event {
                 Event::Start { reached, notified, commits } => {
-                    prop_assert!(world.start(reached, notified, commits).is_ok(), "it was never put back");
+                    prop_assert!(world.start(reached, notified, commits).is_ok(), "the directory was never restored");
                 }
                 Event::Report { peer } => {
                     if let Some(start) = world.running {
@@ -127,7 +127,7 @@ proptest! {
             }
             for peer in (0..2).filter(|index| world.ahead[*index]) {
                 let detected = world.peers[peer].is_some_and(|start| world.dir.starts.is_behind(&start));
-                prop_assert!(detected, "fellow {} was told of more", peer);
+                prop_assert!(detected, "peer {} knows more than the backup", peer);
             }
         }
     }
@@ -142,11 +142,14 @@ fn start_older_than_the_history_is_ignored() {
         commit: incarnation,
     };
     (1..=100).for_each(|incarnation| starts.push(start(incarnation)));
-    assert!(!starts.is_behind(&start(3)), "older than what the folder remembers");
+    assert!(!starts.is_behind(&start(3)), "the start predates the history");
     assert!(!starts.is_behind(&start(100)));
     assert!(starts.is_behind(&start(101)));
-    assert!(starts.is_behind(&NodeStart { nonce: 1, ..start(99) }), "another start of that number");
-    assert!(starts.is_behind(&NodeStart { commit: 100, ..start(99) }), "commits that are gone");
+    assert!(
+        starts.is_behind(&NodeStart { nonce: 1, ..start(99) }),
+        "a different start with the same incarnation"
+    );
+    assert!(starts.is_behind(&NodeStart { commit: 100, ..start(99) }), "commits were lost");
 }
 
 #[test]

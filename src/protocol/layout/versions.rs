@@ -104,7 +104,9 @@ impl Layout {
         }
         let bytes = postcard::to_stdvec(&normalized).expect("a layout always encodes");
         let hash: [u8; 32] = Sha256::digest(&bytes).into();
-        let hash = u64::from_be_bytes(hash[..8].try_into().expect("eight of 32 bytes"));
+        let hash = u64::from_be_bytes(
+            hash[..8].try_into().expect("a SHA-256 digest has at least 8 bytes"),
+        );
         ViewId { version: self.version, hash }
     }
 

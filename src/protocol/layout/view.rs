@@ -39,7 +39,10 @@ impl View {
     /// When there is no set, or a set without replicas.
     #[must_use]
     pub fn new(id: ViewId, sets: Vec<Vec<NodeId>>) -> Self {
-        assert!(!sets.is_empty() && sets.iter().all(|s| !s.is_empty()), "a view has replicas");
+        assert!(
+            !sets.is_empty() && sets.iter().all(|s| !s.is_empty()),
+            "a view must have replicas"
+        );
         Self { id, deciding_count: sets.len(), sets: sets.into(), rejoining: None }
     }
 

@@ -81,13 +81,17 @@ impl World {
         let majority = self.majority();
         let key = (ballot, record.version);
         let (first, voters) = self.votes.entry(key).or_insert((record.clone(), Vec::new()));
-        assert_eq!(first, record, "one ballot carries one record");
+        assert_eq!(first, record, "a ballot must carry a single record");
         if !voters.contains(&acceptor) {
             voters.push(acceptor);
         }
         if voters.len() >= majority {
             let decided = self.decided.entry(record.version).or_insert_with(|| record.clone());
-            assert!(decided == record, "G9: two records of version {} are decided", record.version);
+            assert!(
+                decided == record,
+                "G9: two records were decided for version {}",
+                record.version
+            );
         }
     }
 
@@ -134,7 +138,7 @@ impl World {
                                 Stage::Accepting(existing, Vec::new())
                             }
                             ProposerAction::RecordMissing | ProposerAction::VersionTooLow(_) => {
-                                panic!("a decided record is gone")
+                                panic!("a decided record was lost")
                             }
                         }
                     }
@@ -242,7 +246,7 @@ fn plan_update_depends_on_the_latest_record() {
     assert_eq!(
         plan_update(Some(&accepted(2, 2)), &record(2, 2)),
         ProposerAction::ProposeOwn,
-        "ours, from before"
+        "an earlier round of the same proposal"
     );
     assert_eq!(
         plan_update(Some(&accepted(2, 1)), &record(2, 2)),
@@ -280,7 +284,7 @@ fn f28_collected_name_restarts_above_the_floor() {
     );
     let promised =
         Floor { version: 4, ballot: ballot(3, 1) }.acceptor().accept(ballot(2, 9), proposal);
-    assert_eq!(promised, Err(Preempted(ballot(3, 1))), "what it promised is not forgotten");
+    assert_eq!(promised, Err(Preempted(ballot(3, 1))), "the promise survives garbage collection");
 }
 
 #[test]

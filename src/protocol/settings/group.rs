@@ -125,7 +125,7 @@ pub trait Change: Default {
         reject(changed.map(|(Setting { name, .. }, _)| Violation {
             field: name,
             code: "immutable",
-            message: format!("`{name}` is fixed once the {} exists", Self::OBJECT),
+            message: format!("`{name}` cannot be changed after the {} is created", Self::OBJECT),
         }))?;
         apply(self, config.clone())
     }

@@ -132,7 +132,7 @@ impl Setting {
     pub(super) fn validate(&self, value: &Value) -> Option<Violation> {
         let (code, message) = match (self.kind, value) {
             (Kind::Integer { min, max, .. }, Value::Integer(n)) if !(min..=max).contains(n) => {
-                ("range", format!("a number from {min} to {max}"))
+                ("range", format!("must be a number from {min} to {max}"))
             }
             (Kind::QueueName, Value::Text(name)) if !name.is_empty() => {
                 ("name", QueueName::parse(name).err()?.to_string())

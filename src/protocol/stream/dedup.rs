@@ -72,7 +72,8 @@ impl Stream {
         let mut digest = 0xcbf2_9ce4_8422_2325;
         let mut mix = |bytes: &[u8]| {
             for word in bytes.chunks_exact(8) {
-                let word = u64::from_le_bytes(word.try_into().expect("eight bytes"));
+                let word =
+                    u64::from_le_bytes(word.try_into().expect("chunks_exact yields 8 bytes"));
                 digest = (digest ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 digest ^= digest >> 32;
             }

@@ -451,7 +451,7 @@ impl Stream {
         let (position, dot) = (attempt.position, attempt.position.1);
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let has_payload = reader.pending.contains(dot) || !rule_on(Rule::GrantsRequirePayload);
-        invariant!(has_payload, "R27", "a grant of {dot} without its payload");
+        invariant!(has_payload, "R27", "granted {dot} without having its payload");
         reader.unindex(position);
         let old = reader.attempts.get(&dot);
         let has_reason = old.is_some_and(|old| old.has_reason);
@@ -462,7 +462,7 @@ impl Stream {
         if let Some(old) = reader.attempts.insert(dot, entry) {
             let is_increasing =
                 !rule_on(Rule::FencingTokensIncrease) || old.attempt.counter < attempt.counter;
-            invariant!(is_increasing, "R24", "the fence of {dot} falls");
+            invariant!(is_increasing, "R24", "the fencing token of {dot} did not increase");
             if old.has_row && grant.is_some() {
                 changes.push(Change::DeleteAttempt(id, dot));
             }

@@ -99,7 +99,7 @@ impl Stream {
         let mut unknown = present.clone();
         unknown.subtract(&stream.context);
         for dot in unknown.iter() {
-            invariant!(stream.is_known(dot), "R12", "{dot} is here and not in the context");
+            invariant!(stream.is_known(dot), "R12", "{dot} is stored but missing from the context");
         }
         if kind == StreamKind::Queue {
             readers.entry(SubscriptionId::QUEUE).or_default().pending = present;

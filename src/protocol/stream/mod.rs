@@ -101,7 +101,10 @@ impl SubscriptionSet {
     /// one version, which must never be [R36].
     #[must_use]
     pub fn fingerprint(&self) -> SetFingerprint {
-        (self.version, fnv(&postcard::to_stdvec(self).expect("a set always encodes")))
+        (
+            self.version,
+            fnv(&postcard::to_stdvec(self).expect("serializing a subscription set cannot fail")),
+        )
     }
 }
 

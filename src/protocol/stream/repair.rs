@@ -79,7 +79,7 @@ impl Summary {
         // A reader without open messages counts like one that is not known.
         self.pending.retain(|_, pending| !pending.is_empty());
         self.dead_letter_states.retain(|_, states| !states.is_empty());
-        fnv(&postcard::to_stdvec(&self).expect("a summary always encodes"))
+        fnv(&postcard::to_stdvec(&self).expect("serializing a summary cannot fail"))
     }
 }
 

@@ -233,7 +233,7 @@ mod tests {
             let keys: std::collections::BTreeSet<Dot> =
                 map.keys().map(|dot| Sizes::row_key(*dot)).collect();
             for key in keys {
-                let encode_row = sizes.encode_row(key).expect("one of its messages is here");
+                let encode_row = sizes.encode_row(key).expect("the row contains a stored message");
                 prop_assert!(decoded.decode_row(key, &encode_row));
                 prop_assert!(!Sizes::default().decode_row(key, &encode_row[..encode_row.len() - 1]));
             }

@@ -86,7 +86,11 @@ fn failed_and_expired_leases_requeue_at_the_back_in_order() {
         [dots[2], dots[1], dots[0]]
     );
     let counts: Vec<_> = redelivered.iter().map(|i| (i.receive_count, i.failure_count)).collect();
-    assert_eq!(counts, [(1, 0), (2, 1), (2, 1)], "lapse and failure count, each once [F19]");
+    assert_eq!(
+        counts,
+        [(1, 0), (2, 1), (2, 1)],
+        "an expired lease and a failure each count once [F19]"
+    );
 }
 
 #[test]
@@ -112,7 +116,10 @@ fn g5_fencing_tokens_always_increase() {
     assert!(replica.is_clean());
     replica.restart(Incarnation(50), 90_000);
     replica.send(2);
-    assert!(replica.receive(1, 1_000, 90_001)[0].counter > item.counter, "the floor survives [F9]");
+    assert!(
+        replica.receive(1, 1_000, 90_001)[0].counter > item.counter,
+        "the highest fencing token should survive a restart [F9]"
+    );
 }
 
 #[test]
@@ -196,7 +203,7 @@ fn r27_replica_requests_missing_payload() {
     assert_eq!(
         (replica.messages.len(), replica.grants.len()),
         (1, 1),
-        "payload and grant together"
+        "the payload and the grant should be committed together"
     );
 }
 
@@ -208,8 +215,12 @@ fn f5_seal_blocks_writes_until_newer_version() {
     let changes = replica.stream.close(seal(4, SealScope::Sends));
     replica.commit(changes);
     assert_eq!(replica.stream.check_writable(4), Err(ReplicaError::Sealed));
-    assert!(!replica.receive(1, 1_000, 0).is_empty(), "a drain goes on receiving");
-    assert_eq!(replica.stream.close(seal(3, SealScope::All)), [], "an older seal is void");
+    assert!(!replica.receive(1, 1_000, 0).is_empty(), "receives should still work during a drain");
+    assert_eq!(
+        replica.stream.close(seal(3, SealScope::All)),
+        [],
+        "an older seal should be ignored"
+    );
     replica.stream.close(seal(6, SealScope::All));
     let op = SettleOp {
         header: op_header(6),
@@ -229,7 +240,7 @@ fn long_queue_caches_head_and_reads_tail_in_order() {
     for n in 0..total {
         replica.send(n);
     }
-    let after = replica.stream.unread_after(Q).expect("the rest is on disk");
+    let after = replica.stream.unread_after(Q).expect("the tail should be on disk");
     let head = replica.stream.pick(Q, usize::MAX, 0);
     assert_eq!(head.len(), limits::WINDOW_MESSAGES_MAX);
     let tail: Vec<Position> = replica.messages.keys().copied().filter(|p| *p > after).collect();
@@ -242,7 +253,7 @@ fn long_queue_caches_head_and_reads_tail_in_order() {
     assert_eq!(
         replica.receive(1, 1_000, 0)[0].position.0.wall_ms,
         0,
-        "put back at its place [F34]"
+        "the message should return to its position [F34]"
     );
 }
 
@@ -252,7 +263,7 @@ fn message_stored_during_disk_read_is_not_skipped() {
     for n in 0..limits::WINDOW_MESSAGES_MAX as u64 + 10 {
         replica.send(2 * n);
     }
-    let after = replica.stream.unread_after(Q).expect("the rest is on disk");
+    let after = replica.stream.unread_after(Q).expect("the tail should be on disk");
     let head = replica.stream.pick(Q, usize::MAX, 0);
     replica.stream.set_reading(Q, true);
     let read_positions: Vec<Position> =
@@ -269,7 +280,7 @@ fn message_stored_during_disk_read_is_not_skipped() {
     assert_eq!(picked_times.len(), 6);
     assert!(
         picked_times.contains(&early) && !picked_times.contains(&late),
-        "the other is still to be read"
+        "the later message should still be unread"
     );
     assert_eq!(replica.stream.unread_after(Q), Some(read_positions[4]));
     // No read is under way any more: nothing is kept of what comes.
@@ -322,12 +333,12 @@ proptest! {
                         let dot = item.position.1;
                         prop_assert!(!acked.contains(&dot), "delivered after its ack");
                         let fence = fences.entry(dot).or_default();
-                        prop_assert!(item.counter > *fence, "the fence fell");
+                        prop_assert!(item.counter > *fence, "the fencing token did not increase");
                         *fence = item.counter;
                         let is_leased = leases.iter().any(|(other, until, is_active)| {
                             *is_active && other.position == item.position && *until > now
                         });
-                        prop_assert!(!is_leased, "two holders");
+                        prop_assert!(!is_leased, "two concurrent lease holders");
                         leases.push((item, now + duration_ms, true));
                     }
                 }
@@ -342,7 +353,7 @@ proptest! {
                     };
                     let vote = replica.settle(item, action, now);
                     let is_running = is_active && until > now && !acked.contains(&item.position.1);
-                    prop_assert!(!is_running || vote == SettleVote::Accepted, "a holder was refused");
+                    prop_assert!(!is_running || vote == SettleVote::Accepted, "the current lease holder was rejected");
                     if vote == SettleVote::Accepted {
                         match action {
                             SettleAction::Ack => {

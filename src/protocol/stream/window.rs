@@ -211,7 +211,7 @@ mod tests {
         window.push(position(4), None);
         assert_eq!(drain(&mut window), [2, 3, 1, 4]);
         window.requeue(position(1), 9);
-        assert_eq!(drain(&mut window), [1], "alone it comes at once");
+        assert_eq!(drain(&mut window), [1], "a requeued message is next if no other is ready");
     }
 
     #[test]

@@ -168,7 +168,7 @@ impl Maintenance {
                 .lease_internal(stream, reader, live, Purpose::DeadLetterExpired)
                 .await?
                 .len() as u64;
-            metrics::counter!("tertulia_messages_dead_total").increment(dead_lettered);
+            metrics::counter!("tertulia_messages_dead_lettered_total").increment(dead_lettered);
         }
         let leases =
             self.operations.lease_internal(stream, reader, positions, Purpose::Expire).await?;

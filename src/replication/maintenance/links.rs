@@ -227,7 +227,7 @@ impl Maintenance {
         }
         if has_loop {
             let stream = link.source.generation;
-            tracing::warn!(%stream, "messages went in a circle: they stay");
+            tracing::warn!(%stream, "skipped messages that exceeded the link hop limit");
         }
         copies
     }

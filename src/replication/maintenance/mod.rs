@@ -74,7 +74,7 @@ impl Maintenance {
                 }
             }
             #[allow(clippy::cast_precision_loss, reason = "a gauge")]
-            metrics::gauge!("tertulia_comparisons_due").set(replica.repair_queue().len() as f64);
+            metrics::gauge!("tertulia_repairs_pending").set(replica.repair_queue().len() as f64);
         }
     }
 }

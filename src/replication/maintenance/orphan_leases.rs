@@ -140,7 +140,7 @@ impl Maintenance {
                     ((), state.merge_releases(reader, &attempts, now_ms))
                 };
                 if let Err(error) = replica.apply_repair(cell, size, merge).await {
-                    tracing::debug!(%error, "that leases are over is not taken in");
+                    tracing::debug!(%error, "failed to merge finished leases from a peer");
                 }
             }
         }
@@ -196,8 +196,8 @@ impl Maintenance {
     ) {
         let replica = &self.replica;
         let Ok(admission) = replica.admit(WriteClass::Reserve, CHUNK * ROW_BYTES) else { return };
-        metrics::counter!("tertulia_orphan_grants_total").increment(1);
-        tracing::info!(stream = %cell.generation, "a grant that nobody holds is dropped [F10]");
+        metrics::counter!("tertulia_orphan_leases_total").increment(1);
+        tracing::info!(stream = %cell.generation, "dropped orphan lease [F10]");
         // The ticket is not awaited: whatever depends on this change is committed after it.
         let _ticket = replica.decide(cell, reader, |stream, now_ms| {
             let changes = stream.drop_grant(reader, ballot, now_ms);

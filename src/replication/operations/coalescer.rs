@@ -124,7 +124,7 @@ struct LanePermit<R: Coalesce> {
 
 impl<R: Coalesce> LanePermit<R> {
     async fn run(self, batch: Vec<QueuedRequest<R>>) {
-        metrics::counter!("tertulia_gathered_requests_total").increment(batch.len() as u64 - 1);
+        metrics::counter!("tertulia_requests_coalesced_total").increment(batch.len() as u64 - 1);
         let mut running = R::run(batch);
         // A batch that waits for a silent replica must not hold up those that need only the others.
         if tokio::time::timeout(COALESCE_WAIT_MAX, &mut running).await.is_err() {
@@ -209,7 +209,10 @@ mod tests {
             join_all(requests.into_iter().map(|request| coalescer.submit(request))).await;
         tokio::task::yield_now().await;
         assert!(coalescer.lanes().is_empty());
-        outcomes.into_iter().map(|outcome| outcome.expect("nothing stops")).collect()
+        outcomes
+            .into_iter()
+            .map(|outcome| outcome.expect("the node does not stop in this test"))
+            .collect()
     }
 
     #[tokio::test(start_paused = true)]

@@ -69,7 +69,7 @@ impl Operations {
         let decrypt = |(dot, ciphertext): (&Dot, Option<Bytes>)| {
             let plaintext = decrypt_reason(&stream.key, dot, &aad, &ciphertext?);
             if plaintext.is_none() {
-                tracing::error!(stream = %generation, %dot, "a reason does not open");
+                tracing::error!(stream = %generation, %dot, "failed to decrypt failure reason");
             }
             String::from_utf8(plaintext?).ok().map(Reason)
         };

@@ -209,7 +209,7 @@ impl Operations {
                 break;
             }
         }
-        metrics::counter!("tertulia_messages_dead_total").increment(dead_lettered);
+        metrics::counter!("tertulia_messages_dead_lettered_total").increment(dead_lettered);
         // Not those that are about to be dead: they cannot be brought back yet.
         let oldest = || {
             replica.decide(&cell, reader, |state, _| {

@@ -310,7 +310,7 @@ impl Operations {
             self.replica.decide(cell, reader, |state, now_ms| {
                 let capacity = options.in_flight_max.saturating_sub(state.in_flight(reader));
                 if capacity == 0 {
-                    metrics::counter!("tertulia_in_flight_refused_total").increment(1);
+                    metrics::counter!("tertulia_in_flight_rejected_total").increment(1);
                     return Err(ReceiveError::InFlightLimit);
                 }
                 let max = options.max.min(capacity);

@@ -343,7 +343,7 @@ impl Operations {
     pub(crate) fn group_hash(&self, stream: &StreamRef, content: &Content) -> Option<GroupHash> {
         let group = content.group.as_ref()?;
         let hash = content_mac(&stream.key, &[b"group", group.as_bytes()]);
-        Some(GroupHash(hash[..16].try_into().expect("16 of 32 bytes")))
+        Some(GroupHash(hash[..16].try_into().expect("the slice is 16 bytes long")))
     }
 
     /// The content hash of a linked copy: of its content, its sender and its time to live.

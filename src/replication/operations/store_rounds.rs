@@ -267,7 +267,7 @@ impl Operations {
     }
 
     async fn skip_sequences(&self, stream: &StreamRef, number: u64) {
-        tracing::error!(stream = %stream.generation, number, "others know messages never sent here");
+        tracing::error!(stream = %stream.generation, number, "peer reported sequence numbers that this node never allocated");
         metrics::counter!("tertulia_numbers_not_drawn_total").increment(1);
         let replica = &self.replica;
         let Ok(cell) = replica.cell(stream.generation).await else { return };

@@ -64,7 +64,7 @@ impl Drop for MessageListener {
         if let Some(cell) = &self.cell {
             cell.notify(self.reader, self.side, 1);
         }
-        metrics::gauge!("tertulia_receivers_waiting").decrement(1.0);
+        metrics::gauge!("tertulia_consumers_waiting").decrement(1.0);
     }
 }
 
@@ -95,7 +95,7 @@ impl Operations {
         notifier.waiters.fetch_add(1, Ordering::Relaxed);
         // Any decision brings the stream to the notice of background work, which then sees the receiver.
         cell.iter().for_each(|cell| cell.decide(|_| ()));
-        metrics::gauge!("tertulia_receivers_waiting").increment(1.0);
+        metrics::gauge!("tertulia_consumers_waiting").increment(1.0);
         let operations = self.clone();
         Ok(MessageListener { cell, reader, side, notifier, operations, _watch: watch })
     }

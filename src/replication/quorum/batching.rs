@@ -348,7 +348,7 @@ mod tests {
             request: Arc<Request>,
             _: Duration,
         ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
-            let Request::Store(op) = &*request else { panic!("only Stores are carried") };
+            let Request::Store(op) = &*request else { panic!("expected a Store request") };
             let seqs: Vec<u64> = op.envelopes.iter().map(|it| seq_of(it)).collect();
             self.calls.lock().unwrap_or_else(PoisonError::into_inner).push(seqs.len());
             let response = match seqs.iter().any(|seq| Some(*seq) == self.rejected_seq) {
@@ -396,7 +396,7 @@ mod tests {
             assert_eq!(receivers.len(), 1);
             for (node, response) in receivers {
                 assert_eq!(node, PEER);
-                responses.push(response.expect("the peer answers"));
+                responses.push(response.expect("the peer should respond"));
             }
         }
         // Lets the last sending task find its queue empty.
@@ -468,7 +468,7 @@ mod tests {
         }
         let waiting = batcher.lock().waiting_bytes[&PEER];
         assert!((1..=SEND_QUEUE_BYTES_MAX).contains(&waiting), "{waiting}");
-        let last = receivers.last_mut().expect("twenty were sent").next().await;
+        let last = receivers.last_mut().expect("requests were sent").next().await;
         assert!(matches!(last[..], [(PEER, Err(CallError::NotSent))]));
     }
 

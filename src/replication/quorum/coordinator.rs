@@ -341,7 +341,7 @@ impl Coordinator {
 
     fn flush_spares(&self, spares: impl Iterator<Item = NodeId>, deadline: Deadline) {
         for peer in spares.filter_map(|node| self.deps.peers.get(node)) {
-            metrics::counter!("tertulia_spares_hurried_total").increment(1);
+            metrics::counter!("tertulia_deferred_syncs_forced_total").increment(1);
             self.deps.replica.spawn().task(peer.flush(deadline.remaining()));
         }
     }

@@ -22,10 +22,10 @@ pub const SPARE_CALL: u16 = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// It was certainly not asked, or refused before it looked: nothing was written.
-    #[error("the replica was not asked")]
+    #[error("the request was not delivered to the replica")]
     NotSent,
     /// It may or may not have done it.
-    #[error("the replica did not answer")]
+    #[error("the replica did not respond")]
     Lost,
 }
 

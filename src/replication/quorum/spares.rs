@@ -199,7 +199,7 @@ mod tests {
         assert_eq!(run_round(&spares, &[second]).await, [second]);
         assert_eq!(run_round(&spares, &[second]).await, []);
         assert_eq!(run_round(&spares, &[second, third]).await, [second]);
-        assert_eq!(run_round(&spares, &[]).await, [], "a majority is never spare");
+        assert_eq!(run_round(&spares, &[]).await, [], "spares must be a minority");
     }
 
     #[tokio::test(start_paused = true)]

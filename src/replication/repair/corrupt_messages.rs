@@ -51,7 +51,7 @@ impl Repairer {
             replica.apply_repair(cell, size, |state, now_ms| state.discard_corrupt(&lost, now_ms));
         if let Ok(discarded @ 1..) = discarded.await {
             tracing::warn!(discarded, stream = %cell.generation,
-                "damaged messages that no other replica has are given up [R13]");
+                "discarded corrupt messages that no other replica has [R13]");
         }
     }
 

@@ -7,7 +7,7 @@ use tertulia_base::env::blocking;
 use tertulia_store::{RowOp, WriteClass};
 
 /// The disk may recover, so only an operator's restart gives such pages up.
-const ONLY_COPY_ERROR: &str = "the disk fails to read pages that have no other copy; fix the disk, because a restart gives up their rows";
+const ONLY_COPY_ERROR: &str = "cannot read disk pages that have no other copy; fix the disk first, because a restart discards their rows";
 
 impl Repairer {
     /// Rebuilds the tables if a damaged page was found. `last_attempt` has the numbers of damaged and unreadable pages at the
@@ -27,7 +27,7 @@ impl Repairer {
             Err(reason) => {
                 tracing::error!(
                     reason,
-                    "the tables have damaged pages, which only a restart can repair now"
+                    "failed to rebuild tables with corrupt pages; only a restart can repair them now"
                 );
             }
         }
@@ -57,7 +57,7 @@ impl Repairer {
             return Err(ONLY_COPY_ERROR.to_owned());
         }
         for stream in &streams {
-            replica.mark_corrupt(*stream, &"it may have rows in a damaged page");
+            replica.mark_corrupt(*stream, &"the stream may have rows in a corrupt page");
         }
         let markers: Vec<RowOp> = streams.into_iter().map(marker_op).collect();
         let store = replica.store();

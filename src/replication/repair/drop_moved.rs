@@ -42,7 +42,7 @@ impl Repairer {
                 continue;
             }
             if self.coordinator.layouts().current().id != layout.id {
-                return Err("the layout has changed meanwhile");
+                return Err("the layout changed during the operation");
             }
             // Receivers that wait here have to wait at a replica, also if this node never had a message.
             if let Ok(Some(cell)) = replica.cell_if_loaded(stream).await {
@@ -87,7 +87,7 @@ impl Repairer {
             self.delete_rows(ops).await?;
             cursor = next;
         }
-        replica.reload(stream).await.map_err(|_| "its rows cannot be read")?;
+        replica.reload(stream).await.map_err(|_| "cannot read the stream's rows")?;
         Ok(true)
     }
 
@@ -100,7 +100,7 @@ impl Repairer {
         let (replica, _exclusive) = (&self.replica, self.rewrite_lock.lock().await);
         replica.loaded.save_last_sequence(stream);
         self.remove_rows(stream, true).await?;
-        replica.reload(stream).await.map_err(|_| "its rows cannot be read")
+        replica.reload(stream).await.map_err(|_| "cannot read the stream's rows")
     }
 
     /// Removes all rows of a stream, in bounded pieces.
@@ -126,7 +126,7 @@ impl Repairer {
             let reader = store.clone();
             let read = move || scan::deletions(&reader, stream, DROP_BATCH_ROWS);
             let ops = blocking(&**replica.spawn(), read).await;
-            let mut ops = ops.map_err(|_| "its rows cannot be read")?;
+            let mut ops = ops.map_err(|_| "cannot read the stream's rows")?;
             if ops.is_empty() {
                 return Ok(());
             }
@@ -145,7 +145,7 @@ impl Repairer {
     async fn delete_rows(&self, ops: Vec<RowOp>) -> Result<(), &'static str> {
         let store = self.replica.store();
         let admission = store.admit(WriteClass::Reserve, ops.len() * KEY_BYTES);
-        let admission = admission.map_err(|_| "too many writes are waiting")?;
+        let admission = admission.map_err(|_| "too many pending writes")?;
         store.submit(admission, ops).await.map(drop).map_err(|_| "the store has failed")
     }
 }

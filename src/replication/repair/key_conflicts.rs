@@ -82,7 +82,7 @@ impl Repairer {
                     responses.iter().flatten().filter_map(holding).collect();
                 let resolution = conflict.resolve(&stream.view, &holders);
                 if resolution != Resolution::KeepLocal {
-                    metrics::counter!("tertulia_key_conflicts_total").increment(1);
+                    metrics::counter!("tertulia_dedup_conflicts_total").increment(1);
                 }
                 changes.extend(state.resolve_conflict(*conflict, resolution, now_ms));
             }
@@ -96,7 +96,7 @@ impl Repairer {
     /// that succeeded.
     pub(crate) async fn discard(&self, stream: &StreamRef, ids: &[KeyedId]) -> bool {
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
-        metrics::counter!("tertulia_key_conflicts_total").increment(ids.len() as u64);
+        metrics::counter!("tertulia_dedup_conflicts_total").increment(ids.len() as u64);
         let discard = |state: &mut Stream, now_ms| {
             ((), ids.iter().flat_map(|id| state.discard(*id, now_ms)).collect())
         };

@@ -156,7 +156,7 @@ impl Repairer {
             self.fetch_set(cell, peer).await?;
         } else if peer_set.0 == own.0 && peer_set != own {
             let version = own.0;
-            tracing::error!(%peer, stream = %cell.generation, version, "two sets under one version");
+            tracing::error!(%peer, stream = %cell.generation, version, "found two different subscription sets with the same version");
             metrics::counter!("tertulia_set_clashes_total").increment(1);
         }
         Ok(())

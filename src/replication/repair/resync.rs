@@ -36,7 +36,7 @@ impl Repairer {
                 None => self.clear_corruption(generation).await,
             };
             if let Err(reason) = result {
-                tracing::debug!(reason, stream = %generation, "a damaged stream has to wait");
+                tracing::debug!(reason, stream = %generation, "postponed the repair of a corrupt stream");
             }
         }
     }
@@ -50,7 +50,9 @@ impl Repairer {
             self.clear(generation).await?;
             return self.clear_corruption(generation).await;
         }
-        replica.check_replica(generation).map_err(|_| "rows from an earlier layout are left")?;
+        replica
+            .check_replica(generation)
+            .map_err(|_| "rows from an earlier layout have not been deleted yet")?;
         if replica.is_only_copy(generation) {
             return self.salvage_only_copy(stream).await;
         }
@@ -58,7 +60,7 @@ impl Repairer {
         peers.retain(|node| *node != replica.node());
         let sets = self.fetch_sets(generation, peers).await;
         if !self.is_covered_by(&stream.view, &sets.keys().copied().collect()) {
-            return Err("too few undamaged replicas respond");
+            return Err("too few healthy replicas responded");
         }
         let Stage::Salvaged(since_ms) = stage else {
             return self.start_resync(stream, Redundancy::Replicated, sets).await;
@@ -78,13 +80,13 @@ impl Repairer {
             };
         }
         if !self.is_fully_copied(stream, &sources) {
-            return Err("too few undamaged replicas respond");
+            return Err("too few healthy replicas responded");
         }
         if self.coordinator.layouts().current().id != stream.view.id() {
-            return Err("the layout has changed meanwhile");
+            return Err("the layout changed during the operation");
         }
         self.finish_resync(generation).await?;
-        tracing::info!(stream = %generation, "repaired a damaged stream from the other replicas");
+        tracing::info!(stream = %generation, "repaired a corrupt stream from the other replicas");
         Ok(())
     }
 
@@ -101,7 +103,7 @@ impl Repairer {
         self.replica.corruption().report_loss();
         let name = settings::name(self.replica.catalog(), generation);
         tracing::error!(name, stream = %generation,
-            "the only copy of a queue or topic was damaged: messages, leases or keys may be lost");
+            "salvaged the only copy of a corrupt queue or topic; messages, leases or keys may be lost");
         self.finish_resync(generation).await
     }
 
@@ -171,7 +173,7 @@ impl Repairer {
     async fn finish_resync(&self, generation: Generation) -> Result<(), &'static str> {
         self.replica.clear_corruption_marker(generation).await?;
         if !self.replica.corruption().finish_repair(generation) {
-            return Err("another read has failed meanwhile");
+            return Err("another read failed during the repair");
         }
         self.resume(generation);
         Ok(())

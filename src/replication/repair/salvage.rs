@@ -57,7 +57,7 @@ impl Repairer {
         // The mark is durable first: from now on this replica may know less than it has voted for.
         replica.write(marker_op(generation)).await?;
         let _exclusive = self.rewrite_lock.lock().await;
-        let (kind, _) = replica.bounds(generation).ok_or("it is deleted")?;
+        let (kind, _) = replica.bounds(generation).ok_or("the stream was deleted")?;
         replica.loaded.save_last_sequence(generation);
         let mut rows = Rewriter { replica, stream: generation, pending: Vec::new() };
         rows.commit().await?;
@@ -72,11 +72,11 @@ impl Repairer {
         let lost = inventory.write_sizes(&mut rows).await?;
         inventory.drop_stale_rows(&mut rows).await?;
         inventory.write_meta(&mut rows).await?;
-        replica.reload(generation).await.map_err(|_| "its rows cannot be read")?;
+        replica.reload(generation).await.map_err(|_| "cannot read the stream's rows")?;
         let (intact, unreadable) = (inventory.present.len(), inventory.corrupt.len());
-        tracing::warn!(stream = %generation, intact, unreadable, lost, "rebuilt a damaged stream from its messages");
+        tracing::warn!(stream = %generation, intact, unreadable, lost, "rebuilt a corrupt stream from its messages");
         replica.corruption().mark_salvaged(generation, self.coordinator.clock());
-        let cell = replica.cell(generation).await.map_err(|_| "its rows cannot be read")?;
+        let cell = replica.cell(generation).await.map_err(|_| "cannot read the stream's rows")?;
         inventory
             .corrupt
             .into_iter()
@@ -105,7 +105,7 @@ impl Rewriter<'_> {
         loop {
             let (store, range) = (self.replica.store().clone(), (from, last.clone()));
             let read = blocking(&**self.replica.spawn(), move || read_rows(&store, table, &range));
-            let rows = read.await.map_err(|_| "its rows cannot be read")?;
+            let rows = read.await.map_err(|_| "cannot read the stream's rows")?;
             let Some((end, _)) = rows.last() else { return self.commit().await };
             from = Bound::Excluded(end.clone());
             rows.iter().for_each(|(key, row)| visit(key, row.as_ref(), &mut self.pending));
@@ -134,7 +134,7 @@ impl Rewriter<'_> {
         let store = self.replica.store();
         for ops in std::mem::take(&mut self.pending).chunks(ROWS_PER_STEP) {
             let admission = store.admit(WriteClass::Reserve, ops.iter().map(RowOp::bytes).sum());
-            let admission = admission.map_err(|_| "too many writes are waiting")?;
+            let admission = admission.map_err(|_| "too many pending writes")?;
             store.submit(admission, ops.to_vec()).await.map_err(|_| "the store has failed")?;
         }
         store.barrier().await.map(drop).map_err(|_| "the store has failed")

@@ -38,7 +38,7 @@ impl Repairer {
             let peers = layouts.peers();
             // One loop per peer: a slow or dead one does not delay the others.
             for peer in peers.difference(&known_peers).copied() {
-                let task = tasks.register(format!("repair with {peer}"));
+                let task = tasks.register(format!("repair:{peer}"));
                 comparisons.push(self.run_comparisons(peer, task));
             }
             known_peers = peers;
@@ -137,7 +137,7 @@ impl Repairer {
         };
         let Some(RepairResponse::Differing(mut differing)) = response else {
             queue.requeue(peer, due);
-            return Some("the node does not answer".to_owned());
+            return Some("the node did not respond".to_owned());
         };
         // A peer with the same digest may have a message undamaged that is a hole here.
         with_corrupt.retain(|generation| !differing.contains(generation));
@@ -147,7 +147,7 @@ impl Repairer {
             if let Some(stream) = self.coordinator.find_stream(generation)
                 && let Err(error) = self.catch_up_in_background(&stream, peer).await
             {
-                tracing::debug!(%error, %peer, stream = %generation, "a comparison broke off");
+                tracing::debug!(%error, %peer, stream = %generation, "failed to catch up with a peer");
                 last_error = Some(error.to_string());
             }
             // The stream stays due until a comparison finds no difference.

@@ -110,7 +110,7 @@ impl LoadedStreams {
     }
 }
 
-#[allow(clippy::cast_precision_loss, reason = "a gauge")]
+#[allow(clippy::cast_precision_loss, reason = "only used for a gauge")]
 fn update_gauge(streams: usize) {
     metrics::gauge!("tertulia_streams_loaded").set(streams as f64);
 }
@@ -144,7 +144,7 @@ impl CachedStreams {
             }
             match take_idle(entry.slot) {
                 Ok(cell) => {
-                    metrics::counter!("tertulia_streams_let_go_total").increment(1);
+                    metrics::counter!("tertulia_stream_evictions_total").increment(1);
                     cell.iter().for_each(|cell| self.record_sequence(cell));
                     evicted.extend(cell);
                 }

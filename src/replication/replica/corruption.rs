@@ -230,7 +230,7 @@ impl Replica {
 
     pub(crate) async fn write(&self, op: RowOp) -> Result<(), &'static str> {
         let admission = self.store().admit(WriteClass::Reserve, op.bytes());
-        let admission = admission.map_err(|_| "too many writes are waiting")?;
+        let admission = admission.map_err(|_| "too many pending writes")?;
         let result = self.store().submit(admission, vec![op]).await;
         result.map(drop).map_err(|_| "the store has failed")
     }

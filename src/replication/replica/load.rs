@@ -88,7 +88,7 @@ impl Replica {
     pub(crate) fn mark_corrupt(&self, generation: Generation, error: &dyn Display) {
         if self.corruption().mark_unreadable(generation) {
             let name = settings::name(&self.deps.catalog, generation);
-            tracing::error!(%error, name, stream = %generation, "a queue or topic is damaged on this disk");
+            tracing::error!(%error, name, stream = %generation, "found a corrupt queue or topic on this disk");
             // Receivers that wait here have to move to another replica.
             if let Some(cell) = self.loaded_cell(generation) {
                 cell.notify_all();

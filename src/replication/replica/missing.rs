@@ -57,10 +57,14 @@ mod tests {
             tracker.still_missing(peer, dots(seqs), start + Duration::from_millis(ms))
         };
         assert_eq!(compare(&[1, 2, 3], 0), dots(&[]));
-        assert_eq!(compare(&[1, 2, 3], 100), dots(&[]), "it had no time to come");
-        assert_eq!(compare(&[2, 7, 8], 1_000), dots(&[2]), "the rest has come");
+        assert_eq!(compare(&[1, 2, 3], 100), dots(&[]), "the messages may still be in flight");
+        assert_eq!(compare(&[2, 7, 8], 1_000), dots(&[2]), "messages 1 and 3 have arrived");
         assert_eq!(compare(&[2, 8, 9], 2_000), dots(&[2, 8]));
         assert_eq!(compare(&[], 3_000), dots(&[]));
-        assert_eq!(compare(&[9], 4_000), dots(&[]), "it was there meanwhile");
+        assert_eq!(
+            compare(&[9], 4_000),
+            dots(&[]),
+            "message 9 was not missing at the previous comparison"
+        );
     }
 }

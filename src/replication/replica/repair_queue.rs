@@ -139,7 +139,7 @@ impl Replica {
             self.repair_queue().mark_changed(cell.generation);
             let name = super::settings::name(self.catalog(), cell.generation);
             tracing::error!(name, stream = %cell.generation, dot = %position.1,
-                "a message does not open: its row is damaged [R13]");
+                "found a corrupt message [R13]");
         }
     }
 }

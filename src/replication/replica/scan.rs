@@ -28,10 +28,10 @@ const HEAD_POSITIONS: usize = limits::WINDOW_MESSAGES_MAX / 8;
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// The store cannot be read.
-    #[error("the store cannot be read: {0}")]
+    #[error("cannot read the store: {0}")]
     Read(#[from] ReadError),
     /// A row that is needed whole is damaged; it is repaired from a peer, never guessed [R8].
-    #[error("a row of table {0:?} is damaged")]
+    #[error("a row in table {0:?} is corrupt")]
     Corrupt(Table),
 }
 
@@ -407,7 +407,7 @@ pub fn streams(
             let generation = Generation(key.try_into().ok()?);
             let meta = row.ok().and_then(|row| decode(Table::Streams, &row).ok());
             if meta.is_none() {
-                tracing::error!("a stream's row is damaged");
+                tracing::error!("skipped a corrupt stream row");
             }
             Some((generation, meta?))
         };
@@ -510,7 +510,7 @@ mod tests {
             count += ops.len();
             write(store, ops).await;
         }
-        panic!("it does not end");
+        panic!("the deletion did not finish");
     }
 
     /// Damaged rows do not count against the limit: a search gives more rows than it was asked for.
@@ -520,7 +520,11 @@ mod tests {
         write(&store, [6, 7, 8].map(put_message).to_vec()).await;
         let page = |after| positions(&store, STREAM, SubscriptionId::QUEUE, after, 2).unwrap();
         let (first, next) = page(None);
-        assert_eq!((first.len(), next), (7, first.last().copied()), "two are sound, five are not");
+        assert_eq!(
+            (first.len(), next),
+            (7, first.last().copied()),
+            "expected two intact rows and five corrupt rows"
+        );
         assert_eq!((page(next).0.len(), page(next).1), (1, None));
         assert!(streams(&store, None).unwrap().is_empty());
         assert_eq!(delete(&store).await, 9);

@@ -92,7 +92,7 @@ impl SlotDigests {
 
 fn mix(stream: Generation, digest: u64) -> u64 {
     let hash = Sha256::new().chain_update(stream.0).chain_update(digest.to_le_bytes()).finalize();
-    u64::from_le_bytes(hash[..8].try_into().expect("eight of 32 bytes"))
+    u64::from_le_bytes(hash[..8].try_into().expect("a SHA-256 hash has at least 8 bytes"))
 }
 
 impl Replica {

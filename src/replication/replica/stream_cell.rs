@@ -72,19 +72,19 @@ impl MemoryBudget {
         if before.1 != after.1 {
             let mut delivery_meta = self.delivery_meta();
             delivery_meta.resize(owner, before.1, after.1);
-            metrics::gauge!("tertulia_marks").set(delivery_meta.total() as f64);
+            metrics::gauge!("tertulia_delivery_metadata_entries").set(delivery_meta.total() as f64);
         }
         if let Some(total) = adjust_total(&self.corrupt_messages, before.2, after.2) {
-            metrics::gauge!("tertulia_holes").set(total);
+            metrics::gauge!("tertulia_corrupt_messages").set(total);
         }
         if let Some(total) = adjust_total(&self.keys, before.3, after.3) {
-            metrics::gauge!("tertulia_remembered_keys").set(total);
+            metrics::gauge!("tertulia_dedup_keys").set(total);
         }
     }
 }
 
 /// Moves a sum along with one of its parts; returns the sum when it changed.
-#[allow(clippy::cast_precision_loss, reason = "for a gauge")]
+#[allow(clippy::cast_precision_loss, reason = "only used for a gauge")]
 fn adjust_total(total: &AtomicUsize, before: usize, after: usize) -> Option<f64> {
     match after.cmp(&before) {
         Ordering::Equal => None,

@@ -73,7 +73,7 @@ impl PeerTls {
     /// The name to connect to.
     #[must_use]
     pub fn host() -> ServerName<'static> {
-        ServerName::try_from(HOST).expect("a fixed name is well formed")
+        ServerName::try_from(HOST).expect("the constant is a valid server name")
     }
 }
 
@@ -110,7 +110,7 @@ fn issue(
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let certificate = params.signed_by(&public, issuer)?;
-    let key = secret.to_pkcs8_der().expect("a key of fixed length is written");
+    let key = secret.to_pkcs8_der().expect("a P-256 key can always be encoded");
     Ok((certificate.der().clone(), key.to_bytes()))
 }
 

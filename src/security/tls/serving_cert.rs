@@ -66,6 +66,6 @@ impl ResolvesServerCert for ServingCert {
 /// Without the key.
 impl std::fmt::Debug for ServingCert {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Shown")
+        f.write_str("ServingCert")
     }
 }

@@ -133,7 +133,9 @@ fn check_reads(findings: &mut Findings, calls: &[&Call], max_lag_ns: u64) {
             .filter(|removal| removal.invoked_ns > first_seen[seen_etag.as_str()]);
         let Some(removed_at) = removals.map(|removal| removal.returned_ns).min() else { continue };
         if call.invoked_ns > removed_at.saturating_add(max_lag_ns) {
-            findings.stale_reads.push(format!("{call:?} is gone since {removed_at}"));
+            findings
+                .stale_reads
+                .push(format!("{call:?} returned a creation that was deleted at {removed_at}"));
         } else if call.invoked_ns > removed_at {
             findings.lagging_reads += 1;
         }
@@ -156,7 +158,7 @@ fn check_deliveries(findings: &mut Findings, calls: &[&Call]) {
                 continue;
             };
             if matches!(send.op, NameOp::NotSent(_)) {
-                findings.resurrected.push(format!("{body} was refused, {call:?}"));
+                findings.resurrected.push(format!("{body} was rejected, {call:?}"));
             }
             // A send without an answer has no end after which a deletion could have begun.
             let is_between = |removal: &&&Call| {
@@ -165,7 +167,9 @@ fn check_deliveries(findings: &mut Findings, calls: &[&Call]) {
                     && removal.returned_ns < call.invoked_ns
             };
             if let Some(removal) = calls.iter().find(is_between) {
-                findings.resurrected.push(format!("{send:?} came after {removal:?} in {call:?}"));
+                findings
+                    .resurrected
+                    .push(format!("{send:?} was delivered after {removal:?} in {call:?}"));
             }
         }
     }

@@ -130,7 +130,7 @@ async fn start_hosts(fault: Fault, is_grown: bool) -> Cluster {
         address: SocketAddr::new(host(node).parse().unwrap(), 7420),
     };
     let settings = [
-        ("TERTULIA_HTTP__CERTIFICATE_NAMES", "10.0.0.0/8"),
+        ("TERTULIA_HTTP__CA_PERMITTED_NAMES", "10.0.0.0/8"),
         ("TERTULIA_STORE__RESERVE_BYTES", RESERVE_BYTES),
         ("LD_PRELOAD", "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),

@@ -38,7 +38,7 @@ impl Drop for Cluster {
             for (index, node) in self.nodes.iter().enumerate() {
                 let log = node.as_ref().map(Process::log).unwrap_or_default();
                 let tail: Vec<&str> = log.lines().rev().take(20).collect();
-                eprintln!("node {index} said last:");
+                eprintln!("last log lines of node {index}:");
                 tail.iter().rev().for_each(|line| eprintln!("  {line}"));
             }
         }
@@ -181,7 +181,7 @@ impl Cluster {
         let settings = self.settings_for(index, &self.endpoints);
         let settings: Vec<_> = settings.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
         let merge_from: Vec<String> =
-            merge_from.iter().map(|store| format!("--with={}", store.display())).collect();
+            merge_from.iter().map(|store| format!("--merge-from={}", store.display())).collect();
         let mut arguments = vec!["cluster", "recover", "--yes"];
         arguments.extend(merge_from.iter().map(String::as_str));
         run(&self.node_dir(index), &settings, &arguments).await
@@ -239,6 +239,8 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), poll).await.expect("it says so in time")
+        tokio::time::timeout(Duration::from_secs(60), poll)
+            .await
+            .expect("/readyz should return the expected status before the timeout")
     }
 }

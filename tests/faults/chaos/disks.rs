@@ -32,7 +32,7 @@ fn corrupt(store: &Path, tables: &[Table], rows: usize) {
                 corrupted += 1;
             }
         }
-        assert!(corrupted > 0, "{table:?} has no row to damage");
+        assert!(corrupted > 0, "{table:?} has no row to corrupt");
     }
     write_store(store, &image);
 }
@@ -88,41 +88,41 @@ async fn r8_g18_g19_corrupt_rows_in_every_table_are_repaired_without_outage() {
     fill_tables(&load).await;
     let clients = load.start_clients(MIXED);
     restart_corrupted(&mut cluster, &[Node, Records, Acceptors, Messages], 2).await;
-    wait_for_problem(&mut cluster, &load, "tables were found damaged", "tertulia_metadata_damaged")
+    wait_for_problem(&mut cluster, &load, "found corrupt metadata", "tertulia_metadata_corrupt")
         .await;
     let mut windows = vec![
-        Window::until_acknowledged(&load, "damaged metadata".to_owned(), ACKS_PER_FAULT).await,
+        Window::until_acknowledged(&load, "corrupt metadata".to_owned(), ACKS_PER_FAULT).await,
     ];
     let stream_tables = [Streams, Sizes, Grants, Attempts, Pending, DeliveryMeta, DedupKeys];
     restart_corrupted(&mut cluster, &stream_tables, 10).await;
     wait_for_problem(
         &mut cluster,
         &load,
-        "damaged on its disk; its log",
-        "tertulia_streams_damaged",
+        "corrupt on disk; see the node's log",
+        "tertulia_streams_corrupt",
     )
     .await;
     windows.push(
-        Window::until_acknowledged(&load, "damaged streams".to_owned(), ACKS_PER_FAULT).await,
+        Window::until_acknowledged(&load, "corrupt streams".to_owned(), ACKS_PER_FAULT).await,
     );
     for path in ["queues/still", "topics/kept/subscriptions/s"] {
         load.call_ok(FAULTY, Method::GET, path, json!({})).await;
     }
-    eventually("all is copied anew", TIMEOUT, async || {
-        cluster.metric(FAULTY, "tertulia_streams_damaged").await == Some(0.0)
+    eventually("all corrupt streams are resynced", TIMEOUT, async || {
+        cluster.metric(FAULTY, "tertulia_streams_corrupt").await == Some(0.0)
     })
     .await;
 
     // From here on every majority needs the node that was damaged.
     cluster.node(0).kill();
     windows.push(
-        Window::until_acknowledged(&load, "another one killed".to_owned(), ACKS_PER_FAULT).await,
+        Window::until_acknowledged(&load, "another node killed".to_owned(), ACKS_PER_FAULT).await,
     );
     let (_, leased) =
         load.call_ok(FAULTY, Method::POST, "topics/kept/subscriptions/s/leases", json!({})).await;
-    assert_eq!(leased["messages"], json!([]), "the lease from before still runs");
+    assert_eq!(leased["messages"], json!([]), "the earlier lease must still be active");
     let mut received = 0;
-    eventually("all that waited comes", TIMEOUT, async || {
+    eventually("all idle messages are delivered", TIMEOUT, async || {
         let request = json!({ "max_messages": 100, "auto_ack": true });
         let (_, response) =
             load.call_ok(FAULTY, Method::POST, "queues/still/leases", request).await;
@@ -148,7 +148,7 @@ async fn r9_g19_full_disk_causes_no_outage_and_node_catches_up() {
     let clients = load.start_clients(MIXED);
     let filler = cluster.node_dir(FAULTY).join("filler");
     fallocate(File::create(&filler).unwrap(), FallocateFlags::empty(), 0, 2 * GIB).unwrap();
-    wait_for_problem(&mut cluster, &load, "its disk is full", "tertulia_store_full").await;
+    wait_for_problem(&mut cluster, &load, "the disk is full", "tertulia_store_full").await;
     let mut windows =
         vec![Window::until_acknowledged(&load, "one disk full".to_owned(), ACKS_PER_FAULT).await];
     load.call_ok(FAULTY, Method::PUT, "queues/still", json!({})).await;
@@ -158,13 +158,13 @@ async fn r9_g19_full_disk_causes_no_outage_and_node_catches_up() {
         assert_eq!(sent["results"][0]["replicas"], 2, "through node {node}: {sent}");
     }
     std::fs::remove_file(filler).unwrap();
-    eventually("the disk has room", TIMEOUT, async || {
+    eventually("the disk has free space again", TIMEOUT, async || {
         cluster.metric(FAULTY, "tertulia_store_full").await == Some(0.0)
     })
     .await;
     cluster.node(0).kill();
     windows.push(
-        Window::until_acknowledged(&load, "another one killed".to_owned(), ACKS_PER_FAULT).await,
+        Window::until_acknowledged(&load, "another node killed".to_owned(), ACKS_PER_FAULT).await,
     );
     let request = json!({ "max_messages": 10, "wait_seconds": 5 });
     let (_, response) = load.call_ok(FAULTY, Method::POST, "queues/still/leases", request).await;

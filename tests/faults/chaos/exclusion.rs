@@ -19,7 +19,7 @@ async fn are_excluded(load: &Load, node: usize, expected_ids: &[&str]) -> bool {
     let reply = load.call(node, Method::GET, "cluster/layout", None, options).await;
     let Reply::Response(200, layout) = reply else { return false };
     let members = layout["members"].as_array().unwrap();
-    let excluded = members.iter().filter(|it| it["resting"] == true).map(|it| &it["node"]);
+    let excluded = members.iter().filter(|it| it["excluded"] == true).map(|it| &it["node"]);
     layout["change"].is_null() && excluded.eq(expected_ids)
 }
 
@@ -52,32 +52,44 @@ async fn f1_rejoining_member_does_not_resurrect_settled_messages() {
     let (_, response) = load.call_ok(0, Method::POST, &leases, receive_request.clone()).await;
     assert_eq!(response["messages"][0]["body"], "once");
 
-    let change = json!({ "kind": "rest", "node": node_id });
-    eventually("nobody reaches it", TIMEOUT, async || {
+    let change = json!({ "kind": "exclude", "node": node_id });
+    eventually("the exclusion request is accepted", TIMEOUT, async || {
         let path = "cluster/layout/changes";
         let reply =
             load.call(0, Method::POST, path, Some(change.clone()), (None, REQUEST_TIMEOUT)).await;
         matches!(reply, Reply::Response(200..300, _))
     })
     .await;
-    eventually("it rests", TIMEOUT, async || are_excluded(&load, 0, &[&node_id]).await).await;
+    eventually("the member is excluded", TIMEOUT, async || {
+        are_excluded(&load, 0, &[&node_id]).await
+    })
+    .await;
     for node in 0..offline {
-        eventually("the key is forgotten", TIMEOUT, async || {
-            cluster.metric(node, "tertulia_remembered_keys").await == Some(0.0)
+        eventually("the key is garbage-collected", TIMEOUT, async || {
+            cluster.metric(node, "tertulia_dedup_keys").await == Some(0.0)
         })
         .await;
     }
     cluster.node(0).kill();
     cluster.start(offline).await;
     // The member copies what it is to keep, and votes meanwhile: the other one that is left needs it.
-    eventually("it returns", TIMEOUT, async || is_rejoining(&load, offline, &node_id).await).await;
+    eventually("the member starts rejoining", TIMEOUT, async || {
+        is_rejoining(&load, offline, &node_id).await
+    })
+    .await;
     let request = json!({ "messages": [{ "body": "next" }] });
     let (_, sent) = load.call_ok(offline, Method::POST, &messages, request).await;
     assert_eq!(sent["results"][0]["replicas"], 2, "{sent}");
-    assert!(is_rejoining(&load, offline, &node_id).await, "that was before it had copied all");
-    eventually("it is awake", TIMEOUT, async || are_excluded(&load, offline, &[]).await).await;
+    assert!(is_rejoining(&load, offline, &node_id).await, "the member should still be copying");
+    eventually("the member has rejoined", TIMEOUT, async || {
+        are_excluded(&load, offline, &[]).await
+    })
+    .await;
     let (_, response) = load.call_ok(offline, Method::POST, &leases, receive_request).await;
-    assert_eq!(response["messages"][0]["body"], "next", "and not what was over: {response}");
+    assert_eq!(
+        response["messages"][0]["body"], "next",
+        "the settled message must not reappear: {response}"
+    );
     let (_, view) = load.call_ok(offline, Method::GET, queue, json!({})).await;
     assert!(is_empty(&view["stats"]), "{view}");
 }

@@ -64,7 +64,7 @@ async fn kill(cluster: &mut Cluster, load: &Load, dead: [usize; 2]) -> Vec<usize
     dead.iter().for_each(|node| cluster.node(*node).kill());
     let survivors: Vec<usize> = (0..NODE_COUNT).filter(|node| !dead.contains(node)).collect();
     for node in &survivors {
-        eventually("the dead are named", TIMEOUT, async || {
+        eventually("the killed nodes are reported as down", TIMEOUT, async || {
             let (_, status) = load.call_ok(*node, Method::GET, "cluster", json!({})).await;
             let members = status["members"].as_array().unwrap();
             members.iter().filter(|member| member["state"] != "alive").count() == dead.len()
@@ -119,7 +119,9 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
         let survivors = kill(&mut cluster, &load, dead).await;
         assert_rest_available(&cluster, &load, &queues, &survivors, dead).await;
         let available = queues.iter().filter(|queue| queue.survives(dead)).count();
-        println!("chaos: {available} of {QUEUES} queues serve while {dead:?} of five are dead");
+        println!(
+            "chaos: {available} of {QUEUES} queues are available while nodes {dead:?} of five are down"
+        );
         assert!(available > 0);
         for node in dead {
             cluster.start(node).await;
@@ -152,7 +154,7 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
         assert!(matches!(reply, Reply::Response(202, _)), "{reply:?}");
     }
     for node in &survivors {
-        eventually("three members are left", TIMEOUT, async || {
+        eventually("three members remain", TIMEOUT, async || {
             let reply =
                 load.call(*node, Method::GET, "cluster/layout", None, (None, TIMEOUT)).await;
             matches!(reply, Reply::Response(200, layout) if layout["change"].is_null())

@@ -66,9 +66,9 @@ async fn receive(load: Arc<Load>, node: usize, queue: String) -> (Instant, Strin
 async fn wait_for_consumers(load: &Load, node: usize, queues: &[String]) {
     for queue in queues {
         let path = format!("queues/{queue}");
-        eventually("somebody waits", Duration::from_secs(60), async || {
+        eventually("a consumer is waiting", Duration::from_secs(60), async || {
             let (_, view) = load.call_ok(node, Method::GET, &path, json!({})).await;
-            view["stats"]["receivers_waiting"] == 1
+            view["stats"]["consumers_waiting"] == 1
         })
         .await;
     }
@@ -110,7 +110,7 @@ async fn g19_long_poll_survives_failure_of_any_other_node() {
         (percentiles(sends), percentiles(receives.clone()));
     println!(
         "chaos: after a kill the next send is stored in p50 {send} ms, p99 {send_99} ms, and received \
-         in p50 {receive} ms, p99 {receive_99} ms, of {} each",
+         in p50 {receive} ms, p99 {receive_99} ms, with {} samples each",
         receives.len()
     );
     assert!(receives.iter().all(|gap| *gap < GAP_MAX), "{receives:?}");
@@ -126,7 +126,7 @@ async fn minority_rejects_promptly_and_recovers_with_quorum() {
         let others = [(node + 1) % NODES, (node + 2) % NODES];
         others.iter().for_each(|other| cluster.node(*other).freeze());
         let requests = [
-            ("queues/jobs/messages", json!({ "messages": [{ "body": "nobody has it" }] })),
+            ("queues/jobs/messages", json!({ "messages": [{ "body": "no quorum" }] })),
             ("queues/jobs/leases", json!({})),
         ];
         for (path, request) in requests {
@@ -134,7 +134,7 @@ async fn minority_rejects_promptly_and_recovers_with_quorum() {
             let reply =
                 load.call(node, Method::POST, path, Some(request), (None, RESPONSE_TIME_MAX)).await;
             let Reply::Response(status, problem) = reply else {
-                panic!("{path}: no answer in time")
+                panic!("{path}: the request timed out")
             };
             assert_eq!((status, &problem["code"]), (503, &json!("not-enough-replicas")), "{path}");
             latencies.push(sent_at.elapsed());
@@ -147,8 +147,8 @@ async fn minority_rejects_promptly_and_recovers_with_quorum() {
     let ((latency, latency_99), (gap, gap_99)) =
         (percentiles(latencies), percentiles(gaps.clone()));
     println!(
-        "chaos: a minority refuses in p50 {latency} ms, p99 {latency_99} ms, and stores again in p50 \
-         {gap} ms, p99 {gap_99} ms after its end"
+        "chaos: a minority rejects in p50 {latency} ms, p99 {latency_99} ms, and stores again in p50 \
+         {gap} ms, p99 {gap_99} ms after quorum is restored"
     );
     assert!(gaps.iter().all(|gap| *gap < GAP_MAX), "{gaps:?}");
 }

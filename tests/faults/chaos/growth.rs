@@ -17,7 +17,7 @@ const DEFAULT_RUNS: usize = 1;
 const QUEUES: usize = 10;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The phase of the change in which a node dies; the last one: the new nodes are members.
-const PHASES: [&str; 3] = ["switch", "copy", "done"];
+const PHASES: [&str; 3] = ["joint", "copy", "done"];
 
 /// Which node dies in which phase, and whether both new nodes join in one change.
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +77,7 @@ async fn run_scenario(scenario: Scenario) {
         let current =
             || Window { description: String::new(), from_ns: killed_ns, to_ns: load.now_ns() };
         let has_progress = async || current().acknowledged(&load.history()) > 0;
-        eventually("the others go on without it", 3 * KILL_TIME, has_progress).await;
+        eventually("the surviving nodes make progress", 3 * KILL_TIME, has_progress).await;
     }
     let window = Window::for_duration(&load, format!("{scenario:?}"), KILL_TIME).await;
     cluster.start(scenario.victim).await;
@@ -95,7 +95,7 @@ async fn run_scenario(scenario: Scenario) {
                 let reply = load.call(index, Method::GET, &path, None, (None, TIMEOUT)).await;
                 assert!(
                     matches!(reply, Reply::Response(actual, _) if actual == status),
-                    "{path} at {index}: {reply:?}"
+                    "{path} on node {index}: {reply:?}"
                 );
             }
         }
@@ -104,9 +104,15 @@ async fn run_scenario(scenario: Scenario) {
     let history = load.history();
     let findings = check_history(&history);
     let acknowledged = window.acknowledged(&history);
-    println!("chaos: {scenario:?}: {:?}; acknowledged meanwhile {acknowledged}", findings.counts);
+    println!(
+        "chaos: {scenario:?}: {:?}; acknowledged during the fault: {acknowledged}",
+        findings.counts
+    );
     assert!(findings.violations().is_empty(), "{scenario:?}: {:?}", findings.violations());
-    assert!(acknowledged > 0 || !scenario.keeps_majority(), "{scenario:?}: nothing went on");
+    assert!(
+        acknowledged > 0 || !scenario.keeps_majority(),
+        "{scenario:?}: no progress during the fault"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -144,7 +144,7 @@ impl Load {
     pub async fn log_in_again(&self, node: usize) -> Self {
         let options = (None, Duration::from_secs(40));
         let reply = self.call(node, Method::GET, "queues", None, options).await;
-        assert!(matches!(reply, Reply::Response(401, _)), "the session goes on");
+        assert!(matches!(reply, Reply::Response(401, _)), "the previous session is still valid");
         let mut load = Self::without_session(self.client.clone(), self.urls.clone());
         let credentials = json!({ "username": "alice", "password": PASSWORD });
         let (_, session) = load.call_ok(node, Method::POST, "sessions", credentials).await;
@@ -202,7 +202,7 @@ impl Load {
         match self.call(node, method, path, Some(body), options).await {
             Reply::Response(status @ 200..300, body) => (status, body),
             Reply::Response(_, problem) => panic!("node {node}, {path}: {problem}"),
-            _ => panic!("node {node} does not answer {path}"),
+            _ => panic!("node {node} did not respond to {path}"),
         }
     }
 
@@ -230,10 +230,10 @@ impl Load {
                 Reply::Response(202, _) => true,
                 Reply::Response(503, _) => false,
                 Reply::Response(status, problem) => panic!("{status}: {problem}"),
-                Reply::NotSent | Reply::Lost => panic!("the first node does not answer"),
+                Reply::NotSent | Reply::Lost => panic!("the first node did not respond"),
             }
         };
-        eventually("the order is taken", Duration::from_secs(60), is_accepted).await;
+        eventually("the join request is accepted", Duration::from_secs(60), is_accepted).await;
     }
 
     fn line(&self, process: u64, op: Op, queue: &str, body: &str) -> Line {
@@ -328,7 +328,7 @@ impl Client {
             let body = format!("c{}-{}", self.process, self.count);
             let mut message = json!({ "body": body });
             if queue == "turns" && self.rng.below(4) > 0 {
-                message["group"] = json!(format!("g{}", self.rng.below(8)));
+                message["group_id"] = json!(format!("g{}", self.rng.below(8)));
             }
             messages.push(message);
             lines.push(self.line(Op::Send, queue, &body));
@@ -364,7 +364,7 @@ impl Client {
                 };
                 line.message = message["body"].as_str().unwrap().to_owned();
                 line.id = message["id"].as_str().map(str::to_owned);
-                line.fence = message["fence"].as_i64();
+                line.fence = message["fencing_token"].as_i64();
                 self.load.record(vec![line], &[Outcome::Delivered]);
             }
             Reply::Response(503, problem) if problem["outcome"] == "not_stored" => {}
@@ -409,7 +409,7 @@ impl Client {
         let (mut lines, mut leases) = (Vec::new(), Vec::new());
         for message in messages {
             let text = |field: &str| message[field].as_str().unwrap().to_owned();
-            let (body, fence) = (text("body"), message["fence"].as_i64().unwrap());
+            let (body, fence) = (text("body"), message["fencing_token"].as_i64().unwrap());
             let line = Line { message: body.clone(), id: Some(text("id")), ..template.clone() };
             lines.push(Line { fence: Some(fence), lease_ms: Some(lease_s * 1_000), ..line });
             leases.push(Leased { queue, body, receipt: text("receipt"), fence });
@@ -429,7 +429,7 @@ impl Client {
                 self.call(Method::PATCH, &lease, Some(request), None, 0).await
             }
             Op::Release => {
-                let outcome = ["failed", "handed_back"][lease_s as usize % 2];
+                let outcome = ["failed", "requeue"][lease_s as usize % 2];
                 let request = json!({ "outcome": outcome });
                 self.call(Method::POST, &format!("{lease}/releases"), Some(request), None, 0).await
             }

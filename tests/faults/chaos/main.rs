@@ -83,10 +83,13 @@ async fn drain_and_check(
     let findings = check_history(&history);
     let acknowledged: Vec<(&str, usize)> =
         windows.iter().map(|w| (w.description.as_str(), w.acknowledged(&history))).collect();
-    println!("chaos: {:?}; acknowledged while {acknowledged:?}", findings.counts);
+    println!("chaos: {:?}; acknowledged per fault: {acknowledged:?}", findings.counts);
     let violations = findings.violations();
     assert!(violations.is_empty(), "{violations:?}");
-    assert!(acknowledged.iter().all(|(_, count)| *count > 0), "nothing went on: {acknowledged:?}");
+    assert!(
+        acknowledged.iter().all(|(_, count)| *count > 0),
+        "no progress during a fault: {acknowledged:?}"
+    );
     findings.counts
 }
 
@@ -151,24 +154,25 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
     }
     cluster.kill_all();
     cluster.start_all().await;
-    windows.push(Window::for_duration(&load, "all killed before".to_owned(), KILL_TIME).await);
+    windows
+        .push(Window::for_duration(&load, "after killing all nodes".to_owned(), KILL_TIME).await);
     // A node with an emptied disk is harmless: it has no vote, says so, and serves clients by the others.
     let old_id = load.node_id(NODES - 1).await;
     cluster.wipe(NODES - 1);
     cluster.start(NODES - 1).await;
     let problem = cluster.wait_for_readyz(NODES - 1, 503).await;
     assert_eq!(problem["code"], "not-a-member");
-    windows.push(Window::for_duration(&load, "one wiped".to_owned(), KILL_TIME).await);
+    windows.push(Window::for_duration(&load, "one node wiped".to_owned(), KILL_TIME).await);
     // The new node takes the place of the lost one, and one of the others may die again [G16].
     load.replace(&old_id, problem["node"].as_str().unwrap()).await;
     cluster.wait_for_readyz(NODES - 1, 200).await;
     cluster.node(0).kill();
-    windows.push(Window::for_duration(&load, "another killed".to_owned(), KILL_TIME).await);
+    windows.push(Window::for_duration(&load, "another node killed".to_owned(), KILL_TIME).await);
     cluster.start(0).await;
     let counts = drain_and_check(&load, clients, &windows).await;
     assert!(
         counts.sent > 200 && counts.acked > 200 && counts.lease_intervals > 200,
-        "too tame: {counts:?}"
+        "too little activity: {counts:?}"
     );
 }
 
@@ -200,10 +204,13 @@ async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
             |name: &std::ffi::OsString| name.to_string_lossy().starts_with("store.older-");
         names.filter(is_obsolete).count()
     };
-    assert!(store.exists() && count_obsolete() == 0, "nobody has decided anything yet");
+    assert!(
+        store.exists() && count_obsolete() == 0,
+        "the store must stay in place until the node is removed"
+    );
     let change = json!({ "kind": "remove", "node": name });
     load.call_ok(0, Method::POST, "cluster/layout/changes", change).await;
-    eventually("it has lost its place", TIMEOUT, async || {
+    eventually("the node is removed from the layout", TIMEOUT, async || {
         let options = (None, TIMEOUT);
         let reply = load.call(0, Method::GET, "cluster/layout", None, options).await;
         matches!(reply, Reply::Response(200, layout) if layout["change"].is_null())
@@ -211,7 +218,7 @@ async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
     .await;
     cluster.start(node).await;
     assert_eq!(cluster.wait_for_readyz(node, 503).await["code"], "not-a-member");
-    assert_eq!(count_obsolete(), 1, "nothing is thrown away");
+    assert_eq!(count_obsolete(), 1, "the old store must be preserved");
     // The node stays a new one after a restart.
     cluster.node(node).kill();
     cluster.start(node).await;

@@ -22,7 +22,7 @@ async fn receive_all(load: &Load, node: usize) -> Vec<String> {
 async fn next_fencing_token(load: &Load, node: usize) -> u64 {
     let request = json!({ "max_messages": 1, "lease_seconds": 1 });
     let (_, response) = load.call_ok(node, Method::POST, "queues/kept/leases", request).await;
-    response["messages"][0]["fence"].as_u64().unwrap()
+    response["messages"][0]["fencing_token"].as_u64().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -54,7 +54,7 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
     // As long as the others can go on, a recovery is refused.
     cluster.node(last).kill();
     let stderr = cluster.recover(last, &[]).await.unwrap_err();
-    assert!(stderr.contains("2 of the other members answer"), "{stderr}");
+    assert!(stderr.contains("2 of the other members responded"), "{stderr}");
     cluster.node(0).kill();
     let stderr = cluster.recover(last, &[]).await.unwrap_err();
     assert!(stderr.contains("start it instead"), "{stderr}");
@@ -64,7 +64,7 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
     let lost_at = Instant::now();
     let stdout = cluster.recover(last, &[]).await.unwrap();
     assert!(
-        stdout.contains("queues and topics: 4") && stdout.contains("cluster of its own"),
+        stdout.contains("queues and topics: 4") && stdout.contains("single-node cluster"),
         "{stdout}"
     );
     cluster.start(last).await;
@@ -72,7 +72,7 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
     let load = load.log_in_again(last).await;
     load.call_ok(last, Method::PUT, "queues/new", json!({})).await;
     println!(
-        "chaos: a cluster goes on {} ms after most disks were lost",
+        "chaos: the cluster recovered {} ms after a majority of its disks was lost",
         lost_at.elapsed().as_millis()
     );
     let (_, new_status) = load.call_ok(last, Method::GET, "cluster", json!({})).await;
@@ -80,12 +80,12 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
         (&new_status["cluster_id"], &new_status["node"]),
         (&old_status["cluster_id"], &old_status["node"])
     );
-    eventually("the lease from before lapses", TIMEOUT, async || {
+    eventually("the earlier lease expires", TIMEOUT, async || {
         let (_, queue) = load.call_ok(last, Method::GET, "queues/kept", json!({})).await;
         queue["stats"]["ready"] == 2
     })
     .await;
-    assert!(next_fencing_token(&load, last).await > old_token, "fences rise");
+    assert!(next_fencing_token(&load, last).await > old_token, "fencing tokens must increase");
 
     // New nodes join as they join any cluster.
     for node in 0..last {
@@ -95,7 +95,7 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
         load.call_ok(last, Method::POST, "cluster/layout/changes", change).await;
         cluster.wait_for_readyz(node, 200).await;
     }
-    eventually("all have joined", TIMEOUT, async || {
+    eventually("all nodes have joined", TIMEOUT, async || {
         let options = (None, TIMEOUT);
         let reply = load.call(last, Method::GET, "cluster/layout", None, options).await;
         matches!(reply, Reply::Response(200, layout) if layout["change"].is_null()
@@ -103,7 +103,7 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
     })
     .await;
     cluster.node(last).kill();
-    eventually("both are there", TIMEOUT, async || {
+    eventually("both messages are ready", TIMEOUT, async || {
         let (_, queue) = load.call_ok(0, Method::GET, "queues/kept", json!({})).await;
         queue["stats"]["ready"] == 2
     })
@@ -144,10 +144,10 @@ async fn g17_recovery_merges_data_from_other_stores() {
     assert!(stderr.contains("nonsense") && stderr.contains("nothing was changed"), "{stderr}");
     let other_store = cluster.store_dir(0);
     let stdout = cluster.recover(last, std::slice::from_ref(&other_store)).await.unwrap();
-    assert!(stdout.contains("4 names, 2 messages"), "{stdout}");
+    assert!(stdout.contains("4 objects, 2 messages"), "{stdout}");
     // A second run changes nothing.
     let stdout = cluster.recover(last, &[other_store]).await.unwrap();
-    assert!(stdout.contains("0 names, 0 messages"), "{stdout}");
+    assert!(stdout.contains("0 objects, 0 messages"), "{stdout}");
     cluster.start(last).await;
     cluster.wait_for_readyz(last, 200).await;
     let load = load.log_in_again(last).await;
@@ -192,12 +192,12 @@ async fn r4_g17_three_stale_backups_need_manual_recovery_in_any_start_order() {
             cluster.spawn(node);
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
-        eventually("the older ones end", TIMEOUT, async || {
+        eventually("the two older nodes exit", TIMEOUT, async || {
             !cluster.node(0).is_running() && !cluster.node(1).is_running()
         })
         .await;
         assert!(cluster.node(last).is_running(), "{start_order:?}");
-        eventually("it says what leads on", TIMEOUT, async || {
+        eventually("the node suggests recovery", TIMEOUT, async || {
             let problem = cluster.wait_for_readyz(last, 503).await;
             problem["detail"].as_str().unwrap().contains("cluster recover")
         })
@@ -210,7 +210,7 @@ async fn r4_g17_three_stale_backups_need_manual_recovery_in_any_start_order() {
     let load = load.log_in_again(last).await;
     let mut bodies = receive_all(&load, last).await;
     bodies.sort_unstable();
-    assert_eq!(bodies, ["0", "1"], "the third was sent after all copies were made");
+    assert_eq!(bodies, ["0", "1"], "the third message was sent after the last backup");
 }
 
 /// A machine was copied with its disk, and the copy is started beside it.
@@ -225,7 +225,7 @@ async fn r4_g17_clone_of_running_node_fails_to_start() {
     cluster.start(node).await;
     cluster.wait_for_readyz(node, 200).await;
     let mut copy = cluster.spawn_copy(node);
-    eventually("the copy ends", TIMEOUT, async || !copy.is_running()).await;
+    eventually("the clone exits", TIMEOUT, async || !copy.is_running()).await;
     assert!(!copy.wait_for_exit() && cluster.node(node).is_running(), "{}", copy.log());
     cluster.wait_for_readyz(node, 200).await;
 }

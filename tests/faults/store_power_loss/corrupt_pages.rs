@@ -69,7 +69,7 @@ fn without_middle_leaves(image: &[u8]) -> FaultDisk {
 /// Checks that each row is intact, reported as damaged, or in a lost range. Returns how many are in lost ranges, or
 /// `None` if a scan has failed.
 fn check(store: &OpenStore, model: &Model, case: &str) -> Option<usize> {
-    let ranges = store.lost_ranges().unwrap().expect("no write in the journal is lost");
+    let ranges = store.lost_ranges().unwrap().expect("no journal write should be lost");
     let mut lost = Some(0);
     for table in TABLES {
         let found = match store.scan(table, Bound::Unbounded, Bound::Unbounded, usize::MAX) {
@@ -83,16 +83,16 @@ fn check(store: &OpenStore, model: &Model, case: &str) -> Option<usize> {
         let mut found: BTreeMap<_, _> = found.into_iter().collect();
         for ((_, key), value) in model.iter().filter(|((row_table, _), _)| *row_table == table) {
             match found.remove(key) {
-                Some(Ok(row)) => assert!(row.bytes == value[..], "{case}: a wrong value"),
+                Some(Ok(row)) => assert!(row.bytes == value[..], "{case}: wrong value"),
                 Some(Err(_)) => {}
                 None => {
                     let is_reported = ranges.iter().any(|it| it.is_in(table) && it.overlaps(key));
-                    assert!(is_reported, "{case}: a row is silently absent");
+                    assert!(is_reported, "{case}: a row is silently missing");
                     lost = lost.map(|count| count + 1);
                 }
             }
         }
-        assert!(found.is_empty(), "{case}: a row that was never written");
+        assert!(found.is_empty(), "{case}: found a row that was never written");
     }
     lost
 }
@@ -122,9 +122,11 @@ async fn r8_corruption_never_causes_silently_missing_or_stale_rows() {
         let outcome = exercise(&disk, model.clone(), &format!("round {round}, {kind}")).await;
         *outcomes.entry((kind, outcome)).or_default() += 1;
     }
-    println!("damage in the tables: {outcomes:?}");
+    println!("corruption in the tables: {outcomes:?}");
     for kind in ["flip", "zero", "swap", "unreadable"] {
-        assert!(outcomes[&(kind, "rebuilt")] > outcomes.get(&(kind, "refused")).map_or(0, |n| *n));
+        assert!(
+            outcomes[&(kind, "rebuilt")] > outcomes.get(&(kind, "open failed")).map_or(0, |n| *n)
+        );
     }
 }
 
@@ -134,14 +136,14 @@ async fn exercise(disk: &FaultDisk, mut model: Model, case: &str) -> &'static st
     for version in [4, 5] {
         let store = match open(disk) {
             Ok(store) => store,
-            Err(OpenError::Corrupt(_)) => return "refused",
+            Err(OpenError::Corrupt(_)) => return "open failed",
             Err(error) => panic!("{case}: {error}"),
         };
         lost = check(&store, &model, case);
         apply(&mut model, &rows(version, 20));
         assert!(write(store, rows(version, 20)).await, "{case}");
     }
-    match lost.unwrap_or_else(|| panic!("{case}: the second start has not rebuilt the tables")) {
+    match lost.unwrap_or_else(|| panic!("{case}: the second start did not rebuild the tables")) {
         0 => "no loss",
         _ => "rebuilt",
     }
@@ -204,7 +206,11 @@ async fn r8_online_rebuild_loses_only_assessed_ranges() {
     let disk = without_middle_leaves(&image);
     let store = start(open(&disk).unwrap(), 0, 0);
     let first = store.assess_loss().unwrap();
-    assert_eq!(store.rebuild(first).await, Ok(false), "the survey has found new damage");
+    assert_eq!(
+        store.rebuild(first).await,
+        Ok(false),
+        "the assessment should have found new corruption"
+    );
     let assessment = store.assess_loss().unwrap();
     let ranges = assessment.ranges.clone();
     assert_eq!(store.rebuild(assessment).await, Ok(true));

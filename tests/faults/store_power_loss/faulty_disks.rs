@@ -60,7 +60,7 @@ async fn r56_startup_ignores_page_cache_after_failed_fsync() {
         caught += u64::from(!survives_failed_fsync(seed, open_with_cache).await);
     }
     println!(
-        "{SEEDS} seeds of a failed fsync: a start that believes the cache loses data in {caught}"
+        "{SEEDS} seeds of a failed fsync: a start that trusts the cache loses data in {caught}"
     );
     assert!(caught > SEEDS / 4);
 }
@@ -95,7 +95,7 @@ async fn r9_store_starts_deletes_and_compacts_on_externally_filled_disk() {
     assert_eq!(contents(&open(&disk)).len(), 2_000);
     let (rejected, ballast_bytes) = (disk.rejected_writes(), disk.ballast().bytes().unwrap());
     println!(
-        "store on a full disk: {rejected} writes took room from the ballast, {ballast_bytes} bytes of it are left"
+        "store on a full disk: {rejected} writes took space from the ballast, {ballast_bytes} bytes of ballast remain"
     );
     assert!(rejected > 0 && ballast_bytes > RESERVE_BYTES / 4);
 }

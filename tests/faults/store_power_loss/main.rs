@@ -119,7 +119,10 @@ async fn run_submitter(store: Store, history: Arc<Mutex<History>>, seed: u64) {
             match ticket.await {
                 Ok(commit) => history.lock().unwrap().resolved.push((position, commit)),
                 Err(StoreClosed) => {
-                    assert!(*store.failed().borrow(), "who is refused sees why");
+                    assert!(
+                        *store.failed().borrow(),
+                        "the store must report failure before a ticket fails"
+                    );
                     history.lock().unwrap().unresolved += 1;
                 }
             }
@@ -173,21 +176,30 @@ fn check(restarted: &FaultDisk, history: &History, seed: u64) -> OpenStore {
     let store = open(restarted).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     let (stored, commit) = (read_number(&store, POSITION_KEY), read_number(&store, STAMP));
     for (position, resolved_commit) in &history.resolved {
-        assert!(position <= &stored, "seed {seed}: {position} was promised, {stored} are stored");
+        assert!(
+            position <= &stored,
+            "seed {seed}: submission {position} was acknowledged, but only {stored} are stored"
+        );
         assert!(
             resolved_commit <= &commit,
-            "seed {seed}: commit {resolved_commit} was told, {commit} is the last"
+            "seed {seed}: commit {resolved_commit} was reported, but the last is {commit}"
         );
     }
     let mut sorted = history.resolved.clone();
     sorted.sort_unstable();
-    assert!(sorted.is_sorted_by_key(|(_, commit)| *commit), "seed {seed}: commits in order");
-    assert!(!store.has_data_loss().unwrap(), "seed {seed}: a power cut is taken for damage");
+    assert!(
+        sorted.is_sorted_by_key(|(_, commit)| *commit),
+        "seed {seed}: commits are out of order"
+    );
+    assert!(!store.has_data_loss().unwrap(), "seed {seed}: a power cut was reported as data loss");
     // The first submissions are there, each of them whole, and nothing of later ones.
     let mut model = Model::new();
     history.submitted[..stored as usize].iter().for_each(|ops| apply(&mut model, ops));
     model.retain(|(table, _), _| *table != Table::Node);
-    assert!(contents(&store) == model, "seed {seed}: {stored} submissions are not all there is");
+    assert!(
+        contents(&store) == model,
+        "seed {seed}: the contents do not match the first {stored} submissions"
+    );
     store
 }
 
@@ -221,7 +233,7 @@ async fn resolved_tickets_survive_power_cut() {
     println!(
         "{SEEDS} seeds: {SEEDS} power cuts under load and {SEEDS} after the next ticket; \
          {submitted} submissions: {resolved} tickets resolved and all of them stored, \
-         {unresolved} refused, {stored_unresolved} stored without a resolved ticket"
+         {unresolved} failed, {stored_unresolved} stored without a resolved ticket"
     );
     assert!(resolved > SEEDS && unresolved > SEEDS && stored_unresolved > 0);
 }
@@ -240,7 +252,7 @@ fn store_opens_after_power_cut_during_creation() {
             open(&restarted).unwrap_or_else(|error| panic!("cut {cut}, seed {seed}: {error}"));
         }
     }
-    println!("{} power cuts while a store is made", operations * 20);
+    println!("{} power cuts during store creation", operations * 20);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -285,7 +297,7 @@ async fn r7_failed_write_or_sync_stops_the_store() {
         assert_eq!(store.barrier().await, Err(StoreClosed));
         assert_eq!(store.commit_number(), 1);
         store.close().await;
-        assert_eq!(disk.operations(), operations, "the writer stopped");
+        assert_eq!(disk.operations(), operations, "the writer must have stopped");
         let reopened = open(&disk.power_loss(1)).unwrap();
         assert!(reopened.get(Table::Grants, &[1]).unwrap().is_some());
     }
@@ -308,7 +320,7 @@ async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
             Err(error) => break error,
         }
         rows += 1;
-        assert!(rows < 2000, "growth is never refused");
+        assert!(rows < 2000, "growth was never rejected");
     };
     assert_eq!(error, NoSpace::DiskFull);
     let free_bytes = disk.journal().free_bytes().unwrap();
@@ -320,10 +332,10 @@ async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
         submit(&store, WriteClass::Reserve, ops).unwrap().await.unwrap();
     }
     let has_space = async || store.admit(WriteClass::Growth, 10 << 20).is_ok();
-    eventually::eventually("the room is back", Duration::from_secs(30), has_space).await;
+    eventually::eventually("disk space is reclaimed", Duration::from_secs(30), has_space).await;
     assert!(!*store.failed().borrow());
     println!(
-        "growth refused after {rows} rows with {free_bytes} bytes free; {} after all were \
+        "growth rejected after {rows} rows with {free_bytes} bytes free; {} after all were \
          deleted",
         disk.journal().free_bytes().unwrap()
     );
@@ -362,8 +374,10 @@ fn read_all(store: &OpenStore, model: &Model, flip: u64) -> (u32, u32) {
     };
     for ((table, key), value) in model {
         match store.get(*table, key) {
-            Ok(Some(row)) => assert!(row.tag == 1 && row.bytes == value[..], "flip {flip}: value"),
-            Ok(None) => panic!("flip {flip}: a row is said to be absent"),
+            Ok(Some(row)) => {
+                assert!(row.tag == 1 && row.bytes == value[..], "flip {flip}: wrong value")
+            }
+            Ok(None) => panic!("flip {flip}: an existing row was reported as absent"),
             Err(error) => count(error),
         }
         let mut absent = key.clone();
@@ -386,10 +400,15 @@ fn read_all(store: &OpenStore, model: &Model, flip: u64) -> (u32, u32) {
                     let missing = expected()
                         .filter(|((_, key), _)| is_in_range(key) && !intact.contains_key(key))
                         .count();
-                    assert!(missing <= corrupt_count, "flip {flip}: a scan leaves out a row");
+                    assert!(missing <= corrupt_count, "flip {flip}: a scan omitted a row");
                     for (key, row) in intact {
-                        let value = model.get(&(table, key)).expect("a row that was put");
-                        assert!(row.bytes == value[..], "flip {flip}: a wrong value in a scan");
+                        let value = model
+                            .get(&(table, key))
+                            .expect("a scan returned a row that was never written");
+                        assert!(
+                            row.bytes == value[..],
+                            "flip {flip}: a scan returned a wrong value"
+                        );
                     }
                 }
                 Err(error) => count(error),

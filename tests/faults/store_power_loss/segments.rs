@@ -41,7 +41,10 @@ async fn commit_syncs_once_and_writes_payloads_once() {
         commit(&store, (n * 20..n * 20 + 20).map(message)).await;
     }
     let syncs = disk.syncs() - syncs_before;
-    assert!((200..=212).contains(&syncs), "{syncs}: a checkpoint takes two");
+    assert!(
+        (200..=212).contains(&syncs),
+        "{syncs}: expected one sync per commit and two per checkpoint"
+    );
     assert_eq!(
         read_number(&open(&FaultDisk::with_image(disk.durable_image())).unwrap(), STAMP),
         200
@@ -140,7 +143,12 @@ async fn r9_full_disk_reuses_space_freed_in_the_tables() {
         .await
         .unwrap();
     let has_space = async || store.admit(WriteClass::Growth, 1 << 20).is_ok();
-    crate::eventually::eventually("room", std::time::Duration::from_secs(30), has_space).await;
+    crate::eventually::eventually(
+        "disk space is reclaimed",
+        std::time::Duration::from_secs(30),
+        has_space,
+    )
+    .await;
     for first in (1_000..13_000).step_by(50) {
         commit(&store, (first..first + 50).map(message)).await;
     }
@@ -295,7 +303,7 @@ async fn sweep_removes_range_without_commits_or_payload_reads() {
     assert_eq!(store.commit_number(), 0);
     let restarted = disk.power_loss(0);
     assert!(others.len() == 600 && contents(&open(&restarted).unwrap()) == others);
-    assert!(restarted.journal_bytes() < bytes_before / 2, "free segments go back to the disk");
+    assert!(restarted.journal_bytes() < bytes_before / 2, "free segments must be released");
 }
 
 /// The clock is paused, so only the sweep's own timers move it.

@@ -29,7 +29,10 @@ pub fn check(input: &[u8]) {
     match result {
         Ok(settings) => {
             let http = settings.http;
-            assert!(http.tls || http.listen.ip().is_loopback(), "plain HTTP for all the world");
+            assert!(
+                http.tls || http.listen.ip().is_loopback(),
+                "plain HTTP on a non-loopback address"
+            );
             assert!(http.advertise.is_some() || !http.listen.ip().is_unspecified());
             assert!((1 << 10..=256 << 20).contains(&http.max_body_bytes));
         }
@@ -37,10 +40,13 @@ pub fn check(input: &[u8]) {
             assert!(!problem.is_empty() && !fix.is_empty());
             // A table may stand where a setting is expected, and the other way round.
             let is_related = |name: &&str| name.starts_with(&key) || key.starts_with(name);
-            assert!(known_keys().iter().any(is_related), "there is no setting {key}");
+            assert!(known_keys().iter().any(is_related), "error names unknown setting {key}");
         }
         Err(SettingsError::UnknownKey { key, .. }) => {
-            assert!(!known_keys().contains(&key.as_str()), "{key} is a setting");
+            assert!(
+                !known_keys().contains(&key.as_str()),
+                "valid setting {key} reported as unknown"
+            );
         }
         Err(SettingsError::Unreadable { reason, .. }) => assert!(!reason.is_empty()),
     }

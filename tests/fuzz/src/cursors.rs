@@ -12,7 +12,7 @@ pub fn check(input: &[u8]) {
     if let Ok(text) = str::from_utf8(input) {
         assert!(
             Paginator::new(&[b"queues"]).decode_cursor(&CLUSTER_KEYS, Some(text)).is_err(),
-            "it was made up"
+            "accepted a forged cursor"
         );
     }
     let mut parts: Vec<&[u8]> = input.split(|byte| *byte == 0).collect();
@@ -29,7 +29,7 @@ pub fn check(input: &[u8]) {
     );
     assert!(
         paginator.decode_cursor(&FOREIGN_KEYS, Some(&cursor)).is_err(),
-        "it is another cluster's"
+        "accepted another cluster's cursor"
     );
     // The same bytes, cut into parts elsewhere, are another list.
     let joined = parts.concat();
@@ -37,7 +37,7 @@ pub fn check(input: &[u8]) {
     for other in [&merged[..], &extended[..]].into_iter().filter(|other| *other != parts) {
         assert!(
             Paginator::new(other).decode_cursor(&CLUSTER_KEYS, Some(&cursor)).is_err(),
-            "it is another list's"
+            "accepted another list's cursor"
         );
     }
     if let Ok(mutated) = String::from_utf8(mutate(cursor.as_bytes(), mutations)) {

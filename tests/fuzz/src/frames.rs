@@ -61,7 +61,10 @@ fn check_connection(input: &[u8]) {
         let (handled, in_flight) = (handled.clone(), in_flight.clone());
         let handler: Handler = Arc::new(move |body: Bytes, _: Duration| {
             handled.lock().unwrap().push((kind, body));
-            assert!(in_flight.fetch_add(1, Ordering::SeqCst) < CLASS.calls_max(), "too many");
+            assert!(
+                in_flight.fetch_add(1, Ordering::SeqCst) < CLASS.calls_max(),
+                "too many concurrent calls"
+            );
             let in_flight = InFlightGuard(in_flight.clone());
             Box::pin(async move {
                 let _guard = in_flight;
@@ -79,7 +82,10 @@ fn check_connection(input: &[u8]) {
         serve(Box::new(server), CLASS, handlers, Arc::new(SystemSpawn)).await;
     });
     drop(runtime);
-    assert_eq!(in_flight.load(Ordering::SeqCst), 0, "a call outlives its connection");
+    assert_eq!(in_flight.load(Ordering::SeqCst), 0, "a call outlived its connection");
     let (handled, mut sent) = (handled.lock().unwrap(), parse_calls(input).into_iter());
-    assert!(handled.iter().all(|call| sent.any(|other| other == *call)), "nobody made that call");
+    assert!(
+        handled.iter().all(|call| sent.any(|other| other == *call)),
+        "handled a call that was never sent"
+    );
 }

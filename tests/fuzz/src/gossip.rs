@@ -23,19 +23,26 @@ fn cipher(keys: &Keys, node: u64) -> DatagramCipher {
 
 pub fn check(input: &[u8]) {
     let mut receiver = cipher(&CLUSTER_KEYS, 1);
-    assert!(with_alloc_limit(4_096, || receiver.decrypt(input)).is_none(), "it was made up");
+    assert!(
+        with_alloc_limit(4_096, || receiver.decrypt(input)).is_none(),
+        "accepted a forged datagram"
+    );
     let (mutations, plaintext) = input.split_at(input.len().min(6));
     assert!(
         receiver.decrypt(&cipher(&FOREIGN_KEYS, 2).encrypt(plaintext)).is_none(),
-        "it is another cluster's"
+        "accepted another cluster's datagram"
     );
     let encrypted = cipher(&CLUSTER_KEYS, 2).encrypt(plaintext);
     let mutated = mutate(&encrypted, mutations);
-    assert_eq!(receiver.decrypt(&mutated).is_some(), mutated == encrypted, "it was changed");
+    assert_eq!(
+        receiver.decrypt(&mutated).is_some(),
+        mutated == encrypted,
+        "only an unmodified datagram may decrypt"
+    );
     if mutated != encrypted {
         assert!(receiver.decrypt(&encrypted).is_some_and(|(_, decrypted)| decrypted == plaintext));
     }
-    assert!(receiver.decrypt(&encrypted).is_none(), "it came before");
+    assert!(receiver.decrypt(&encrypted).is_none(), "accepted a replayed datagram");
     check_faulty_member(input);
 }
 

@@ -9,7 +9,7 @@ pub fn check(input: &[u8]) {
         postcard::from_bytes::<IntervalSet>(input).ok()
     });
     if let Some(set) = decoded {
-        assert!(is_canonical(&set), "what was read is no set: {set:?}");
+        assert!(is_canonical(&set), "decoded set is not canonical: {set:?}");
         let bytes = postcard::to_stdvec(&set).unwrap();
         assert!(bytes.len() <= input.len());
         let round_trip: IntervalSet = postcard::from_bytes(&bytes).unwrap();

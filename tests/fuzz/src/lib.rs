@@ -63,7 +63,10 @@ impl Rng for ConstantRng {
 fn with_alloc_limit<T>(bytes_max: usize, run: impl FnOnce() -> T) -> T {
     let mut result = None;
     let peak = allocation_counter::measure(|| result = Some(run())).bytes_max;
-    assert!(peak <= bytes_max as u64, "it held {peak} bytes, may hold {bytes_max}");
+    assert!(
+        peak <= bytes_max as u64,
+        "peak allocation of {peak} bytes exceeds the limit of {bytes_max}"
+    );
     result.unwrap()
 }
 

@@ -13,7 +13,11 @@ static PATTERN: LazyLock<Regex> = LazyLock::new(|| Regex::new(NAME_PATTERN).unwr
 pub fn check(input: &[u8]) {
     let Ok(text) = str::from_utf8(input) else { return };
     let name = QueueName::parse(text);
-    assert_eq!(name.is_ok(), PATTERN.is_match(text), "the document says something else");
+    assert_eq!(
+        name.is_ok(),
+        PATTERN.is_match(text),
+        "the parser disagrees with the OpenAPI pattern"
+    );
     let error = name.as_ref().err().copied();
     assert_eq!(TopicName::parse(text).err(), error);
     assert_eq!(SubscriptionName::parse(text).err(), error);

@@ -23,14 +23,18 @@ pub fn check(input: &[u8]) {
     let forged = [String::from_utf8_lossy(input).into_owned(), URL_SAFE_NO_PAD.encode(input)];
     for text in &forged {
         let decrypted = with_alloc_limit(64 * 1_024, || Receipt::decrypt(&ISSUER, text));
-        assert_eq!(decrypted, None, "it was made up");
+        assert_eq!(decrypted, None, "accepted a forged receipt");
     }
     let Ok((receipt, mutations)) = postcard::take_from_bytes::<Receipt>(input) else { return };
     let text = receipt.encrypt(&ISSUER);
     assert!(text.len() <= RECEIPT_CHARS_MAX);
     assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-'));
-    assert_eq!(Receipt::decrypt(&PEER, &text), Some(receipt), "any node opens it");
-    assert_eq!(Receipt::decrypt(&FOREIGN, &text), None, "no other cluster does");
+    assert_eq!(
+        Receipt::decrypt(&PEER, &text),
+        Some(receipt),
+        "any node must be able to decrypt the receipt"
+    );
+    assert_eq!(Receipt::decrypt(&FOREIGN, &text), None, "another cluster decrypted the receipt");
     if let Ok(mutated) = String::from_utf8(mutate(text.as_bytes(), mutations)) {
         let expected = (mutated == text).then_some(receipt);
         assert_eq!(Receipt::decrypt(&PEER, &mutated), expected, "{mutated}");

@@ -11,7 +11,7 @@ use std::time::Duration;
 const ROOT: &str = "root's own password";
 const BOB: &str = "bob's first password";
 const BOB_NEW: &str = "bob's second password";
-const WRONG: &str = "nobody's password";
+const WRONG: &str = "an incorrect password";
 /// The fields of a line, as the table's columns have them.
 const FIELDS: [&str; 7] =
     ["request_id", "address", "event", "actor", "object", "outcome", "detail"];
@@ -65,10 +65,10 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
     let bound = scenario.expect_status("login-bound", login, &anonymous, bound, 201).await;
     let other_client = scenario.server.client_from(Some(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2))));
     let auth = bearer(&bound, "token");
-    scenario.expect_status("here", ("GET", "/v1/queues"), &auth, Value::Null, 200).await;
+    scenario.expect_status("same-address", ("GET", "/v1/queues"), &auth, Value::Null, 200).await;
     let response = scenario
         .server
-        .call_with(&other_client, "elsewhere", "GET", "/v1/queues", &auth, None)
+        .call_with(&other_client, "other-address", "GET", "/v1/queues", &auth, None)
         .await;
     assert_eq!((response.status, response.body["code"].as_str()), (401, Some("unauthenticated")));
     let key = json!({ "name": "till", "scopes": ["send", "browse"] });
@@ -83,7 +83,7 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
         .expect_status("no-change", ("PATCH", queue), &bob, json!({ "lease_seconds": 60 }), 200)
         .await;
     let grants = format!("{queue}/grants/root");
-    let body = json!({ "rights": ["receive", "send"] });
+    let body = json!({ "permissions": ["receive", "send"] });
     scenario.expect_status("grant", ("PUT", &grants), &bob, body, 200).await;
     scenario.expect_status("revoke", ("DELETE", &grants), &bob, Value::Null, 204).await;
     scenario.expect_status("revoke-again", ("DELETE", &grants), &bob, Value::Null, 204).await;
@@ -91,7 +91,7 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
     run_manual_operations(scenario, &bob, queue).await;
     let id = key["api_key_id"].as_str().unwrap();
     let path = format!("/v1/api-keys/{id}");
-    scenario.expect_status("key-gone", ("DELETE", &path), &bob, Value::Null, 204).await;
+    scenario.expect_status("key-delete", ("DELETE", &path), &bob, Value::Null, 204).await;
     let me = ("PATCH", "/v1/users/bob");
     let patch = |current| json!({ "password": BOB_NEW, "current_password": current });
     scenario.expect_status("password-wrong", me, &bob, patch(WRONG), 422).await;
@@ -110,7 +110,7 @@ async fn run_topic_requests(scenario: &Scenario, bob: &Auth) {
     scenario
         .expect_status("topic-change", ("PATCH", topic), bob, json!({ "max_bytes": 1 }), 200)
         .await;
-    let body = json!({ "rights": ["publish", "subscribe"] });
+    let body = json!({ "permissions": ["publish", "subscribe"] });
     scenario
         .expect_status("topic-grant", ("PUT", "/v1/topics/news/grants/*"), bob, body, 200)
         .await;
@@ -120,9 +120,9 @@ async fn run_topic_requests(scenario: &Scenario, bob: &Auth) {
     scenario
         .expect_status("sub-no-change", ("PATCH", sub), bob, json!({ "paused": true }), 200)
         .await;
-    scenario.expect_status("sub-gone", ("DELETE", sub), bob, Value::Null, 204).await;
-    let path = "/v1/topics/news?messages=refuse";
-    scenario.expect_status("topic-gone", ("DELETE", path), bob, Value::Null, 204).await;
+    scenario.expect_status("sub-delete", ("DELETE", sub), bob, Value::Null, 204).await;
+    let path = "/v1/topics/news?messages=if_empty";
+    scenario.expect_status("topic-delete", ("DELETE", path), bob, Value::Null, 204).await;
 }
 
 /// Operations that people do on single messages and queues.
@@ -131,13 +131,13 @@ async fn run_manual_operations(scenario: &Scenario, bob: &Auth, queue: &str) {
     let body = json!({ "messages": [{ "body": "a" }, { "body": "b", "delay_seconds": 600 }] });
     let sent = scenario.expect_status("send", ("POST", &messages), bob, body, 201).await;
     let first = format!("{messages}/{}", sent["results"][0]["id"].as_str().unwrap());
-    scenario.expect_status("look", ("GET", &first), bob, Value::Null, 200).await;
+    scenario.expect_status("get-message", ("GET", &first), bob, Value::Null, 200).await;
     scenario
         .expect_status("lease", ("POST", &format!("{queue}/leases")), bob, json!({}), 200)
         .await;
     scenario
         .expect_status(
-            "end",
+            "force-release",
             ("POST", &format!("{first}/releases")),
             bob,
             json!({ "outcome": "failed" }),
@@ -147,7 +147,7 @@ async fn run_manual_operations(scenario: &Scenario, bob: &Auth, queue: &str) {
     scenario.expect_status("delete", ("DELETE", &first), bob, Value::Null, 204).await;
     let second = format!("{messages}/{}", sent["results"][1]["id"].as_str().unwrap());
     scenario
-        .expect_status("sooner", ("PATCH", &second), bob, json!({ "delay_seconds": 60 }), 200)
+        .expect_status("reschedule", ("PATCH", &second), bob, json!({ "delay_seconds": 60 }), 200)
         .await;
     scenario.expect_status("purge", ("DELETE", &messages), bob, Value::Null, 200).await;
     let redrives = format!("{queue}/redrives");
@@ -163,7 +163,7 @@ async fn run_manual_operations(scenario: &Scenario, bob: &Auth, queue: &str) {
         )
         .await;
     scenario
-        .expect_status("parked-gone", ("DELETE", "/v1/queues/parked"), bob, Value::Null, 204)
+        .expect_status("parked-delete", ("DELETE", "/v1/queues/parked"), bob, Value::Null, 204)
         .await;
 }
 
@@ -185,16 +185,18 @@ async fn run_root_requests(scenario: &Scenario) {
         .expect_status("login-new", ("POST", "/v1/sessions"), &Auth::Anonymous, login, 201)
         .await;
     let session = format!("/v1/sessions/{}", session["session_id"].as_str().unwrap());
-    scenario.expect_status("end", ("DELETE", &session), &root, Value::Null, 204).await;
+    scenario.expect_status("revoke-session", ("DELETE", &session), &root, Value::Null, 204).await;
     scenario
-        .expect_status("queue-gone", ("DELETE", "/v1/queues/orders"), &root, Value::Null, 204)
+        .expect_status("queue-delete", ("DELETE", "/v1/queues/orders"), &root, Value::Null, 204)
         .await;
-    scenario.expect_status("user-gone", ("DELETE", "/v1/users/bob"), &root, Value::Null, 204).await;
+    scenario
+        .expect_status("user-delete", ("DELETE", "/v1/users/bob"), &root, Value::Null, 204)
+        .await;
 }
 
 /// Requests until the rate limits refuse them.
 async fn hit_rate_limits(scenario: &Scenario) {
-    let auth = Auth::Basic("nobody".to_owned(), WRONG.to_owned());
+    let auth = Auth::Basic("unknown".to_owned(), WRONG.to_owned());
     let mut status = 401;
     while status == 401 {
         let response = scenario.send("guess", ("GET", "/v1/queues"), &auth, Value::Null).await;

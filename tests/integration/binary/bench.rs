@@ -87,7 +87,7 @@ async fn run_reports_no_loss_and_cleans_up() {
         assert_eq!(report["errors_total"], 0, "{report}");
         assert_eq!(report["unexpected"], 0, "{report}");
         let sent = report["sent"].as_u64().unwrap();
-        assert!(sent > 50, "too tame: {report}");
+        assert!(sent > 50, "too few messages were sent: {report}");
         assert!(report["send_p50_ms"].as_f64().unwrap() > 0.0, "{report}");
         assert!(report["end_to_end_p999_ms"].as_f64() >= report["end_to_end_p50_ms"].as_f64());
         let result = check_history(&history);
@@ -132,9 +132,13 @@ async fn stolen_messages_count_as_lost_with_exit_code_2() {
         stolen += response["messages"].as_array().map_or(0, Vec::len);
     }
     let (code, report) = parse_report(&bench.wait_with_output().unwrap());
-    assert!(stolen > 0, "the thief found nothing");
+    assert!(stolen > 0, "the competing consumer received no messages");
     assert_eq!((code, &report["lost"]), (Some(2), &json!(stolen)), "{report}");
-    assert_eq!(check_history(&history).lost.len(), stolen, "the checkers agree");
+    assert_eq!(
+        check_history(&history).lost.len(),
+        stolen,
+        "the history checker should find the same loss"
+    );
     // The queue existed before the benchmark, so it is not deleted.
     assert_eq!(broker.request(reqwest::Method::GET, "queues/loot", None).await.0, 200);
 }
@@ -166,7 +170,7 @@ async fn invalid_flags_are_rejected_up_front() {
         let output = broker.bench(&flags).wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{flags:?}");
     }
-    let unknown_user = ["--username", "nobody", "--seconds", "1"];
+    let unknown_user = ["--username", "unknown", "--seconds", "1"];
     let output = broker.bench(&unknown_user).wait_with_output().unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1));

@@ -100,7 +100,7 @@ impl Shell {
     fn run_failing(&self, code: i32, line: &str) -> String {
         let result = self.run_args(&line.split(' ').collect::<Vec<_>>());
         assert_eq!(result.code, Some(code), "{line}: {result:?}");
-        assert!(!result.stderr.is_empty(), "{line} says nothing");
+        assert!(!result.stderr.is_empty(), "{line} printed no error");
         result.stderr
     }
 
@@ -149,7 +149,7 @@ async fn getting_started_workflow() {
     assert!(alice.run_ok("queue create orders --lease 60s").contains("already"));
     let conflict = alice.run_failing(1, "queue create orders --lease 50s");
     assert!(
-        conflict.contains("config-differs") && conflict.contains("lease_seconds"),
+        conflict.contains("config-conflict") && conflict.contains("lease_seconds"),
         "{conflict}"
     );
 
@@ -194,9 +194,9 @@ async fn bodies_round_trip_byte_for_byte() {
     let bytes: Vec<u8> = (0..=255).collect();
     fs::write(alice.dir.path().join("photo"), &bytes).unwrap();
     send(&["-"], b"hi\n");
-    let photo = ["--file", "photo", "--attribute", "table=4", "--key", "order-17"];
+    let photo = ["--file", "photo", "--attribute", "table=4", "--idempotency-key", "order-17"];
     assert!(!send(&photo, b"").contains("already"));
-    assert!(send(&photo, b"").contains("already"), "it is stored once");
+    assert!(send(&photo, b"").contains("already"), "the message should be stored only once");
     assert_eq!(alice.run_args(&["receive", "orders", "--ack", "--body"]).stdout, b"hi\n");
     let output = alice.run_ok("receive orders --lease 1s");
     assert!(output.contains("256 bytes") && output.contains("table=4"), "{output}");
@@ -205,9 +205,9 @@ async fn bodies_round_trip_byte_for_byte() {
     alice.run_failing(1, "send orders --file nowhere");
 
     // This queue remembers no keys: the command then sends without its own key, but fails with a given one.
-    alice.run_ok("queue create forgetful --dedup 0s");
+    alice.run_ok("queue create forgetful --dedup-window 0s");
     alice.run_ok("send forgetful hello");
-    let stderr = alice.run_failing(1, "send forgetful hello --key mine");
+    let stderr = alice.run_failing(1, "send forgetful hello --idempotency-key mine");
     assert!(stderr.contains("header.Idempotency-Key"), "{stderr}");
     let bodies = alice.run_ok("receive forgetful --max 10 --ack --body");
     assert_eq!(bodies, "hello\n");
@@ -232,13 +232,13 @@ async fn dead_letters_topics_and_permissions() {
     let id = alice.run_json("browse orders --state dead")["items"][0]["id"].clone();
     let details = alice.run_ok(&format!("browse orders {}", id.as_str().unwrap()));
     assert!(details.starts_with("one\n") && details.contains("no milk"), "{details}");
-    assert!(alice.run_ok("redrive orders").starts_with("2 dead messages"));
+    assert!(alice.run_ok("redrive orders").starts_with("2 dead letters redriven"));
     assert_eq!(alice.run_json("purge orders")["purged_count"], 3);
 
     alice.run_ok("topic create news");
     alice.run_ok("subscription create news sports --filter sports.#");
     let goal = ["publish", "news", "goal", "--routing-key", "sports.football"];
-    assert!(alice.run_args(&goal).text().starts_with("one subscription"));
+    assert!(alice.run_args(&goal).text().starts_with("message "));
     assert!(alice.run_ok("publish news rain --routing-key weather").contains("no subscription"));
     assert!(alice.run_ok("subscription list news").contains("sports.#"));
     assert!(alice.run_ok("receive news/sports --ack").starts_with("goal\n"));
@@ -261,7 +261,7 @@ async fn script_uses_api_key_without_login() {
     let alice = Shell::start().await;
     alice.register_and_log_in();
     alice.run_ok("queue create orders");
-    let key = alice.run_json("key create till --scope send --expires-in 1d");
+    let key = alice.run_json("api-key create till --scope send --expires-in 1d");
     let script = |args: &[&str]| {
         let mut command = alice.command(args);
         command.env_remove("HOME").current_dir("/");
@@ -274,10 +274,10 @@ async fn script_uses_api_key_without_login() {
     let rejected = script(&["receive", "orders"]);
     assert!(rejected.code == Some(1) && rejected.stderr.contains("forbidden"), "{rejected:?}");
     let id = key["api_key_id"].as_str().unwrap();
-    assert!(alice.run_ok("key list").contains(id));
-    alice.run_ok(&format!("key delete {id}"));
+    assert!(alice.run_ok("api-key list").contains(id));
+    alice.run_ok(&format!("api-key delete {id}"));
     let rejected = script(&["send", "orders", "again"]);
-    assert!(rejected.stderr.contains("API key is deleted"), "{rejected:?}");
+    assert!(rejected.stderr.contains("API key was deleted"), "{rejected:?}");
     alice.assert_no_secrets(1);
 }
 
@@ -340,11 +340,11 @@ async fn receive_with_follow_releases_unacknowledged_messages() {
     assert_eq!(alice.run_args(&["receive", "orders", "--wait", "5s"]).code, Some(5));
     interrupt(&child);
     assert_eq!(child.wait().unwrap().code(), Some(0));
-    assert!(lines.next().is_none(), "each is shown once");
+    assert!(lines.next().is_none(), "each message should be printed once");
     let released = alice.run_json("receive orders --max 10 --ack");
     let released = released["messages"].as_array().unwrap();
     assert_eq!((released.len(), &released[0]["body"]), (1, &json!("two")));
-    assert_eq!(released[0]["failure_count"], 0, "given back, not failed");
+    assert_eq!(released[0]["failure_count"], 0, "the release must not count as a failure");
 
     let mut child =
         alice.command(&["receive", "orders", "--follow", "--ack", "--body"]).spawn().unwrap();
@@ -378,7 +378,7 @@ async fn slow_consumer_gets_each_message_once() {
     }
     let is_empty = async || alice.run_json("queue show orders")["stats"]["leased"] == 0;
     super::common::eventually::eventually(
-        "all are acknowledged",
+        "all messages are acknowledged",
         Duration::from_secs(20),
         is_empty,
     )
@@ -406,7 +406,7 @@ async fn typed_password_is_not_echoed() {
         .unwrap();
     let (mut keyboard, mut screen) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
     let mut screen_text = Vec::new();
-    while !screen_text.ends_with(b"Password of alice: ") {
+    while !screen_text.ends_with(b"Password for alice: ") {
         let mut byte = [0];
         screen.read_exact(&mut byte).unwrap();
         screen_text.extend(byte);
@@ -415,7 +415,7 @@ async fn typed_password_is_not_echoed() {
     screen.read_to_end(&mut screen_text).unwrap();
     let screen_text = String::from_utf8(screen_text).unwrap();
     assert!(
-        screen_text.contains("alice is logged in") && !screen_text.contains(PASSWORD),
+        screen_text.contains("logged in as alice") && !screen_text.contains(PASSWORD),
         "{screen_text}"
     );
     assert!(child.wait().unwrap().success());

@@ -16,7 +16,7 @@ use time::format_description::well_known::Rfc3339;
 const PASSWORD: &str = "correct horse battery";
 /// Users without any right, or with exactly one right on the owner's queues and topics.
 const OTHER_USERS: [&str; 7] =
-    ["stranger", "send", "receive", "browse", "publish", "subscribe", "manage"];
+    ["unrelated", "send", "receive", "browse", "publish", "subscribe", "manage"];
 const QUEUE_PERMISSIONS: [&str; 4] = ["send", "receive", "browse", "manage"];
 const TOPIC_PERMISSIONS: [&str; 3] = ["publish", "subscribe", "manage"];
 const ALL_SCOPES: [&str; 6] = ["send", "receive", "browse", "publish", "subscribe", "manage"];
@@ -60,7 +60,7 @@ fn parse_table() -> (Vec<String>, BTreeMap<String, Vec<String>>) {
         let mut row = split_fields(line);
         let expected = row.split_off(1);
         assert_eq!(expected.len(), callers.len(), "{line}");
-        assert!(rows.insert(row.remove(0), expected).is_none(), "twice: {line}");
+        assert!(rows.insert(row.remove(0), expected).is_none(), "duplicate row: {line}");
     }
     (callers, rows)
 }
@@ -160,7 +160,7 @@ impl Fixture {
         self.call_ok("PUT", &path, &owner, json!({})).await;
         for permission in QUEUE_PERMISSIONS {
             let path = format!("{path}/grants/{permission}");
-            self.call_ok("PUT", &path, &owner, json!({ "rights": [permission] })).await;
+            self.call_ok("PUT", &path, &owner, json!({ "permissions": [permission] })).await;
         }
         let body = json!({ "messages": [{ "body": "hello" }] });
         self.call_ok("POST", &format!("{path}/messages"), &owner, body).await;
@@ -175,9 +175,9 @@ impl Fixture {
         self.call_ok("PUT", &path, &owner, json!({})).await;
         for permission in TOPIC_PERMISSIONS {
             let path = format!("{path}/grants/{permission}");
-            self.call_ok("PUT", &path, &owner, json!({ "rights": [permission] })).await;
+            self.call_ok("PUT", &path, &owner, json!({ "permissions": [permission] })).await;
         }
-        self.call_ok("PUT", &format!("{path}/subscriptions/there"), &owner, json!({})).await;
+        self.call_ok("PUT", &format!("{path}/subscriptions/existing"), &owner, json!({})).await;
         topic
     }
 
@@ -195,7 +195,7 @@ impl Fixture {
         let body = json!({ "messages": [{ "body": "hello" }] });
         let owner = &self.callers["owner"];
         self.call_ok("POST", &format!("{path}/messages"), owner, body).await;
-        let leases = format!("{path}/subscriptions/there/leases");
+        let leases = format!("{path}/subscriptions/existing/leases");
         let leased = self.call_ok("POST", &leases, owner, json!({})).await;
         leased["messages"][0]["receipt"].as_str().unwrap().to_owned()
     }
@@ -226,7 +226,7 @@ impl Fixture {
             if path.contains("{receipt}") {
                 path = path.replace("{receipt}", &self.lease_receipt(&queue).await);
             }
-            if operation.id == "end_lease" {
+            if operation.id == "force_release_message" {
                 path = path.replace(
                     "{message_id}",
                     &self.send_and_lease(&format!("/v1/queues/{queue}"), "").await,
@@ -246,16 +246,16 @@ impl Fixture {
             }
         }
         if path.contains("{topic}") {
-            let subscription = if operation.id == "put_subscription" { "new" } else { "there" };
+            let subscription = if operation.id == "put_subscription" { "new" } else { "existing" };
             let topic = self.create_topic().await;
             path = path.replace("{topic}", &topic).replace("{username}", "*");
             path = path.replace("{subscription}", subscription);
             if path.contains("{receipt}") {
                 path = path.replace("{receipt}", &self.publish_and_lease(&topic).await);
             }
-            if operation.id == "end_subscription_lease" {
+            if operation.id == "force_release_subscription_message" {
                 let id = self
-                    .send_and_lease(&format!("/v1/topics/{topic}"), "/subscriptions/there")
+                    .send_and_lease(&format!("/v1/topics/{topic}"), "/subscriptions/existing")
                     .await;
                 path = path.replace("{message_id}", &id);
             }
@@ -309,7 +309,7 @@ async fn every_operation_matches_permission_table() {
     let known: Vec<_> = fixture.callers.keys().cloned().collect();
     let mut columns = callers.clone();
     columns.sort();
-    assert_eq!(columns, known, "the columns of the table are the callers that there are");
+    assert_eq!(columns, known, "the table's columns must match the callers");
     let mut failures = Vec::new();
     for operation in operations() {
         let id = &operation.id;
@@ -319,14 +319,16 @@ async fn every_operation_matches_permission_table() {
         };
         for (caller, expected) in callers.iter().zip(expected) {
             let (path, body, auth) = fixture.prepare_call(&operation, caller).await;
-            assert!(!path.contains('{'), "nothing stands for a part of {path}");
+            assert!(!path.contains('{'), "unresolved parameter in {path}");
             let body = operation.example.is_some().then_some(&body);
             let response = fixture.server.call(&operation.method, &path, &auth, body).await;
             let actual =
                 if response.status / 100 == 2 { "2xx".into() } else { response.status.to_string() };
             if actual != expected {
-                failures
-                    .push(format!("{id} by {caller}: {actual}, not {expected}: {}", response.body));
+                failures.push(format!(
+                    "{id} by {caller}: got {actual}, expected {expected}: {}",
+                    response.body
+                ));
             }
         }
     }
@@ -383,7 +385,7 @@ async fn forged_credentials_are_rejected() {
     for genuine in [token, secret] {
         fixture.call_ok("GET", "/v1/queues", &Auth::Bearer(genuine), Value::Null).await;
     }
-    println!("forged: {} credentials, all refused", forged.len());
+    println!("forged: {} credentials, all rejected", forged.len());
 }
 
 impl Fixture {
@@ -420,13 +422,13 @@ impl Fixture {
             None => (response.status, &response.body),
         };
         let actual = (status, result["code"].as_str().unwrap_or_default());
-        assert_eq!(actual, expected, "way {variant} at {source}: {receipt}: {response:?}");
+        assert_eq!(actual, expected, "variant {variant} at {source}: {receipt}: {response:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forged_receipts_are_rejected() {
-    const INVALID: (u16, &str) = (422, "receipt-invalid");
+    const INVALID: (u16, &str) = (422, "invalid-receipt");
     let (mut fixture, mut other_cluster) = tokio::join!(Fixture::new(), Fixture::new());
     let queue = fixture.create_queue().await;
     let source = format!("/v1/queues/{queue}");
@@ -440,8 +442,8 @@ async fn forged_receipts_are_rejected() {
     assert_eq!(remote_queue, queue);
     let other_queue = fixture.create_queue().await;
     let topic = fixture.create_topic().await;
-    let subscription = format!("/v1/topics/{topic}/subscriptions/there");
-    let other_subscription = format!("/v1/topics/{topic}/subscriptions/here");
+    let subscription = format!("/v1/topics/{topic}/subscriptions/existing");
+    let other_subscription = format!("/v1/topics/{topic}/subscriptions/other");
     fixture.call_ok("PUT", &other_subscription, &fixture.callers["owner"], json!({})).await;
     let subscription_receipt = fixture.publish_and_lease(&topic).await;
     let foreign = [
@@ -463,5 +465,5 @@ async fn forged_receipts_are_rejected() {
     fixture.call_ok("DELETE", &source, owner, Value::Null).await;
     fixture.call_ok("PUT", &source, owner, json!({})).await;
     fixture.assert_rejected(&source, &genuine, (409, "lease-lost")).await;
-    println!("forged: {} receipts, all refused", forged.len() + foreign.len() + 1);
+    println!("forged: {} receipts, all rejected", forged.len() + foreign.len() + 1);
 }

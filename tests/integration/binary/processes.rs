@@ -50,7 +50,7 @@ async fn wait_for_line(lines: &mut mpsc::UnboundedReceiver<String>, expected: &s
         None
     });
     let found = found.await.ok().flatten();
-    found.unwrap_or_else(|| panic!("no `{expected}` in: {output}"))
+    found.unwrap_or_else(|| panic!("`{expected}` not found in: {output}"))
 }
 
 impl Dev {
@@ -139,7 +139,7 @@ async fn dev_cluster_survives_killed_node_and_wiped_node() {
         assert!(response.len() < 16 && !response.starts_with(b"HTTP"), "{response:?}");
     }
     kill(dev.pid(2), rustix::process::Signal::KILL);
-    wait_for_line(&mut dev.lines, "node-2 has ended").await;
+    wait_for_line(&mut dev.lines, "node-2 exited").await;
     let restart_hint = wait_for_line(&mut dev.lines, "TERTULIA_DATA_DIR=").await;
     assert!(restart_hint.contains(&dev.node_dir(2).display().to_string()), "{restart_hint}");
     let (mut second, banner) = dev.serve(2).await;
@@ -148,10 +148,10 @@ async fn dev_cluster_survives_killed_node_and_wiped_node() {
 
     // Node 3 loses its data, but not its settings: it comes back as a new node, which is no member.
     kill(dev.pid(3), rustix::process::Signal::KILL);
-    wait_for_line(&mut dev.lines, "node-3 has ended").await;
+    wait_for_line(&mut dev.lines, "node-3 exited").await;
     std::fs::remove_dir_all(dev.node_dir(3).join("store")).unwrap();
     let (mut third, banner) = dev.serve(3).await;
-    assert!(banner[0].contains("no member of the cluster"), "{banner:?}");
+    assert!(banner[0].contains("not a member of the cluster"), "{banner:?}");
     assert_eq!(dev.readyz(3).await, (503, "not-a-member".to_owned()));
     assert_eq!(dev.readyz(1).await.0, 200);
     for child in [&mut second, &mut third] {
@@ -180,7 +180,7 @@ async fn killing_dev_stops_its_nodes() {
             }
         }
     };
-    tokio::time::timeout(WAIT_TIMEOUT, all_exited).await.expect("they end");
+    tokio::time::timeout(WAIT_TIMEOUT, all_exited).await.expect("the nodes should exit");
 }
 
 /// Whether the process has ended, but its new parent has not collected it yet.
@@ -220,8 +220,11 @@ async fn sigterm_during_startup_closes_store() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    wait_for_line(&mut read_lines(node.stderr.take().unwrap()), "the cluster is not born yet")
-        .await;
+    wait_for_line(
+        &mut read_lines(node.stderr.take().unwrap()),
+        "waiting for the cluster to bootstrap",
+    )
+    .await;
     let pid = rustix::process::Pid::from_raw(i32::try_from(node.id()).unwrap()).unwrap();
     kill(pid, rustix::process::Signal::TERM);
     assert!(node.wait().unwrap().success());

@@ -140,7 +140,7 @@ impl Events {
                 assert!(block.starts_with(':'), "{block}");
             }
             let chunk = tokio::time::timeout(Duration::from_secs(20), self.response.chunk()).await;
-            let chunk = chunk.expect("neither event nor comment").ok()??;
+            let chunk = chunk.expect("timed out waiting for an event or comment").ok()??;
             self.text.push_str(std::str::from_utf8(&chunk).unwrap());
         }
     }
@@ -168,7 +168,7 @@ impl Socket {
     async fn next_frame(&mut self) -> Result<Value, Option<CloseFrame>> {
         loop {
             let next = tokio::time::timeout(Duration::from_secs(20), self.socket.next()).await;
-            match next.expect("nothing comes") {
+            match next.expect("timed out waiting for a frame") {
                 Some(Ok(Message::Text(text))) => return Ok(serde_json::from_str(&text).unwrap()),
                 Some(Ok(Message::Close(frame))) => return Err(frame),
                 Some(Ok(_)) => {}
@@ -181,7 +181,7 @@ impl Socket {
     async fn wait_for_close(&mut self) -> u16 {
         loop {
             if let Err(frame) = self.next_frame().await {
-                return frame.expect("a close frame").code.into();
+                return frame.expect("expected a close frame").code.into();
             }
         }
     }
@@ -231,7 +231,7 @@ async fn event_stream_respects_max_in_flight() {
     node.send(3).await;
     let first = events.next_message().await;
     assert_eq!(events.next_message().await["body"], "1");
-    assert!(events.is_silent().await, "two are unsettled");
+    assert!(events.is_silent().await, "two messages are unsettled");
     node.ack(&first).await;
     assert_eq!(events.next_message().await["body"], "2");
     // An open stream takes no slot from requests.
@@ -287,7 +287,7 @@ async fn websocket_operations_match_http_routes() {
     assert_eq!((status, &lease["receipt"]), (200, &a["receipt"]));
     let ack = json!({ "op": "ack", "receipt": a["receipt"] });
     assert_eq!(socket.request(ack.clone()).await.0, 204);
-    assert_eq!(socket.request(ack).await.0, 204, "again is fine");
+    assert_eq!(socket.request(ack).await.0, 204, "a repeated ack should succeed");
     let release = json!({ "op": "release", "receipt": b["receipt"], "outcome": "failed" });
     assert_eq!(socket.request(release.clone()).await.0, 204);
     assert!(socket.pushed.is_empty(), "the credit is used up");
@@ -367,7 +367,7 @@ async fn websocket_supports_publish_and_idempotency_keys() {
         "{repeated}"
     );
     assert_eq!(repeated["results"][0]["id"], sent["results"][0]["id"]);
-    assert!(socket.pushed.is_empty(), "each was stored once");
+    assert!(socket.pushed.is_empty(), "each message should be stored once");
     // The problem names the field of the frame, where the HTTP route would name the header.
     let patch = node.client.patch(node.url("queues/q")).bearer_auth(&node.token);
     let patch = patch.json(&json!({ "dedup_window_seconds": 0 })).send().await.unwrap();
@@ -402,7 +402,7 @@ async fn invalid_frames_are_rejected_and_oversized_ones_close_connection() {
     }
     assert_eq!(
         socket.request(json!({ "op": "ack", "receipt": "x" })).await.1["code"],
-        "receipt-invalid"
+        "invalid-receipt"
     );
     socket.send_frame(&json!({ "op": "ack", "receipt": "x" })).await;
     let response = socket.next_frame().await.unwrap();
@@ -410,7 +410,7 @@ async fn invalid_frames_are_rejected_and_oversized_ones_close_connection() {
     let missing = json!({ "op": "subscribe", "queue": "missing", "credit": 1 });
     assert_eq!(socket.request(missing).await.1["code"], "queue-not-found");
     socket.socket.send(Message::text("{")).await.unwrap();
-    assert_eq!(socket.next_frame().await.unwrap()["body"]["code"], "malformed");
+    assert_eq!(socket.next_frame().await.unwrap()["body"]["code"], "malformed-request");
     let _ = socket.socket.send(Message::text("x".repeat(1_048_577))).await;
     assert_eq!(socket.wait_for_close().await, 1009);
 }
@@ -515,7 +515,10 @@ async fn subscription_long_poll_is_canceled_on_disconnect() {
     let path = "topics/news/subscriptions/s/leases";
     let long_poll = node.client.post(node.url(path)).bearer_auth(&node.token);
     let long_poll = long_poll.json(&json!({ "wait_seconds": 30, "auto_ack": true })).send();
-    assert!(tokio::time::timeout(Duration::from_secs(1), long_poll).await.is_err(), "it waits");
+    assert!(
+        tokio::time::timeout(Duration::from_secs(1), long_poll).await.is_err(),
+        "the receive should still be waiting"
+    );
     let message = json!({ "messages": [{ "body": "x" }] });
     assert_eq!(node.post("topics/news/messages", &message).await.0, 201);
     let (_, body) = node.post(path, &json!({ "wait_seconds": 10 })).await;

@@ -114,13 +114,13 @@ impl Hosts {
             }
         };
         let result = tokio::time::timeout(WAIT_TIMEOUT, poll).await;
-        assert!(result.is_ok(), "no `{expected}` in {last}");
+        assert!(result.is_ok(), "`{expected}` not found in {last}");
         last
     }
 }
 
 async fn join_start(start: JoinHandle<Result<Node, StartError>>) -> Result<Node, StartError> {
-    tokio::time::timeout(WAIT_TIMEOUT, start).await.expect("it starts").unwrap()
+    tokio::time::timeout(WAIT_TIMEOUT, start).await.expect("the node should start in time").unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,14 +136,17 @@ async fn f13_three_nodes_bootstrap_and_keep_ids_across_restarts() {
         let members = members.wait_for(|members| {
             ids.iter().all(|id| members.get(id).is_some_and(|member| member.is_alive))
         });
-        tokio::time::timeout(WAIT_TIMEOUT, members).await.expect("all are alive").unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, members)
+            .await
+            .expect("all members should be alive")
+            .unwrap();
     }
     for node in nodes {
         node.stop().await;
     }
     // Each is the member it was; but first others have to confirm that its folder is no older copy [R4].
     let two = hosts.start(1);
-    hosts.wait_for_readyz(1, "asks the other nodes what they remember of its last start").await;
+    hosts.wait_for_readyz(1, "verifying this node's last start").await;
     let (one, three) = (hosts.start(0), hosts.start(2));
     for (start, id) in [one, two, three].into_iter().zip(ids) {
         assert_eq!(join_start(start).await.unwrap().id(), id);
@@ -155,7 +158,7 @@ async fn f13_node_rejects_requests_and_reports_missing_seeds_before_bootstrap() 
     let hosts = Hosts::new();
     let (one, two) = (hosts.start(0), hosts.start(1));
     let third = hosts.peers[2].to_string();
-    let body = hosts.wait_for_readyz(0, &format!("{third} does not answer")).await;
+    let body = hosts.wait_for_readyz(0, &format!("{third} does not respond")).await;
     assert_eq!((body["status"].as_i64(), body["code"].as_str()), (Some(503), Some("starting")));
     // The second node may not listen yet.
     hosts.wait_for_readyz(1, "starting").await;
@@ -183,11 +186,11 @@ async fn f13_mismatched_seeds_or_secret_block_bootstrap_and_are_reported() {
     let two = hosts.start_with(1, &hosts.secret, settings);
     let other_secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
     let three = hosts.start_with(2, &other_secret, hosts.settings(2));
-    let body = hosts.wait_for_readyz(0, "does not name").await;
+    let body = hosts.wait_for_readyz(0, "cluster.seeds, missing").await;
     let (second, third) = (hosts.peers[1].to_string(), hosts.peers[2].to_string());
     let detail = body["detail"].as_str().unwrap();
-    assert!(detail.contains(&format!("{second} has other cluster.seeds")), "{detail}");
-    assert!(detail.contains(&format!("{third} does not answer")), "{detail}");
+    assert!(detail.contains(&format!("{second} has different cluster.seeds")), "{detail}");
+    assert!(detail.contains(&format!("{third} does not respond")), "{detail}");
     for start in [one, two, three] {
         assert!(!start.is_finished());
         start.abort();
@@ -247,7 +250,7 @@ async fn f13_node_restarted_before_bootstrap_becomes_ready() {
         let mut hosts = Hosts::new();
         for index in early_nodes {
             let waiting = hosts.start(*index);
-            hosts.wait_for_readyz(*index, "does not answer").await;
+            hosts.wait_for_readyz(*index, "does not respond").await;
             waiting.abort();
             let _ = waiting.await;
             hosts.disks[*index] = hosts.disks[*index].after_crash();
@@ -290,7 +293,7 @@ async fn f13_single_node_joins_as_new_only_if_unused() {
     let request = ChangeRequest { command, accept_loss: false, is_dry_run: false };
     let error = restarted.broker().cluster.change_layout(&caller, request).await.unwrap_err();
     let error = format!("{error:?}");
-    assert!(error.contains("a cluster of its own"), "{error}");
+    assert!(error.contains("belongs to another cluster"), "{error}");
     other.stop().await;
     // An unused node with another secret has nothing to lose either.
     let secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();

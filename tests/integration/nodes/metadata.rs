@@ -86,7 +86,7 @@ impl Cluster {
     /// Waits until something can be seen at a node.
     async fn eventually(&self, node: usize, mut condition: impl AsyncFnMut(&Broker) -> bool) {
         let condition = async || condition(self.broker(node)).await;
-        eventually("it is known here", Duration::from_secs(30), condition).await;
+        eventually("the condition holds on the node", Duration::from_secs(30), condition).await;
     }
 
     /// The first statistics in which just `expected_unreachable` replicas are unreachable: a slow one counts as such, too.
@@ -139,7 +139,7 @@ async fn g10_created_resources_are_visible_through_every_node() {
                 .receive(&caller, source, request, || {})
                 .await
                 .unwrap();
-            assert!(!deliveries.is_empty(), "{received} of 3 came");
+            assert!(!deliveries.is_empty(), "{received} of 3 messages were received");
             received += deliveries.len();
         }
         assert_eq!(received, 3);
@@ -157,7 +157,7 @@ async fn f24_large_clock_skew_does_not_affect_sessions_or_sends() {
     let caller = cluster.authenticate(0, &old_token).await.unwrap();
     cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
     for (offset_ms, expected) in
-        [(-2 * DAY_MS, "s behind the time"), (2 * DAY_MS, "s ahead of the time")]
+        [(-2 * DAY_MS, "s behind the cluster clock"), (2 * DAY_MS, "s ahead of the cluster clock")]
     {
         cluster.clocks[1].set_wall_offset(offset_ms);
         let is_reported = async |broker: &Broker| {
@@ -374,12 +374,13 @@ async fn r42_partitioned_node_fails_closed() {
         cluster.clocks[2].advance_ms(6_000);
         cluster.node(2).registers().is_catching_up()
     };
-    eventually("it is catching up", Duration::from_secs(5), is_catching_up).await;
+    eventually("the node is catching up", Duration::from_secs(5), is_catching_up).await;
     cluster.stop_node(0).await;
     cluster.stop_node(1).await;
     cluster.clocks[2].advance_ms(6_000);
     let is_cut_off = async || !cluster.node(2).registers().is_catching_up();
-    eventually("it sees that they are gone", Duration::from_secs(10), is_cut_off).await;
+    eventually("the node detects that its peers are down", Duration::from_secs(10), is_cut_off)
+        .await;
     assert_no_quorum(cluster.authenticate(2, &token).await);
     assert_no_quorum(cluster.broker(2).objects.get_queue(&caller, "q").await);
     // A name that it does not know is not said to be absent either.
@@ -389,7 +390,7 @@ async fn r42_partitioned_node_fails_closed() {
     cluster.start_node(0).await;
     // Its connection to the other node is back within the pause between two attempts.
     let is_serving = async || cluster.authenticate(2, &token).await.is_ok();
-    eventually("it serves again", Duration::from_secs(10), is_serving).await;
+    eventually("the node serves requests again", Duration::from_secs(10), is_serving).await;
     cluster.broker(2).objects.put_queue(&caller, "r", QueueChange::default()).await.unwrap();
 }
 
@@ -422,7 +423,9 @@ async fn r41_returning_node_queries_acceptors_before_rejecting() {
             changed.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), sync_all).await.expect("it is told the rest");
+    tokio::time::timeout(Duration::from_secs(20), sync_all)
+        .await
+        .expect("the node should sync the remaining records");
 }
 
 /// [R41] A node that was away does not call an API key or a session absent either: a user who revokes one
@@ -727,7 +730,7 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
     let single = TopicChange { replicas: Some(1), ..TopicChange::default() };
     cluster.broker(0).objects.put_topic(&caller, "single", single).await.unwrap();
     subscribe_to("single", 0, SubscriptionChange::default()).await;
-    publish_to("single", 0, "kept").await;
+    publish_to("single", 0, "stored").await;
     for n in 3..6 {
         subscribe_to("single", n, earliest.clone()).await;
     }
@@ -792,7 +795,7 @@ async fn g9_metadata_survives_power_loss_on_all_nodes() {
     let caller = cluster.authenticate(2, &token).await.unwrap();
     let result =
         cluster.broker(2).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
-    assert!(!result.0, "it was there");
+    assert!(!result.0, "the queue should already exist");
 }
 
 /// A node's statistics include the messages that it missed, and say which member is gone.
@@ -823,7 +826,7 @@ async fn g19_every_node_reports_majority_stats_and_offline_members() {
     // The worker that repairs with the lost member is reported as failing.
     let is_repair_failing = async |broker: &Broker| {
         let tasks = broker.cluster.list_tasks(&alice).await.unwrap().items;
-        tasks.iter().any(|(name, it)| name.starts_with("repair with") && it.is_failing)
+        tasks.iter().any(|(name, it)| name.starts_with("repair:") && it.is_failing)
     };
     cluster.eventually(0, async |broker| is_repair_failing(broker).await).await;
     // The state that shows the member as dead is kept: gossip may pass on its last heartbeat later, and it is then
@@ -842,7 +845,8 @@ async fn g19_every_node_reports_majority_stats_and_offline_members() {
         (cluster.ids[2], NodeRole::Member, 1)
     );
     assert_eq!(third.lag.streams, 1);
-    let is_lag_problem = |problem: &String| problem.contains("does not answer and may lack");
+    let is_lag_problem =
+        |problem: &String| problem.contains("is unreachable and may have been lagging");
     assert!(state.problems.iter().any(is_lag_problem), "{:?}", state.problems);
     let stats = cluster.stats(0, &alice, 1).await;
     assert_eq!((stats.ready, stats.leased, stats.approximate), (0, 1, true));
@@ -896,7 +900,7 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
             .registers()
             .collect_tombstones(&mut TombstoneGcCursor::default())
             .await;
-        assert_eq!(collected, 0, "node 2 may believe that they live");
+        assert_eq!(collected, 0, "node 2 may still consider the queues live");
     }
     cluster.start_node(2).await;
     for node in 0..3 {
@@ -924,7 +928,7 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
             cluster.send(other, &token, name).await.unwrap();
             let new_version =
                 cluster.node(other).registers().catalog().get(&queue_key(name)).unwrap().version;
-            assert!(new_version > last, "{new_version}, and was {last}");
+            assert!(new_version > last, "version {new_version} is not greater than {last}");
         }
     }
 }
@@ -953,7 +957,7 @@ async fn g19_five_nodes_tolerate_two_failures() {
     }
     for node in live_nodes {
         let is_ready = async || cluster.node(node).registers().knows_layout();
-        eventually("it is ready", Duration::from_secs(10), is_ready).await;
+        eventually("the node is ready", Duration::from_secs(10), is_ready).await;
         for n in 0..NAMES {
             let token = cluster.log_in(node, &format!("user{n}")).await;
             cluster.authenticate(node, &token).await.unwrap();

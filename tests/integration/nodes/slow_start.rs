@@ -36,7 +36,7 @@ async fn probes_and_cancellation_work_while_disk_is_stalled() {
     disk.cut_power();
     assert!(matches!(result, Err(StartError::Cancelled)));
     assert!(
-        matches!(&responses[..], [(200, _), (503, body)] if body.contains("opens its store")),
+        matches!(&responses[..], [(200, _), (503, body)] if body.contains("opening the store")),
         "{responses:?}"
     );
 }

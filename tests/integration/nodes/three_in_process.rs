@@ -125,7 +125,7 @@ async fn r18_late_or_duplicate_response_is_not_counted_twice() {
     let handle = cluster.clone();
     let send = tokio::spawn(async move { handle.send("one", false).await });
     cluster.wait_for_response(1).await;
-    assert!(!send.is_finished(), "one replica is no majority");
+    assert!(!send.is_finished(), "one replica is not a majority");
     cluster.release(1);
     assert!(matches!(send.await.unwrap(), StoreOutcome::Done { copies: 2, .. }));
 
@@ -142,7 +142,7 @@ async fn r27_lease_request_carries_missing_payload() {
     cluster.revive(1).await;
     cluster.kill(2);
     let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();
-    assert_eq!(deliveries.len(), 1, "node 1 was given the payload and granted");
+    assert_eq!(deliveries.len(), 1, "node 1 should receive the payload and grant the lease");
     assert_eq!(cluster.count(1).await, 1);
 }
 
@@ -156,7 +156,7 @@ async fn g3_minority_lease_is_withdrawn() {
     cluster.revive(1).await;
     // The partial grant was given back: the next client need not wait until it ends [R25].
     let deliveries = cluster.receive_within(Duration::from_secs(20), 1, LEASE_MS).await;
-    assert_eq!(deliveries[0].lease.receive_count, 1, "nobody had it before");
+    assert_eq!(deliveries[0].lease.receive_count, 1, "the message was never delivered before");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -168,7 +168,7 @@ async fn f4_ack_of_superseded_lease_is_rejected_everywhere() {
     let late = first[0].lease.to_settle_item(SettleAction::Ack);
     assert_eq!(cluster.settle(late, true).await, SettleOutcome::Lost);
     for node in 0..3 {
-        assert_eq!(cluster.count(node).await, 1, "node {node} stored a refused ack");
+        assert_eq!(cluster.count(node).await, 1, "node {node} applied a rejected ack");
     }
     let ack = second[0].lease.to_settle_item(SettleAction::Ack);
     assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
@@ -203,12 +203,12 @@ async fn r12_returning_replica_syncs_messages_and_settlements() {
     cluster.revive(2).await;
     assert_eq!(cluster.count(2).await, 0);
     cluster.catch_up(2, 0).await;
-    assert_eq!(cluster.count(2).await, 3, "three are open, one is settled");
+    assert_eq!(cluster.count(2).await, 3, "three messages are pending and one is settled");
     // The vote of node 2 counts at once, and what was acknowledged never comes back.
     cluster.kill(0);
     let remaining = cluster.receive_at(2, 10, LEASE_MS).await.unwrap();
     let texts: Vec<_> = remaining.iter().map(|delivery| delivery.content.clone()).collect();
-    assert_eq!(texts, [content("three"), content("four")], "two is leased at node 1");
+    assert_eq!(texts, [content("three"), content("four")], "message `two` is leased on node 1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -231,7 +231,7 @@ async fn repair_makes_replicas_converge() {
         let digests = cluster.digests().await;
         digests.iter().all(|digest| *digest == digests[0])
     };
-    eventually("all three agree", Duration::from_secs(20), digests_match).await;
+    eventually("all three digests match", Duration::from_secs(20), digests_match).await;
     for node in 0..3 {
         assert_eq!(cluster.count(node).await, 50, "node {node}");
     }
@@ -247,11 +247,11 @@ async fn r26_empty_result_requires_majority() {
     assert_eq!(
         cluster.receive(1, LEASE_MS).await.err(),
         Some(ReceiveError::NoQuorum),
-        "node 0 alone cannot say that there is nothing"
+        "node 0 alone cannot confirm that the queue is empty"
     );
     cluster.revive(0).await;
     let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();
-    assert_eq!(deliveries.len(), 1, "it asked before it answered");
+    assert_eq!(deliveries.len(), 1, "node 0 should query its peers before responding");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -266,7 +266,7 @@ async fn f23_replica_missing_keyed_message_does_not_count_for_ack() {
     assert_eq!(
         cluster.settle(ack, false).await,
         SettleOutcome::Unknown,
-        "node 2 could not remember it"
+        "node 2 cannot record the ack"
     );
     cluster.catch_up(2, 0).await;
     assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
@@ -282,13 +282,16 @@ async fn send_receive_extend_and_ack_work_through_any_node() {
     let StoreOutcome::Done { id, copies, .. } =
         cluster.send_at(a, NewMessage::new(content("one")), true).await
     else {
-        panic!("it is stored");
+        panic!("the message was not stored");
     };
     assert_eq!(copies, 3);
     assert_eq!(cluster.find_at(b, id).await.unwrap().content, content("one"));
     let deliveries = cluster.receive_at(b, 1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries[0].content, content("one"));
-    assert!(cluster.receive_at(replicas[2], 1, LEASE_MS).await.unwrap().is_empty(), "it is leased");
+    assert!(
+        cluster.receive_at(replicas[2], 1, LEASE_MS).await.unwrap().is_empty(),
+        "the message is leased"
+    );
     let extension =
         deliveries[0].lease.to_settle_item(SettleAction::Extend { duration_ms: 2 * LEASE_MS });
     assert_eq!(cluster.settle_at(replicas[1], extension, false).await, SettleOutcome::Done);
@@ -296,7 +299,7 @@ async fn send_receive_extend_and_ack_work_through_any_node() {
     assert_eq!(cluster.settle_at(a, ack, false).await, SettleOutcome::Done);
     assert!(cluster.receive_at(b, 1, LEASE_MS).await.unwrap().is_empty());
     assert!(cluster.find_at(a, id).await.is_none());
-    assert_eq!(cluster.count(a).await, 0, "a gateway keeps nothing");
+    assert_eq!(cluster.count(a).await, 0, "a non-replica stores nothing");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -306,8 +309,10 @@ async fn non_replica_is_notified_of_message_and_can_remove_it() {
     let listener = cluster.listen_at(others[0]).await;
     let notified = listener.notify().notified();
     let outcome = cluster.send_at(replicas[1], NewMessage::new(content("one")), false).await;
-    let StoreOutcome::Done { id, .. } = outcome else { panic!("it is stored") };
-    tokio::time::timeout(Duration::from_secs(20), notified).await.expect("the bell rings");
+    let StoreOutcome::Done { id, .. } = outcome else { panic!("the message was not stored") };
+    tokio::time::timeout(Duration::from_secs(20), notified)
+        .await
+        .expect("the listener should be notified");
     assert_eq!(cluster.remove_at(others[1], id).await, SettleOutcome::Done);
     assert!(cluster.receive_at(others[0], 1, LEASE_MS).await.unwrap().is_empty());
 }
@@ -318,7 +323,7 @@ async fn g18_non_replica_finds_message_that_is_corrupt_on_one_replica() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     let outcome = cluster.send_at(others[0], NewMessage::new(content("one")), true).await;
-    let StoreOutcome::Done { id, .. } = outcome else { panic!("it is stored") };
+    let StoreOutcome::Done { id, .. } = outcome else { panic!("the message was not stored") };
     cluster.corrupt_messages(replicas[0]).await;
     let found = cluster.find_at(others[0], id).await;
     assert_eq!(found.map(|snapshot| snapshot.content), Some(content("one")));
@@ -334,7 +339,7 @@ async fn r25_next_replica_takes_over_from_failed_dispatcher() {
     assert_eq!(cluster.receive_at(replicas[2], 1, LEASE_MS).await.unwrap().len(), 1);
     cluster.kill(replicas[0]);
     let deliveries = cluster.receive_at(replicas[2], 2, LEASE_MS).await.unwrap();
-    assert_eq!(deliveries.len(), 1, "one is leased, wherever that was decided");
+    assert_eq!(deliveries.len(), 1, "message `one` is still leased, whichever node dispatched it");
     assert_eq!(deliveries[0].content, content("two"));
 }
 
@@ -350,14 +355,14 @@ fn position_of(outcome: &StoreOutcome) -> Position {
 #[tokio::test]
 async fn r25_minority_grant_is_withdrawn_when_client_disconnects() {
     let cluster = ReplicaCluster::start().await;
-    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     let position = position_of(&cluster.send("one", true).await);
     cluster.kill(c);
     cluster.lease_only_at(b, position, LEASE_MS).await;
     tokio::select! {
         biased;
         () = cluster.wait_for_repair_request(a, b) => {}
-        result = cluster.receive_at(a, 1, LEASE_MS) => panic!("the receive has ended: {result:?}"),
+        result = cluster.receive_at(a, 1, LEASE_MS) => panic!("the receive returned early: {result:?}"),
     }
     let is_free = async || cluster.leased_count(a).await == 0;
     eventually("the grant is withdrawn", Duration::from_secs(10), is_free).await;
@@ -440,11 +445,11 @@ async fn r13_corrupt_message_is_refetched_and_never_treated_as_settled() {
     // It grants a lease only with the payload in hand [R27].
     cluster.kill(b);
     assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.unwrap().len(), 1);
-    assert_eq!(cluster.corrupt_count(c).await, 0, "the lease brought the payload");
+    assert_eq!(cluster.corrupt_count(c).await, 0, "the lease request should restore the payload");
     cluster.revive(b).await;
     assert!(cluster.mark_message_corrupt(b, position).await);
     cluster.catch_up(b, c as u64).await;
-    assert_eq!(cluster.corrupt_count(b).await, 0, "a comparison does, too");
+    assert_eq!(cluster.corrupt_count(b).await, 0, "repair should also restore the payload");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -459,7 +464,7 @@ async fn r20_lease_that_expires_in_transit_is_not_delivered() {
     cluster.wait_for_response_between(entry_node, dispatcher).await;
     cluster.advance_time(Duration::from_millis(LEASE_MS));
     cluster.release_between(entry_node, dispatcher);
-    assert!(received.await.unwrap().unwrap().is_empty(), "its holder could not count on it");
+    assert!(received.await.unwrap().unwrap().is_empty(), "an expired lease must not be delivered");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -467,7 +472,11 @@ async fn r1_node_responding_in_place_of_member_has_no_vote() {
     let cluster = ReplicaCluster::start().await;
     cluster.spoof_node_id(1);
     cluster.kill(2);
-    assert_eq!(cluster.send("one", false).await, StoreOutcome::Unknown, "node 0 is alone");
+    assert_eq!(
+        cluster.send("one", false).await,
+        StoreOutcome::Unknown,
+        "only node 0 has a valid vote"
+    );
 }
 
 /// Otherwise a queue that gets many keyed messages refuses them before long.
@@ -487,7 +496,7 @@ async fn f1_all_expired_keys_are_collected() {
     cluster.catch_up(1, 0).await;
     cluster.catch_up(2, 0).await;
     cluster.collect_keys(0).await;
-    assert!(cluster.is_known(0, dots[dots.len() - 1]).await, "a retry may still be on its way");
+    assert!(cluster.is_known(0, dots[dots.len() - 1]).await, "a retry may still be in flight");
     cluster.advance_time(Duration::from_secs(12));
     cluster.collect_keys(0).await;
     assert_eq!(dots.len(), names.len());
@@ -506,7 +515,7 @@ async fn f1_key_is_collected_only_once_settled_on_all_replicas() {
     let ack = deliveries[0].lease.to_settle_item(SettleAction::Ack);
     assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
     cluster.collect_keys(0).await;
-    assert!(cluster.is_known(0, dot).await, "nobody knows what node 2 has");
+    assert!(cluster.is_known(0, dot).await, "the state of node 2 is unknown");
     cluster.revive(2).await;
     cluster.collect_keys(0).await;
     assert!(cluster.is_known(0, dot).await, "node 2 missed the ack");
@@ -528,7 +537,11 @@ async fn r25_message_selected_for_canceled_receive_stays_available() {
     cluster.send("one", true).await;
     assert!(cluster.receive_withdrawn_at(dispatcher).await.is_err());
     let next = cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap();
-    assert_eq!((next.len(), next[0].lease.receive_count), (1, 1), "nobody had it before");
+    assert_eq!(
+        (next.len(), next[0].lease.receive_count),
+        (1, 1),
+        "the message was never delivered before"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -542,15 +555,18 @@ async fn r25_leases_are_withdrawn_if_response_is_lost() {
     let mut deliveries = cluster.receive_at(entry_node, 1, 12 * 3_600_000).await.unwrap();
     cluster.wait_for_response_between(entry_node, dispatcher).await;
     // The node that asked may have found the message free itself, at the next dispatcher.
-    eventually("it is free again", Duration::from_secs(20), async || {
+    eventually("the message is available again", Duration::from_secs(20), async || {
         if deliveries.is_empty() {
             deliveries = cluster.receive_at(others[1], 1, LEASE_MS).await.unwrap();
         }
         !deliveries.is_empty()
     })
     .await;
-    assert_eq!(deliveries[0].lease.failure_count, 0, "nobody failed");
-    assert_eq!(deliveries[0].lease.receive_count, 1, "nobody had it");
+    assert_eq!(
+        deliveries[0].lease.failure_count, 0,
+        "the lost response must not count as a failure"
+    );
+    assert_eq!(deliveries[0].lease.receive_count, 1, "the message was never delivered before");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -565,13 +581,16 @@ async fn f26_keyed_receive_returns_same_lease_after_failover() {
     let first = cluster.receive_keyed_at(a, 1, LEASE_MS).await.unwrap();
     assert_eq!(first[0].content, content("one"));
     cluster.revive(b).await;
-    assert_eq!(cluster.count(b).await, 0, "it has missed the message");
+    assert_eq!(cluster.count(b).await, 0, "replica B missed the message");
     cluster.kill(a);
     cluster.send_at(b, NewMessage::new(content("two")), false).await;
     let retried = cluster.receive_keyed_at(b, 1, LEASE_MS).await.unwrap();
     assert_eq!(retried.len(), 1);
-    assert_eq!(retried[0].content, content("one"), "not another message beside the hidden one");
-    assert_eq!(retried[0].lease.counter, first[0].lease.counter, "the very same lease");
+    assert_eq!(retried[0].content, content("one"), "the retry must return the same message");
+    assert_eq!(
+        retried[0].lease.counter, first[0].lease.counter,
+        "the retry must return the same lease"
+    );
     let ack = first[0].lease.to_settle_item(SettleAction::Ack);
     assert_eq!(cluster.settle_at(b, ack, false).await, SettleOutcome::Done);
 }

@@ -120,7 +120,7 @@ async fn g1_message_sent_through_one_node_is_received_through_another() {
     let deliveries = cluster.receive(cluster.node(1)).await.unwrap();
     assert_eq!(deliveries.len(), 1);
     assert_eq!(deliveries[0].content, content("one"));
-    assert!(cluster.receive(cluster.node(2)).await.unwrap().is_empty(), "it is under lease");
+    assert!(cluster.receive(cluster.node(2)).await.unwrap().is_empty(), "the message is leased");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -138,7 +138,7 @@ async fn g19_cluster_tolerates_stopped_node_and_reconnects() {
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
     // A node counts as alive when each class of calls has its connection again.
     let is_alive = async || cluster.node(0).replication().coordinator.peers().is_up(cluster.ids[2]);
-    eventually("the first takes it for alive", Duration::from_secs(30), is_alive).await;
+    eventually("node 0 considers node 2 alive", Duration::from_secs(30), is_alive).await;
     // And the node that came back reaches the others.
     cluster.wait_for_peers(cluster.node(2)).await;
     let outcome = cluster.send(2, "three", true).await;
@@ -186,10 +186,12 @@ async fn r7_start_fails_if_store_fails_while_waiting_for_peers() {
     let result = async {
         tokio::select! {
             result = start(2) => result.map(drop),
-            result = break_disk => panic!("nobody could tell the first enough: {result:?}"),
+            result = break_disk => panic!("node 0 should still be waiting for its peers: {result:?}"),
         }
     };
-    let result = tokio::time::timeout(Duration::from_secs(30), result).await.expect("it ends");
+    let result = tokio::time::timeout(Duration::from_secs(30), result)
+        .await
+        .expect("the start should fail in time");
     assert!(matches!(result, Err(StartError::Unusable(_))), "{result:?}");
 }
 
@@ -254,7 +256,7 @@ async fn measure_cost(
     let snapshot = || {
         let syncs = cluster.disks.iter().map(FaultDisk::syncs).sum::<u64>() as f64;
         let (calls, bytes) = ("tertulia_peer_calls_total", "tertulia_peer_bytes_total");
-        let flushes = counter_total(metrics, "tertulia_spares_hurried_total");
+        let flushes = counter_total(metrics, "tertulia_deferred_syncs_forced_total");
         [counter_total(metrics, calls) - flushes, counter_total(metrics, bytes), syncs]
     };
     let before = snapshot();

@@ -9,7 +9,7 @@ fn event(kind: &str, body: &str) -> Event {
     match kind {
         "sending" => Event::Sending { body },
         "sent" => Event::Sent { body },
-        "refused" => Event::NotSent { body },
+        "rejected" => Event::NotSent { body },
         _ => Event::Acked { body },
     }
 }
@@ -23,14 +23,14 @@ fn each_violation_is_detected() {
     let lost = check(&[event("sending", "a"), event("sent", "a")]);
     assert_eq!(lost.lost.len(), 1);
     assert_eq!(check(&[delivered("a", 1, 0)]).unexpected.len(), 1);
-    let rejected = [event("sending", "a"), event("refused", "a"), delivered("a", 1, 2)];
+    let rejected = [event("sending", "a"), event("rejected", "a"), delivered("a", 1, 2)];
     assert_eq!(check(&rejected).delivered_after_rejection.len(), 1);
     let mut redelivered = vec![event("sending", "a"), event("sent", "a"), delivered("a", 1, 2)];
     redelivered.push(event("acked", "a"));
     redelivered.push(delivered("a", 2, 3));
     assert!(
         check(&redelivered).delivered_after_ack.is_empty(),
-        "that receive began before the answer"
+        "the receive started before the ack returned"
     );
     redelivered.push(delivered("a", 3, 5));
     assert_eq!(check(&redelivered).delivered_after_ack.len(), 1);

@@ -65,7 +65,7 @@ fn each_violation_is_detected() {
     let redelivered = [sent(), received(3, 4, 1), acked(5, 6, 1), received(7, 8, 2), drained()];
     assert_eq!(violations(&redelivered), ["back_after_ack"]);
     let racing = [sent(), received(3, 4, 1), acked(5, 8, 1), received(7, 9, 2), drained()];
-    assert_eq!(violations(&racing), [""; 0], "that receive began before the answer");
+    assert_eq!(violations(&racing), [""; 0], "the receive started before the ack returned");
     let second = received(2 * SECOND, 2 * SECOND + 1, 1);
     let ack = acked(2 * SECOND + 2, 2 * SECOND + 3, 1);
     assert_eq!(violations(&[sent(), received(3, 4, 2), second, ack, drained()]), ["fence_fell"]);
@@ -103,7 +103,7 @@ fn c_lease_overlapping_leases_are_detected() {
     assert_eq!(
         check_second_lease(received(SECOND / 2, SECOND + 4, 2)),
         [""; 0],
-        "the first may be over by then"
+        "the first lease may have expired by then"
     );
     let released = with_fence(line(Op::Release, 5, 0, Outcome::Unknown), 1);
     let second = received(SECOND / 2, SECOND / 2 + 1, 2);
@@ -135,10 +135,18 @@ fn auto_ack_delivers_at_most_once() {
     assert_eq!(violations(&redelivered), ["back_after_ack"]);
     let mut unknown = line(Op::Take, 3, 0, Outcome::Unknown);
     unknown.message = String::new();
-    assert_eq!(violations(&[sent(), unknown.clone(), drained()]), [""; 0], "it may have had it");
+    assert_eq!(
+        violations(&[sent(), unknown.clone(), drained()]),
+        [""; 0],
+        "the lost response may have contained the message"
+    );
     let mut second = sent();
     second.message = "b".into();
-    assert_eq!(violations(&[sent(), second, unknown, drained()]), ["lost"], "it had one at most");
+    assert_eq!(
+        violations(&[sent(), second, unknown, drained()]),
+        ["lost"],
+        "the lost response contained at most one message"
+    );
 }
 
 #[test]
@@ -149,7 +157,7 @@ fn purged_message_must_not_be_delivered() {
     assert_eq!(
         violations(&[sent(), purge.clone(), resend, drained()]),
         ["lost"],
-        "its key is free"
+        "the purge freed the key"
     );
     assert_eq!(violations(&[sent(), purge, received(5, 6, 1), drained()]), ["back_after_purge"]);
     let mut with_ttl = sent();

@@ -60,7 +60,7 @@ fn linearizable_histories_are_accepted() {
     assert!(is_linearizable(&[(0, 10, created("1")), late_delete, (99, 120, created("4"))]));
     assert!(
         is_linearizable(&[(0, 10, found("1")), (11, 20, NameOp::Deleted)]),
-        "it made it itself"
+        "the request that found the queue may have created it"
     );
 }
 

@@ -33,7 +33,7 @@ fn message_from_deleted_generation_is_detected() {
     assert_eq!(
         check(&calls, 5).violations(),
         [],
-        "each may have come before the deletion, or after"
+        "each overlaps the deletion and may be ordered on either side of it"
     );
     calls.push(call(45, 50, received("a")));
     assert_eq!(violation_names(&check(&calls, 5)), ["C-GEN"]);
@@ -48,11 +48,11 @@ fn message_from_deleted_generation_is_detected() {
 fn send_after_deletion_is_detected() {
     let mut calls = vec![call(0, 10, created("1")), call(15, 30, NameOp::Deleted)];
     calls.push(call(29, 40, sent("a")));
-    assert_eq!(check(&calls, 5).violations(), [], "it began before the answer");
+    assert_eq!(check(&calls, 5).violations(), [], "the send started before the deletion returned");
     calls.push(call(31, 40, sent("b")));
     assert_eq!(violation_names(&check(&calls, 5)), ["G12"]);
     calls.push(call(38, NEVER, NameOp::Creating));
-    assert_eq!(check(&calls, 5).violations(), [], "somebody may have made it anew");
+    assert_eq!(check(&calls, 5).violations(), [], "the queue may have been recreated");
 }
 
 #[test]

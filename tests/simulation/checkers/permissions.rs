@@ -11,7 +11,7 @@ fn use_after_revocation_is_detected() {
     let mut ops = vec![op(0, 10, PermissionAction::Granted), op(20, 30, PermissionAction::Revoked)];
     ops.push(op(29, 40, PermissionAction::Used));
     ops.push(op(31, 40, PermissionAction::Denied));
-    assert_eq!(check(&ops), Vec::<String>::new(), "it began before the answer");
+    assert_eq!(check(&ops), Vec::<String>::new(), "the use started before the revocation returned");
     ops.push(op(31, 40, PermissionAction::Used));
     assert_eq!(check(&ops).len(), 1);
     // A grant that began after the use excuses nothing; one that may have come before it does.

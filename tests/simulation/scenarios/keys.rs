@@ -22,7 +22,7 @@ const JOBS: u64 = 4;
 pub(super) async fn reuse([mut sender, mut consumer]: [Session; 2]) {
     sender.0.put(DEAD_LETTER_QUEUE, &json!({ "max_failures": 0 })).await;
     let config =
-        json!({ "dedup_window_seconds": 2, "dead_letter": "cron-dead", "max_failures": 0 });
+        json!({ "dedup_window_seconds": 2, "dead_letter_queue": "cron-dead", "max_failures": 0 });
     sender.0.put(QUEUE, &config).await;
     sender.0.put(TOPIC, &json!({ "dedup_window_seconds": 2 })).await;
     sender.0.put(LINK, &json!({ "deliver_to": "cron" })).await;
@@ -93,7 +93,7 @@ pub(super) async fn race(mut sessions: [Session; 3]) {
             let body = format!("{key}/{racer}");
             let mut message = json!({ "body": body, "dedup_id": key.to_string() });
             if key % 2 == 0 {
-                message["group"] = json!(format!("g{}", key % 8));
+                message["group_id"] = json!(format!("g{}", key % 8));
             }
             (body, session.send(RACE_QUEUE, message).await)
         });

@@ -180,7 +180,7 @@ impl Manager {
     /// A running lease must be found, and its receipt must be invalid afterwards.
     async fn force_release(&mut self, Delivery { source, id, receipt, started_ms, .. }: &Delivery) {
         let (outcome, state) = match self.session.random_below(3) {
-            0 => ("handed_back", State::Live),
+            0 => ("requeue", State::Live),
             _ if now_ms() < self.redriving_until_ms => ("poison", State::Unknown),
             _ => ("poison", State::Dead),
         };

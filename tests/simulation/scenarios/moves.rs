@@ -36,7 +36,7 @@ pub(super) async fn run([mut sender, mut consumer, mut mover]: [Session; 3]) {
     for queue in [LEFT, RIGHT] {
         sender.0.put(queue, &json!({ "max_failures": 0, "backoff_max_seconds": 0 })).await;
     }
-    sender.0.put(SOURCE, &json!({ "max_failures": 1, "dead_letter": "right" })).await;
+    sender.0.put(SOURCE, &json!({ "max_failures": 1, "dead_letter_queue": "right" })).await;
     let (sent, mut log, MoveLog { interrupted, moved_ms }) =
         tokio::join!(send(&mut sender), consume(&mut consumer), move_messages(&mut mover));
     for delivery in consumer.drain(&[], &QUEUES).await {

@@ -46,7 +46,7 @@ async fn publish(session: &mut Session) -> Vec<Vec<String>> {
             session.call(Method::PATCH, LINK, Some(change)).await;
         }
         let (group, body) = (session.random_below(GROUPS), format!("o{number}"));
-        let message = json!({ "body": body, "group": format!("g{group}") });
+        let message = json!({ "body": body, "group_id": format!("g{group}") });
         if send_result(&session.send(TOPIC, message).await).is_some() {
             published[group as usize].push(body);
         }

@@ -32,7 +32,7 @@ impl Client {
         for lease in deliveries {
             match self.rng.below(20) {
                 0 => self.settle(&lease, Op::Release, 0, "failed").await,
-                1 => self.settle(&lease, Op::Release, 0, "handed_back").await,
+                1 => self.settle(&lease, Op::Release, 0, "requeue").await,
                 2 => self.settle(&lease, Op::Release, 0, "poison").await,
                 // The client is gone, and its lease lapses.
                 3 => continue,
@@ -63,7 +63,7 @@ impl Client {
         lease_ms: Option<u64>,
     ) -> Lease {
         let text = |field: &str| message[field].as_str().unwrap().to_owned();
-        let (body, fence) = (text("body"), message["fence"].as_i64().unwrap());
+        let (body, fence) = (text("body"), message["fencing_token"].as_i64().unwrap());
         let mut line = self.new_line(Op::Receive, queue, &body);
         line.invoked_ns = started_ns;
         (line.fence, line.id, line.lease_ms) = (Some(fence), Some(text("id")), lease_ms);
@@ -93,12 +93,12 @@ impl Client {
         let outcome = |(index, (_, lease)): (usize, &(u64, &Lease))| {
             let Reply::Response(200, response) = &reply else { return reply.settle_outcome() };
             let result = &response["results"][index];
-            assert_eq!(result["receipt"], lease.receipt, "verdicts are in request order");
+            assert_eq!(result["receipt"], lease.receipt, "results must be in request order");
             match result["status"].as_str().unwrap() {
                 "done" => Outcome::Done,
                 "lost" => Outcome::Lost,
-                "unknown" | "refused" => Outcome::Unknown,
-                _ => panic!("unexpected verdict on a valid receipt: {result}"),
+                "unknown" | "rejected" => Outcome::Unknown,
+                _ => panic!("unexpected status for a valid receipt: {result}"),
             }
         };
         let outcomes: Vec<_> = items.iter().enumerate().map(outcome).collect();

@@ -11,7 +11,7 @@ fn head_error_app() -> App {
             Some(HeadError::Malformed) => StatusCode::BAD_REQUEST,
         };
         let version = format!("{:?}", request.version());
-        Response::builder().status(status).header("x-asked", version).body(format!("{error:?}"))
+        Response::builder().status(status).header("x-version", version).body(format!("{error:?}"))
     });
     Arc::from(head_error_app.map_to_response().boxed())
 }
@@ -68,7 +68,7 @@ async fn endpoint_responds_to_rejected_http1_heads() {
         let response = send_raw_tls(&server, &roots, &request).await;
         assert!(response.starts_with(expected), "{prefix}: {response}");
         assert!(response.ends_with(&format!("\r\n\r\n{expected_body}")), "{prefix}: {response}");
-        for field in ["connection: close", "x-asked: HTTP/1.1", "date: "] {
+        for field in ["connection: close", "x-version: HTTP/1.1", "date: "] {
             assert!(
                 response.contains(&format!("\r\n{field}")),
                 "{prefix}: no {field} in {response}"

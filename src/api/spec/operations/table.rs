@@ -34,214 +34,241 @@ use AccessRule::{
 
 operations! {
     register_user POST "/v1/users" users OpenRegistration;
-        body etag [201 "The user."]
+        body etag [201 "The new user."]
         [UNAUTHENTICATED, REGISTRATION_CLOSED, ALREADY_EXISTS, USER_NOT_FOUND, RATE_LIMITED]
-        "While a cluster has no administrator, a user becomes one by registering with `setup_token`, or \
-        on the machine of a node that listens on a loopback address.";
+        "While the cluster has no administrator, a user becomes one by registering with \
+        `setup_token`, or by registering locally on a node that listens on a loopback address.";
     list_users GET "/v1/users" users Admin;
-        [200 "A page of users, by name."] [FORBIDDEN] "";
+        [200 "A page of users, sorted by name."] [FORBIDDEN] "";
     get_current_user GET "/v1/users/me" users AnyUser;
-        etag [200 "The user."] [] "";
+        etag [200 "The authenticated user."] [] "";
     get_user GET "/v1/users/{username}" users SelfOrAdmin;
         etag [200 "The user."] [FORBIDDEN, USER_NOT_FOUND]
-        "Somebody else is 403, whether or not there is such a user.";
+        "Unless you are an administrator, requesting another user returns 403, whether or not that \
+        user exists.";
     update_user PATCH "/v1/users/{username}" users SelfOrAdmin;
-        body etag [200 "The user as changed."]
+        body etag [200 "The updated user."]
         [FORBIDDEN, USER_NOT_FOUND, PRECONDITION_FAILED]
-        "Yourself: the password only, with `current_password`. A new password, or `disabled`, \
-        ends the user's other sessions. A new password also ends the API keys, unless `keep_api_keys`.";
+        "On your own account you can change only the password, which requires `current_password`. \
+        Changing the password or disabling the user revokes the user's other sessions. Changing \
+        the password also revokes the user's API keys, unless `keep_api_keys` is true.";
     delete_user DELETE "/v1/users/{username}" users SelfOrAdmin;
-        [204 "The user is gone."] [FORBIDDEN, USER_NOT_FOUND, USER_OWNS_RESOURCES, PRECONDITION_FAILED, QUOTA_EXCEEDED]
-        "Sessions, keys and grants go with the user; messages sent keep the sender's name.";
+        [204 "The user was deleted."] [FORBIDDEN, USER_NOT_FOUND, USER_OWNS_RESOURCES, PRECONDITION_FAILED, QUOTA_EXCEEDED]
+        "Also deletes the user's sessions, API keys and grants. Messages that the user sent keep \
+        the sender's name.";
 
     create_session POST "/v1/sessions" sessions Public;
-        body [201 "The session and its token."] [BAD_CREDENTIALS, FORBIDDEN, RATE_LIMITED]
-        "Unknown users and wrong passwords get the same answer after the same time.";
+        body [201 "The new session, including its token."] [BAD_CREDENTIALS, FORBIDDEN, RATE_LIMITED]
+        "An unknown username and a wrong password produce the same response and take the same \
+        time.";
     list_sessions GET "/v1/sessions" sessions AnyUser;
         [200 "A page of your sessions."] [] "";
     delete_current_session DELETE "/v1/sessions/current" sessions AnyUser;
-        [204 "The session has ended."] [SESSION_NOT_FOUND]
-        "Ends the session that this request comes by. No node accepts its token any more.";
+        [204 "The session was revoked."] [SESSION_NOT_FOUND]
+        "Revokes the session that authenticated this request. Its token stops working on all \
+        nodes.";
     delete_session DELETE "/v1/sessions/{session_id}" sessions OwnerOrAdmin;
-        [204 "The session has ended."] [SESSION_NOT_FOUND]
-        "No node accepts its token any more.";
+        [204 "The session was revoked."] [SESSION_NOT_FOUND]
+        "The session's token stops working on all nodes.";
 
     create_api_key POST "/v1/api-keys" api_keys AnyUser;
-        body [201 "The key with its secret, shown once."] [QUOTA_EXCEEDED] "";
+        body [201 "The new API key, including its secret, which is returned only once."] [QUOTA_EXCEEDED] "";
     list_api_keys GET "/v1/api-keys" api_keys AnyUser;
         [200 "A page of your API keys."] [] "";
     delete_api_key DELETE "/v1/api-keys/{api_key_id}" api_keys AnyUser;
-        [204 "The key is gone."] [API_KEY_NOT_FOUND]
-        "Your own alone: those of others are not found, not even by administrators.";
+        [204 "The API key was deleted."] [API_KEY_NOT_FOUND]
+        "You can delete only your own keys. Another user's key returns 404, even for \
+        administrators.";
 
     put_queue PUT "/v1/queues/{queue}" queues AnyUser;
-        body etag [200 "It exists and is as you want it.", 201 "It is created."]
+        body etag [200 "The queue already exists with the requested settings.", 201 "The queue was created."]
         [ALREADY_EXISTS, CONFIG_CONFLICT, DRAINING, QUOTA_EXCEEDED]
-        "If it exists and you own or manage it, only the fields you give must match: declare \
-        your queues at every start.";
+        "This operation is idempotent, so applications can declare their queues on every startup. \
+        If the queue exists and you own or manage it, the request succeeds as long as the fields \
+        that you specify match its settings.";
     list_queues GET "/v1/queues" queues AnyUser;
-        [200 "A page of the queues that you may see, by name."] []
-        "Without `stats`, unless `include=stats` asks for them.";
+        [200 "A page of the queues that you can access, sorted by name."] []
+        "The `stats` field is omitted unless you pass `include=stats`.";
     get_queue GET "/v1/queues/{queue}" queues AnyQueuePermission;
         etag [200 "The queue."] [FORBIDDEN, QUEUE_NOT_FOUND] "";
     update_queue PATCH "/v1/queues/{queue}" queues QueuePermission("manage");
-        body etag [200 "The queue as changed."]
+        body etag [200 "The updated queue."]
         [FORBIDDEN, QUEUE_NOT_FOUND, PRECONDITION_FAILED]
-        "Fields that are absent stay. `ordering` and `replicas` cannot change.";
+        "Omitted fields are left unchanged. `ordering` and `replicas` cannot be changed.";
     delete_queue DELETE "/v1/queues/{queue}" queues QueueOwner;
-        [202 "It is being drained, and deleted when its last message is settled.",
-        204 "It is gone, with its messages."]
+        [202 "The queue is draining and will be deleted when its last message is settled.",
+        204 "The queue and its messages were deleted."]
         [NOT_OWNER, QUEUE_NOT_FOUND, NOT_EMPTY, PRECONDITION_FAILED]
-        "`discard`: its messages are gone at once and for good. `drain`: sends are refused, the \
-        rest goes on until the last message is settled. `refuse`: only if it is empty.";
+        "The `messages` parameter controls what happens to remaining messages. `discard` deletes \
+        them immediately and permanently. `drain` rejects new messages and keeps delivering until \
+        the last message is settled. `if_empty` deletes the queue only if it is empty.";
     purge_queue DELETE "/v1/queues/{queue}/messages" queues QueuePermission("manage");
-        [200 "How many messages were taken out."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "Takes out everything that was acknowledged to its sender before the call, leased and \
-        delayed messages and dead letters too, and nothing that is sent after the answer. The keys of \
-        earlier sends are free again.";
+        [200 "The number of messages removed."] [FORBIDDEN, QUEUE_NOT_FOUND]
+        "Removes every message whose send was acknowledged before this request, including leased \
+        messages, delayed messages and dead letters. Messages sent after the response are not \
+        affected. The deduplication keys of earlier sends can be used again.";
     redrive_queue POST "/v1/queues/{queue}/redrives" queues QueuePermission("manage");
-        body [200 "How many dead letters are ready again."]
+        body [200 "The number of dead letters redriven."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DRAINING,
         QUOTA_EXCEEDED]
-        "The oldest first, as if they had never failed. Those that died here become ready again. If \
-        this is a dead-letter queue, its letters go back to the queue or subscription in which \
-        they died, under new ids; you need the right to send there. Repeat until `remaining_count` is \
-        0: `max_messages` and the pause between your calls set the pace.";
+        "Makes dead letters deliverable again, oldest first, and resets their failure counts. \
+        Messages that were dead-lettered in this queue become ready again. If this is a \
+        dead-letter queue, its dead letters return to their source queue or subscription with new \
+        ids, which requires permission to send to the source. Repeat the request until \
+        `remaining_count` is 0. To limit the rate, adjust `max_messages` and the delay between \
+        requests.";
     move_messages POST "/v1/queues/{queue}/moves" queues QueuePermission("manage");
-        body [200 "How many messages were moved."]
+        body [200 "The number of messages moved."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, DRAINING, QUOTA_EXCEEDED]
-        "Into another queue of the same owner. You also need `receive` here and `send` there. A message gets a \
-        new id, and keeps its sender, its content and what is left of its delay and time to live; a dead letter \
-        becomes an ordinary message. Leased messages, those too large or too late for that queue, and later ones \
-        of their groups stay, and are in `skipped_count`. Each message is leased, copied and acknowledged, so it is \
-        either moved or consumed. Only if a failure interrupts that after the copy is the message in both \
-        queues. Repeat until `remaining_count` is 0.";
+        "Moves messages to another queue with the same owner. Also requires `receive` on the \
+        source queue and `send` on the destination. A moved message gets a new id and keeps its \
+        sender, its content, and its remaining delay and time to live. A dead letter becomes an \
+        ordinary message. A message is skipped, and counted in `skipped_count`, if it is leased, \
+        if its size or delay exceeds the destination's limits, or if an earlier message in its \
+        group was skipped. Each message is leased, copied and acknowledged, so it is either moved \
+        or consumed. It ends up in both queues only if a failure interrupts the move after the \
+        copy. Repeat the request until `remaining_count` is 0.";
     list_queue_grants GET "/v1/queues/{queue}/grants" queues QueueOwner;
         [200 "A page of grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
     put_queue_grant PUT "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
         body [200 "The grant."] [NOT_OWNER, QUEUE_NOT_FOUND, USER_NOT_FOUND, QUOTA_EXCEEDED]
-        "Replaces what that user was granted before. An API key grants only rights that are among its scopes.";
+        "Replaces the user's existing grant. An API key can grant only the permissions that are in \
+        its scopes.";
     delete_queue_grant DELETE "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
-        [204 "There is no such grant, or none any more."]
+        [204 "The grant was deleted or did not exist."]
         [NOT_OWNER, QUEUE_NOT_FOUND, USER_NOT_FOUND] "";
 
     send_messages POST "/v1/queues/{queue}/messages" messages QueuePermission("send");
-        body [201 "At least one message is stored; each has its result."]
+        body [201 "At least one message was stored. The body has a result for each message."]
         [FORBIDDEN, QUEUE_NOT_FOUND, DRAINING, IDEMPOTENCY_MISMATCH, QUOTA_EXCEEDED]
-        "`quorum`: on disk on a majority before the answer. `all`: waits up to 5 seconds for the \
-        others too. A request of which nothing is stored is never a success: it is the problem \
-        of its first message. Repeat a request under the same `Idempotency-Key`: what is stored already \
-        is a `duplicate` with the same id, the rest is stored now.";
+        "With `quorum` durability, the request returns once a majority of the replicas has \
+        persisted the messages. With `all`, it also waits up to 5 seconds for the remaining \
+        replicas. If no message is stored, the request fails with the error of its first message. \
+        To retry safely, send the same `Idempotency-Key`: messages that are already stored are \
+        reported as `duplicate` with their original ids, and the rest are stored.";
     browse_messages GET "/v1/queues/{queue}/messages" messages QueuePermission("browse");
         [200 "A page of messages, in dispatch order."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "Changes nothing. The pages contain every message that was acknowledged before the first one and is still \
-        there; if a majority of the replicas cannot confirm that, the request fails with 503. \
-        At most 8 MiB of bodies are looked at for one page: it may be shorter \
-        than asked for, even empty, and have a next one.";
+        "Lists messages without leasing or modifying them. The pages include every message whose \
+        send was acknowledged before the first page was requested and that is still in the queue. \
+        If a majority of the replicas cannot confirm this, the request fails with 503. Each page \
+        scans at most 8 MiB of message bodies, so a page can be shorter than requested, or even \
+        empty, and still have a next page.";
     get_message GET "/v1/queues/{queue}/messages/{message_id}" messages QueuePermission("browse");
-        [200 "The message, with its body."] [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND]
-        "Changes nothing. `explanation` says why it is or is not handed out.";
+        [200 "The message, including its body."] [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND]
+        "Returns the message without leasing or modifying it. The `explanation` field describes \
+        why it can or cannot be delivered.";
     delete_message DELETE "/v1/queues/{queue}/messages/{message_id}" messages QueuePermission("manage");
-        [204 "The message is gone, now or before."]
+        [204 "The message was deleted, by this request or earlier."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND]
-        "Takes it out, delayed and leased too. Only what is no id at all is not found.";
+        "Deletes the message, even if it is delayed or leased. Only a malformed id returns \
+        `message-not-found`.";
     reschedule_message PATCH "/v1/queues/{queue}/messages/{message_id}" messages QueuePermission("manage");
-        body [200 "Its new time."]
+        body [200 "The new delivery time."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_DELAYED]
-        "For a delayed message that was never received. It keeps its id and its place in its group, and \
-        its retention counts from the new time. Of two concurrent calls, the one that finishes last sets the time.";
+        "Applies only to a delayed message that has never been received. The message keeps its id \
+        and its position in its group, and its retention period starts at the new time. If two \
+        requests run concurrently, the one that finishes last sets the time.";
     force_release POST "/v1/queues/{queue}/messages/{message_id}/releases" messages QueuePermission("manage");
-        body [204 "The message is given back."]
+        body [204 "The message was released."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_LEASED]
-        "Like `release_message`, without the receipt: for a consumer that has died or hangs. If it still works, \
-        the next consumer works beside it, and its receipt is answered `lease-lost`. A repeated call may end the \
-        lease of that next consumer.";
+        "Works like `release_message` but does not need the receipt. Use it when a consumer has \
+        crashed or is stuck. If that consumer is still running, it may process the message \
+        concurrently with the next consumer, and its receipt fails with `lease-lost`. Retrying \
+        this request may revoke the next consumer's lease.";
     receive_messages POST "/v1/queues/{queue}/leases" messages QueuePermission("receive");
-        body [200 "Messages under lease; none when the queue had none."]
+        body [200 "The leased messages. The list is empty if no message was available."]
         [FORBIDDEN, QUEUE_NOT_FOUND, IN_FLIGHT_LIMIT]
-        "A message is yours until its lease ends; then it is ready again. At most 8 MiB of bodies \
-        come at once, and always at least one message.";
+        "Each message is leased to you. If you do not settle it before the lease expires, it \
+        becomes ready again. A response contains at most 8 MiB of message bodies, except that a \
+        single larger message is still returned.";
     stream_messages GET "/v1/queues/{queue}/stream" messages QueuePermission("receive");
-        [200 "Server-sent events, for as long as you listen."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "Messages come by themselves: `event: message` with one `ReceivedMessage` as JSON in \
-        `data`, its id in `id`; a comment every 15 seconds; `event: closing` before the node ends \
-        it. Settle by the routes below: at most `max_in_flight` messages are unsettled at a time. \
-        While the connection lives the broker renews their leases, for `max_renewal_seconds` at most. \
-        When it ends, unsettled messages are released at once and count a failure each; release them \
-        first to hand them back. Unknown parameters are ignored here. Swagger UI shows nothing of a \
-        stream: try `curl -N`.";
+        [200 "A stream of server-sent events."] [FORBIDDEN, QUEUE_NOT_FOUND]
+        "Pushes messages as they become ready. Each `event: message` has one `ReceivedMessage` as \
+        JSON in `data` and the message id in `id`. The node sends a comment every 15 seconds, and \
+        `event: closing` before it closes the stream. Settle the messages with the endpoints \
+        below. At most `max_in_flight` messages are unsettled at a time. While the connection is \
+        open, the broker renews their leases for up to `max_renewal_seconds`. When it closes, \
+        each unsettled message is released immediately and counts as a failure. To avoid that, \
+        release the messages before you disconnect. Unknown query parameters are ignored. Swagger \
+        UI cannot display streams, so use `curl -N`.";
     ack_message DELETE "/v1/queues/{queue}/leases/{receipt}" messages QueuePermission("receive");
-        [204 "The message is settled for good, now or before."]
+        [204 "The message was acknowledged, by this request or earlier."]
         [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, INVALID_RECEIPT]
-        "After the lease has expired it still counts, unless another has begun.";
+        "A late acknowledgment succeeds unless the message has been leased again.";
     extend_lease PATCH "/v1/queues/{queue}/leases/{receipt}" messages QueuePermission("receive");
-        body [200 "The lease as extended."]
+        body [200 "The extended lease."]
         [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, INVALID_RECEIPT]
-        "The receipt stays the same.";
+        "The receipt does not change.";
     release_message POST "/v1/queues/{queue}/leases/{receipt}/releases" messages QueuePermission("receive");
-        body [204 "The message is given back, now or before."]
+        body [204 "The message was released, by this request or earlier."]
         [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, INVALID_RECEIPT] "";
     settle_messages POST "/v1/queues/{queue}/settlements" messages QueuePermission("receive");
-        body [200 "The verdicts, in request order."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "Keeps receipts out of the URL.";
+        body [200 "The result for each receipt, in request order."] [FORBIDDEN, QUEUE_NOT_FOUND]
+        "Receipts are sent in the request body, so they do not appear in URLs.";
 
     put_topic PUT "/v1/topics/{topic}" topics AnyUser;
-        body etag [200 "It exists and is as you want it.", 201 "It is created."]
+        body etag [200 "The topic already exists with the requested settings.", 201 "The topic was created."]
         [ALREADY_EXISTS, CONFIG_CONFLICT, QUOTA_EXCEEDED]
-        "If it exists and you own or manage it, only the fields you give must match.";
+        "This operation is idempotent. If the topic exists and you own or manage it, the request \
+        succeeds as long as the fields that you specify match its settings.";
     list_topics GET "/v1/topics" topics AnyUser;
-        [200 "A page of the topics that you may see, by name."] []
-        "Without `stats`, unless `include=stats` asks for them.";
+        [200 "A page of the topics that you can access, sorted by name."] []
+        "The `stats` field is omitted unless you pass `include=stats`.";
     get_topic GET "/v1/topics/{topic}" topics AnyTopicPermission;
         etag [200 "The topic."] [FORBIDDEN, TOPIC_NOT_FOUND] "";
     update_topic PATCH "/v1/topics/{topic}" topics TopicPermission("manage");
-        body etag [200 "The topic as changed."]
+        body etag [200 "The updated topic."]
         [FORBIDDEN, TOPIC_NOT_FOUND, PRECONDITION_FAILED]
-        "Fields that are absent stay. `replicas` cannot change.";
+        "Omitted fields are left unchanged. `replicas` cannot be changed.";
     delete_topic DELETE "/v1/topics/{topic}" topics TopicOwner;
-        [204 "It is gone, with its subscriptions and what they had not settled."]
+        [204 "The topic, its subscriptions and their unsettled messages were deleted."]
         [NOT_OWNER, TOPIC_NOT_FOUND, NOT_EMPTY, PRECONDITION_FAILED]
-        "What was delivered into queues stays there. `refuse`: only if no message is left.";
+        "Messages that were already delivered to queues are not affected. With \
+        `messages=if_empty`, the topic is deleted only if it has no messages.";
     list_topic_grants GET "/v1/topics/{topic}/grants" topics TopicOwner;
         [200 "A page of grants."] [NOT_OWNER, TOPIC_NOT_FOUND] "";
     put_topic_grant PUT "/v1/topics/{topic}/grants/{username}" topics TopicOwner;
         body [200 "The grant."] [NOT_OWNER, TOPIC_NOT_FOUND, USER_NOT_FOUND, QUOTA_EXCEEDED]
-        "Replaces what that user was granted before. Without a grant only the owner publishes.";
+        "Replaces the user's existing grant. By default, only the owner can publish to a topic.";
     delete_topic_grant DELETE "/v1/topics/{topic}/grants/{username}" topics TopicOwner;
-        [204 "There is no such grant, or none any more."]
+        [204 "The grant was deleted or did not exist."]
         [NOT_OWNER, TOPIC_NOT_FOUND, USER_NOT_FOUND] "";
 
     publish_messages POST "/v1/topics/{topic}/messages" topics TopicPermission("publish");
-        body [201 "At least one message is stored; each has its result."]
+        body [201 "At least one message was stored. The body has a result for each message."]
         [FORBIDDEN, TOPIC_NOT_FOUND, UNROUTABLE, IDEMPOTENCY_MISMATCH, QUOTA_EXCEEDED]
-        "Each message reaches every subscription that matches, or none. A topic without \
-        subscriptions keeps nothing. A request of which nothing is stored is never a success.";
+        "Publishing is atomic per message: it reaches either all matching subscriptions or none. A \
+        topic without subscriptions does not store messages. If no message is stored, the request \
+        fails.";
 
     put_subscription PUT "/v1/topics/{topic}/subscriptions/{subscription}" subscriptions
         TopicPermission("subscribe");
-        body etag [200 "It exists and is as you want it.", 201 "It is created."]
+        body etag [200 "The subscription already exists with the requested settings.", 201 "The subscription was created."]
         [FORBIDDEN, TOPIC_NOT_FOUND, QUEUE_NOT_FOUND, ALREADY_EXISTS, CONFIG_CONFLICT, DRAINING, QUOTA_EXCEEDED]
-        "Whatever is published after the answer reaches it. With `deliver_to` the messages are \
-        moved into that queue, which needs the right `send` there. If it exists and is yours, only \
-        the fields you give must match.";
+        "The subscription receives all matching messages that are published after the response. \
+        With `deliver_to`, the messages are moved to that queue, which requires the `send` \
+        permission on it. If the subscription exists and you own it, the request succeeds as long \
+        as the fields that you specify match its settings.";
     list_subscriptions GET "/v1/topics/{topic}/subscriptions" subscriptions AnyUser;
-        [200 "A page of subscriptions, by name."] [TOPIC_NOT_FOUND]
-        "The topic's owner sees all, others their own. Without `stats`: look at one to see them.";
-    test_filters POST "/v1/topics/{topic}/trials" subscriptions AnyTopicPermission;
-        body [200 "The filters that the message passes."] [FORBIDDEN, TOPIC_NOT_FOUND]
-        "Publishes nothing.";
+        [200 "A page of subscriptions, sorted by name."] [TOPIC_NOT_FOUND]
+        "The topic's owner sees all subscriptions, and other users see only their own. The `stats` \
+        field is omitted; use `get_subscription` to get it.";
+    test_filters POST "/v1/topics/{topic}/filter-tests" subscriptions AnyTopicPermission;
+        body [200 "The filters that match the message."] [FORBIDDEN, TOPIC_NOT_FOUND]
+        "This is a dry run that does not publish the message.";
     get_subscription GET "/v1/topics/{topic}/subscriptions/{subscription}" subscriptions CreatorOrTopicOwner;
         etag [200 "The subscription."] [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND]
-        "A creator who loses `subscribe`, or `send` on the queue, has it `suspended`: nothing is \
-        delivered, and messages wait until they expire.";
+        "If the creator loses the `subscribe` permission, or the `send` permission on the \
+        `deliver_to` queue, the subscription becomes `suspended`. It then delivers no messages, \
+        and they are retained until they expire.";
     update_subscription PATCH "/v1/topics/{topic}/subscriptions/{subscription}" subscriptions
         SubscriptionCreator;
-        body etag [200 "The subscription as changed."]
+        body etag [200 "The updated subscription."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, PRECONDITION_FAILED]
-        "Fields that are absent stay. `filter`, `start` and `deliver_to` cannot change.";
+        "Omitted fields are left unchanged. `filter`, `start` and `deliver_to` cannot be changed.";
     delete_subscription DELETE "/v1/topics/{topic}/subscriptions/{subscription}" subscriptions
         CreatorOrTopicOwner;
-        [204 "It is gone, and what it had not settled is gone for it only."]
+        [204 "The subscription was deleted. Other subscriptions keep their unsettled messages."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, PRECONDITION_FAILED] "";
 
     browse_subscription_messages
@@ -249,114 +276,120 @@ operations! {
         subscriptions SubscriptionCreator;
         [200 "A page of messages, in dispatch order."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
-        "As browsing a queue.";
+        "Works like `browse_messages` on a queue.";
     purge_subscription DELETE "/v1/topics/{topic}/subscriptions/{subscription}/messages"
         subscriptions SubscriptionCreator;
-        [200 "How many messages it skipped."]
+        [200 "The number of messages removed."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
-        "Skips to now: what was published before is done with for this subscription.";
+        "Discards all messages published before this request, for this subscription only.";
     redrive_subscription POST "/v1/topics/{topic}/subscriptions/{subscription}/redrives"
         subscriptions SubscriptionCreator;
-        body [200 "How many dead letters are ready again."]
+        body [200 "The number of dead letters redriven."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, MESSAGE_NOT_FOUND, DELIVERS_TO_QUEUE]
-        "The oldest first, as if they had never failed. Repeat until `remaining_count` is 0.";
+        "Makes dead letters ready again, oldest first, and resets their failure counts. Repeat the \
+        request until `remaining_count` is 0.";
     get_subscription_message
         GET "/v1/topics/{topic}/subscriptions/{subscription}/messages/{message_id}"
         subscriptions SubscriptionCreator;
-        [200 "The message, with its body."]
+        [200 "The message, including its body."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, MESSAGE_NOT_FOUND]
-        "Changes nothing. `explanation` says why it is or is not handed out.";
+        "Returns the message without leasing or modifying it. The `explanation` field describes \
+        why it can or cannot be delivered.";
     force_release_subscription_message
         POST "/v1/topics/{topic}/subscriptions/{subscription}/messages/{message_id}/releases"
         subscriptions SubscriptionCreator;
-        body [204 "The message is given back."]
+        body [204 "The message was released."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, MESSAGE_NOT_FOUND, NOT_LEASED]
-        "As `force_release_message` does in a queue.";
+        "Works like `force_release_message` on a queue.";
     stream_subscription_messages GET "/v1/topics/{topic}/subscriptions/{subscription}/stream"
         subscriptions SubscriptionCreator;
-        [200 "Server-sent events, for as long as you listen."]
+        [200 "A stream of server-sent events."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
-        "As streaming from a queue.";
+        "Works like `stream_messages` on a queue.";
     receive_subscription_messages POST "/v1/topics/{topic}/subscriptions/{subscription}/leases"
         subscriptions SubscriptionCreator;
-        body [200 "Messages under lease; none when the subscription had none."]
+        body [200 "The leased messages. The list is empty if no message was available."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, IN_FLIGHT_LIMIT]
-        "As receiving from a queue.";
+        "Works like `receive_messages` on a queue.";
     ack_subscription_message
         DELETE "/v1/topics/{topic}/subscriptions/{subscription}/leases/{receipt}"
         subscriptions SubscriptionCreator;
-        [204 "The message is settled for this subscription, now or before."]
+        [204 "The message was acknowledged for this subscription, by this request or earlier."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, LEASE_LOST,
         INVALID_RECEIPT]
-        "After the lease has expired it still counts, unless another has begun.";
+        "A late acknowledgment succeeds unless the message has been leased again.";
     extend_subscription_lease
         PATCH "/v1/topics/{topic}/subscriptions/{subscription}/leases/{receipt}"
         subscriptions SubscriptionCreator;
-        body [200 "The lease as extended."]
+        body [200 "The extended lease."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, LEASE_LOST,
         INVALID_RECEIPT]
-        "The receipt stays the same.";
+        "The receipt does not change.";
     release_subscription_message
         POST "/v1/topics/{topic}/subscriptions/{subscription}/leases/{receipt}/releases"
         subscriptions SubscriptionCreator;
-        body [204 "The message is given back, now or before."]
+        body [204 "The message was released, by this request or earlier."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, LEASE_LOST,
         INVALID_RECEIPT]
         "";
     settle_subscription_messages
         POST "/v1/topics/{topic}/subscriptions/{subscription}/settlements"
         subscriptions SubscriptionCreator;
-        body [200 "The verdicts, in request order."]
+        body [200 "The result for each receipt, in request order."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
-        "Keeps receipts out of the URL.";
+        "Receipts are sent in the request body, so they do not appear in URLs.";
 
-    list_stats GET "/v1/backlogs" stats AnyUser;
-        [200 "A page of what you may see."] []
-        "Answered from counts that the nodes tell each other: every 10 seconds, and every 2 while somebody \
-        looks. For the counts of this moment look at one queue. An item whose counts change between two \
-        pages may be on both, or on neither.";
-    get_stats_history GET "/v1/history" stats AnyUser;
-        [200 "The totals of all queues and subscriptions that you may see."] []
-        "Each node keeps an hour in memory, and begins anew when it starts. With more than some 150 busy \
-        queues the curves get coarser, so that the memory stays bounded.";
-    get_queue_stats_history GET "/v1/queues/{queue}/history" stats AnyQueuePermission;
-        [200 "The queue's counts."] [FORBIDDEN, QUEUE_NOT_FOUND] "";
-    get_topic_stats_history GET "/v1/topics/{topic}/history" stats AnyTopicPermission;
-        [200 "The totals of the topic's subscriptions that you may see."] [FORBIDDEN, TOPIC_NOT_FOUND] "";
-    get_subscription_stats_history GET "/v1/topics/{topic}/subscriptions/{subscription}/history"
+    list_stats GET "/v1/stats" stats AnyUser;
+        [200 "A page of statistics for the resources that you can access."] []
+        "Served from statistics that the nodes exchange every 10 seconds, or every 2 seconds while \
+        a client is reading them. For up-to-date counts, request the individual queue. An item \
+        whose statistics change between two page requests may appear on both pages or on neither.";
+    get_stats_history GET "/v1/stats/history" stats AnyUser;
+        [200 "The totals of all queues and subscriptions that you can access."] []
+        "Each node keeps one hour of history in memory and loses it on restart. With more than \
+        about 150 active queues, the resolution is reduced to limit memory use.";
+    get_queue_stats_history GET "/v1/queues/{queue}/stats/history" stats AnyQueuePermission;
+        [200 "The queue's statistics history."] [FORBIDDEN, QUEUE_NOT_FOUND] "";
+    get_topic_stats_history GET "/v1/topics/{topic}/stats/history" stats AnyTopicPermission;
+        [200 "The totals of the topic's subscriptions that you can access."] [FORBIDDEN, TOPIC_NOT_FOUND] "";
+    get_subscription_stats_history GET "/v1/topics/{topic}/subscriptions/{subscription}/stats/history"
         stats CreatorOrTopicOwner;
-        [200 "The subscription's counts."] [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND] "";
+        [200 "The subscription's statistics history."] [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND] "";
 
     stream_events GET "/v1/events" operations AnyUser;
-        [200 "Server-sent events, for as long as you listen."] []
-        "`event: counts` with the present totals of `get_stats_history` as a `Sample` in `data`, at once and \
-        every 2 seconds; `event: cluster` with a `ClusterView`, at once and when it changes; `event: closing` \
-        before the node ends the stream. Unknown parameters are ignored here. Swagger UI shows nothing of a \
-        stream: try `curl -N`.";
-    get_cluster GET "/v1/cluster" operations AnyUser; [200 "The cluster."] []
-        "A view, not a verdict: each node tells what it sees itself. A node that is cut off from a \
-        majority refuses, like every request that needs a login; `/readyz` says why.";
+        [200 "A stream of server-sent events."] []
+        "`event: stats` has the current totals of `get_stats_history` as a `StatsSample` in \
+        `data`, and is sent on connect and every 2 seconds. `event: cluster` has a `ClusterView`, \
+        and is sent on connect and whenever it changes. `event: closing` is sent before the node \
+        closes the stream. Unknown query parameters are ignored. Swagger UI cannot display \
+        streams, so use `curl -N`.";
+    get_cluster GET "/v1/cluster" operations AnyUser; [200 "The cluster status."] []
+        "Returns the responding node's own view of the cluster, which may differ between nodes. If \
+        the node cannot reach a majority, this request fails like any other authenticated \
+        request, and `/readyz` reports the reason.";
     get_layout GET "/v1/cluster/layout" operations Admin; [200 "The layout."] [FORBIDDEN]
-        "The members that keep copies and vote, and the change under way.";
+        "Returns the members that store replicas and vote, and any change in progress.";
     change_layout POST "/v1/cluster/layout/changes" operations Admin;
-        body [200 "What would happen.", 202 "The change is decided, and goes on by itself."]
+        body [200 "A preview of the change.", 202 "The change was committed and continues in the background."]
         [FORBIDDEN, LAYOUT_CHANGE_IN_PROGRESS, WOULD_LOSE_DATA]
-        "A node that comes is started with an empty data folder; `GET /v1/cluster` tells its id. Put it \
-        in the place of a member that is lost (`replace`), or beside the others (`join`). A member that \
-        is to go hands over what it has first (`drain`). While one is away the others can keep all copies \
-        (`rest`). Whoever is to keep more than before copies it by \
-        itself, while everything goes on; `GET /v1/cluster/layout` tells how far that is. A majority of \
-        the members has to be there. An order that is given during a change becomes part of \
-        that change: members that are lost together leave together. If it has to wait it is refused. An order \
-        given twice changes nothing; the opposite order cancels it.";
-    list_tasks GET "/v1/cluster/workers" operations Admin; [200 "The node's workers."] [FORBIDDEN]
-        "Of the node that answers alone: ask each. Repair with a node that is away is `failing` as long \
-        as something is to be compared with it.";
-    get_liveness GET "/livez" operations Public; [200 "It runs."] [TOO_LARGE] "";
+        "Start a new node with an empty data directory, and get its id from `GET /v1/cluster`. Use \
+        `replace` to substitute it for a lost member, or `join` to add it to the cluster. Use \
+        `drain` to move a member's data to other nodes before it leaves, and `exclude` to \
+        re-replicate the data of an offline member. Nodes copy their newly assigned data in the \
+        background while the cluster keeps serving requests, and `GET /v1/cluster/layout` reports \
+        the progress. A majority of the members must be online. A request made during a change is \
+        merged into that change, so members that were lost together can be removed together. A \
+        request that cannot be merged is rejected. Repeating a request has no effect, and the \
+        opposite request cancels it.";
+    list_tasks GET "/v1/cluster/tasks" operations Admin; [200 "The node's background tasks."] [FORBIDDEN]
+        "Lists only the tasks of the responding node, so query each node separately. The repair \
+        task for an offline node is `failing` as long as there is data to compare with that node.";
+    get_liveness GET "/livez" operations Public; [200 "The process is running."] [TOO_LARGE] "";
     get_readiness GET "/readyz" operations Public;
-        [200 "It takes requests."] [TOO_LARGE, STARTING, NOT_READY, NOT_A_MEMBER] "";
-    get_metrics GET "/metrics" operations Public; [200 "The numbers."]
+        [200 "The node is ready to accept requests."] [TOO_LARGE, STARTING, NOT_READY, NOT_A_MEMBER] "";
+    get_metrics GET "/metrics" operations Public; [200 "The metrics, in Prometheus text format."]
         [UNAUTHENTICATED, TOO_LARGE, RATE_LIMITED, NOT_ENOUGH_REPLICAS]
-        "Unless the setting `http.metrics` says otherwise, only a client on the node's own machine is \
-        answered without credentials. An administrator also gets the quotas of users, and their use.";
+        "By default, only local clients can read metrics without credentials. The \
+        `http.metrics_access` setting changes this. Administrators also get metrics on user \
+        quotas and usage.";
 }

@@ -63,7 +63,7 @@ async fn failed_logins_cost_one_hash_and_return_same_error() {
     let disable = UserPatch { disabled: Some(true), ..UserPatch::default() };
     broker.access.update_user(&root, "off", disable, None).await.unwrap();
     for (name, password) in
-        [("root", "a wrong guess"), ("nobody", PASSWORD), ("off", PASSWORD), ("no name", PASSWORD)]
+        [("root", "a wrong guess"), ("unknown", PASSWORD), ("off", PASSWORD), ("no name", PASSWORD)]
     {
         let before = broker.access.passwords.hash_count();
         let error = broker.access.log_in(name, password, 600, CLIENT_IP).await.err();
@@ -79,7 +79,7 @@ async fn failed_logins_cost_one_hash_and_return_same_error() {
 async fn failed_logins_are_limited_for_known_and_unknown_names() {
     let (broker, clock) = broker_and_clock();
     user(&broker, "ana").await;
-    for name in ["ana", "nobody"] {
+    for name in ["ana", "unknown"] {
         for n in 0..10 {
             let error = if n % 2 == 0 {
                 fail_login(&broker, name, CLIENT_IP).await
@@ -301,7 +301,11 @@ async fn expired_sessions_are_swept_in_batches() {
     }
     let session = broker.access.log_in("ana", PASSWORD, 100_000, CLIENT_IP).await.unwrap();
     clock.advance_ms(600_000);
-    assert_eq!(broker.access.sweep().await, Ok(0), "this clock may be wrong");
+    assert_eq!(
+        broker.access.sweep().await,
+        Ok(0),
+        "the sweep is delayed in case this clock is wrong"
+    );
     clock.advance_ms(limits::CREDENTIAL_GC_DELAY_MS);
     assert_eq!(broker.access.sweep().await, Ok(3));
     assert_eq!(broker.access.sweep().await, Ok(0));
@@ -345,7 +349,10 @@ async fn update_and_crash(broker: &Broker, caller: &Caller, name: &str, patch: U
     let update = broker.access.update_user(caller, name, patch, None);
     pin_mut!(update);
     while epoch() == before {
-        assert!(poll!(&mut update).is_pending(), "it ended before it was seen half done");
+        assert!(
+            poll!(&mut update).is_pending(),
+            "the update finished before it could be interrupted"
+        );
         tokio::task::yield_now().await;
     }
 }
@@ -363,7 +370,11 @@ async fn sessions_are_revoked_despite_crash_before_cleanup() {
     };
     let (current, other) = (log_in(&broker, "ana").await, log_in(&broker, "ana").await);
     update_and_crash(&broker, &current, "ana", own_change).await;
-    assert_eq!(broker.records.catalog.sessions_of(ana.user).len(), 2, "nothing was cleared");
+    assert_eq!(
+        broker.records.catalog.sessions_of(ana.user).len(),
+        2,
+        "no session record should have been freed"
+    );
     assert!(broker.access.is_credential_valid(&current));
     assert!(!broker.access.is_credential_valid(&other));
     let listed = broker.access.list_sessions(&ana, None, 100).await.unwrap().items;

@@ -188,7 +188,7 @@ async fn other_users_are_forbidden_whether_or_not_they_exist() {
     let broker = broker();
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
-    for name in ["root", "nobody"] {
+    for name in ["root", "unknown"] {
         assert_eq!(broker.access.get_user(&ana, name).await, Err(FORBIDDEN));
         let result = update(&broker, &ana, name, set_password("x", None)).await;
         assert_eq!(result, Err(FORBIDDEN));
@@ -200,7 +200,7 @@ async fn other_users_are_forbidden_whether_or_not_they_exist() {
     assert_eq!(broker.access.get_user(&ana, "me").await.unwrap().name, "ana");
     assert_eq!(broker.access.get_user(&ana, "ana").await.unwrap().name, "ana");
     assert_eq!(broker.access.get_user(&root, "ana").await.unwrap().name, "ana");
-    assert_eq!(broker.access.get_user(&root, "nobody").await, Err(BrokerError::UserNotFound));
+    assert_eq!(broker.access.get_user(&root, "unknown").await, Err(BrokerError::UserNotFound));
     assert_eq!(
         invalid_field(&broker.access.get_user(&root, "no name").await.unwrap_err()),
         "path.username"
@@ -249,7 +249,7 @@ async fn changing_own_password_requires_current_password() {
     let wrong = set_password("another one", Some("not my password"));
     let wrong = update(&broker, &ana, "me", wrong).await.unwrap_err();
     assert!(matches!(&wrong, BrokerError::Invalid(it)
-        if it[0].field == "current_password" && it[0].code == "wrong"));
+        if it[0].field == "current_password" && it[0].code == "invalid"));
     let too_short =
         update(&broker, &ana, "me", set_password("short", Some(PASSWORD))).await.unwrap_err();
     assert_eq!(invalid_field(&too_short), "password");
@@ -413,7 +413,7 @@ async fn deleting_user_fails_or_transfers_or_deletes_queues() {
         Err(BrokerError::UserOwnsResources { count: 2 })
     );
     let transfer_to = |name: &str| OwnershipPolicy::Transfer(UserName::parse(name).unwrap());
-    assert_eq!(delete(transfer_to("nobody")).await, Err(BrokerError::UserNotFound));
+    assert_eq!(delete(transfer_to("unknown")).await, Err(BrokerError::UserNotFound));
     assert_eq!(invalid_field(&delete(transfer_to("ana")).await.unwrap_err()), "query.new_owner");
     delete(transfer_to("root")).await.unwrap();
     let names: Vec<_> =

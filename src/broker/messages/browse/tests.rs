@@ -45,7 +45,7 @@ async fn browse_all(
     assert_eq!(page.next, None);
     let summarize = |m: BrowsedMessage| match m.content.body {
         Body::Text(text) => (text, m.state, m.explanation),
-        Body::Binary(_) => panic!("text was sent"),
+        Body::Binary(_) => panic!("expected a text body"),
     };
     page.items.into_iter().map(summarize).collect()
 }
@@ -61,7 +61,7 @@ async fn dead_letter_reports_last_failure_reason_everywhere() {
         let reason = Some(Reason(reason.to_owned()));
         broker.messages.settle(&ana, Q, vec![Settlement { reason, ..settlement }]).await.unwrap();
     };
-    for text in ["told", "untold"] {
+    for text in ["with reason", "without reason"] {
         send(&broker, &ana, text, Due::Default).await;
     }
     let messages = receive(&broker, &ana, 2).await;
@@ -89,7 +89,10 @@ async fn dead_letter_reports_last_failure_reason_everywhere() {
             received.iter().map(|item| detail(&item.content.dead_letter)).collect();
         assert_eq!(details, [expected.clone(), None]);
     }
-    assert!(!format!("{message:?}").contains("account"), "nor does it reach a log");
+    assert!(
+        !format!("{message:?}").contains("account"),
+        "the reason must not appear in debug output"
+    );
 }
 
 #[tokio::test]
@@ -105,14 +108,14 @@ async fn browse_explains_each_message_state() {
     release(&broker, &ana, &messages[0], ReleaseOutcome::Poison).await;
     clock.advance_ms(10_500);
     use MessageStatus::{Dead, Delayed, Leased, Ready};
-    let poison = "dead because a consumer called it poison: redrive it, receive it with from=dead, or \
-         delete it";
+    let poison = "dead-lettered because a consumer released it as poison; redrive it, receive it \
+                  with from=dead, or delete it";
     let expected = [
         ("poison", Dead, poison),
         // A replica holds 60 s for 61.5 s [R20].
         ("leased", Leased, "leased by ana for another 51 s"),
-        ("ready", Ready, "ready: waits for a receive"),
-        ("later", Delayed, "not due for another 5 minutes"),
+        ("ready", Ready, "ready for delivery"),
+        ("later", Delayed, "delayed for another 5 minutes"),
     ];
     let expected: Vec<_> = expected
         .map(|(text, state, explanation)| (text.to_owned(), state, explanation.to_owned()))
@@ -149,12 +152,12 @@ async fn message_awaiting_dead_lettering_counts_as_dead_and_blocks_deletion() {
     };
     assert_eq!(stats().await, (0, 0, 0, 1));
     let page = broker.messages.browse(&ana, Q, Some(MessageStatus::Dead), None, 9).await.unwrap();
-    assert_eq!(page.items.len(), 1, "a look shows what is counted");
+    assert_eq!(page.items.len(), 1, "browse should agree with the stats");
     let result = broker.objects.delete_queue(&ana, "q", MessagePolicy::IfEmpty, None).await;
     assert!(matches!(result, Err(BrokerError::NotEmpty)), "{result:?}");
     broker.objects.delete_queue(&ana, "q", MessagePolicy::Drain, None).await.unwrap();
     broker.objects.finish_deletions().await;
-    assert_eq!(stats().await, (0, 0, 0, 1), "a drained queue ends when nothing is left");
+    assert_eq!(stats().await, (0, 0, 0, 1), "a draining queue should exist until it is empty");
 }
 
 #[tokio::test]
@@ -180,7 +183,7 @@ async fn pages_are_contiguous_and_cursors_are_bound_to_their_filter() {
     }
     assert_eq!(cursor, None);
     let received_ids: Vec<_> = receive(&broker, &ana, 10).await.into_iter().map(|m| m.id).collect();
-    assert_eq!(ids, received_ids, "in dispatch order, each once");
+    assert_eq!(ids, received_ids, "each message should appear once, in dispatch order");
 }
 
 #[tokio::test]
@@ -269,7 +272,9 @@ async fn emptying_a_draining_queue_wakes_the_deletion_task() {
             broker.messages.delete_message(&ana, Q, &id).await.unwrap();
         }
         let timeout = std::time::Duration::from_secs(10);
-        tokio::time::timeout(timeout, notification).await.expect("nobody told the worker");
+        tokio::time::timeout(timeout, notification)
+            .await
+            .expect("the deletion task was not notified");
         broker.objects.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
     }
 }

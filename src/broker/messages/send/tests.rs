@@ -76,8 +76,12 @@ async fn receive_retry_with_same_key_returns_same_leases() {
     let ids = |messages: &[crate::ReceivedMessage]| {
         messages.iter().map(|m| (m.id.clone(), m.fence)).collect::<Vec<_>>()
     };
-    assert_eq!((first.len(), ids(&first)), (2, ids(&retry)), "a lost answer costs no lease");
-    assert_eq!(receive(None).await.unwrap().len(), 1, "the others get what is left");
+    assert_eq!(
+        (first.len(), ids(&first)),
+        (2, ids(&retry)),
+        "a retry should return the same leases"
+    );
+    assert_eq!(receive(None).await.unwrap().len(), 1, "only the third message should be available");
     let request = ReceiveRequest {
         max_messages: 1,
         auto_ack: true,
@@ -108,7 +112,7 @@ async fn times_beyond_retention_are_rejected() {
     send(&broker, &ana, vec![valid, message("b")], None).await.unwrap();
     let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
     let messages = broker.messages.receive(&ana, Source::Queue("q"), request, || ()).await.unwrap();
-    assert_eq!(messages.len(), 1, "the other one is not due");
+    assert_eq!(messages.len(), 1, "the delayed message should not be due");
     let release = |seconds| {
         let (outcome, delay_seconds) = (ReleaseOutcome::Requeue, Some(seconds));
         let receipt = messages[0].receipt.clone().unwrap();

@@ -235,7 +235,7 @@ async fn list_returns_only_visible_queues() {
     assert_eq!(list(&eva, None, "a").await, "a2");
     assert_eq!(list(&eva, Some("me"), "").await, "b1");
     assert_eq!(list(&eva, Some("ana"), "").await, "a2");
-    assert_eq!(list(&eva, Some("nobody"), "").await, "");
+    assert_eq!(list(&eva, Some("unknown"), "").await, "");
     assert_eq!(list(&root, Some("ana"), "a3").await, "a3");
     let error = broker.objects.list_queues(&eva, Some("no name"), "", None, 100).await.unwrap_err();
     assert_eq!(invalid_field(&error), "query.owner");
@@ -326,5 +326,5 @@ async fn dropping_large_queue_bypasses_journal() {
     assert_eq!(broker.objects.finish_deletions().await, None);
     assert_eq!(deletions(store, stream, 1).unwrap(), []);
     let commits = store.commit_number() - before;
-    assert!(commits < 10, "{commits}: row by row it takes 30");
+    assert!(commits < 10, "{commits} commits; deleting row by row would take 30");
 }

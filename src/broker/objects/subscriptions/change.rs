@@ -37,7 +37,10 @@ impl SubscriptionChange {
     pub(super) fn check_immutable(&self, subscription: &Subscription) -> BrokerResult<()> {
         match self.immutable_differences(subscription).first() {
             Some(Difference { field, .. }) => {
-                let message = format!("`{field}` is fixed once the subscription exists");
+                let message = format!(
+                    "`{field}` cannot be changed after the subscription is created; \
+                     delete and recreate the subscription to change it"
+                );
                 Err(BrokerError::invalid(field, "immutable", message))
             }
             None => Ok(()),

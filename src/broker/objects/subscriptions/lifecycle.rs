@@ -43,7 +43,11 @@ impl Objects {
             let is_topic_live =
                 topic.flatten().is_some_and(|(_, it)| it.state == RecordState::Live);
             if is_topic_live && let Err(error) = self.activate_subscription(&key, &record).await {
-                tracing::warn!(subscription = record_name(&key), ?error, "it has to wait");
+                tracing::warn!(
+                    subscription = record_name(&key),
+                    ?error,
+                    "failed to activate subscription; will retry"
+                );
             }
         }
         let mut orphans = Vec::new();
@@ -53,7 +57,7 @@ impl Objects {
             }
         }
         if let Err(error) = self.remove_subscriptions(orphans).await {
-            tracing::warn!(?error, "subscriptions that lost something have to wait");
+            tracing::warn!(?error, "failed to delete orphaned subscriptions; will retry");
         }
     }
 

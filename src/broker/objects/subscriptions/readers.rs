@@ -150,7 +150,7 @@ impl Objects {
             if set.filters.len() > SUBSCRIPTIONS_PER_TOPIC_MAX {
                 let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
                 return Err(BrokerError::QuotaExceeded {
-                    resource: "subscriptions of one topic",
+                    resource: "subscriptions per topic",
                     limit,
                 });
             }
@@ -182,7 +182,9 @@ impl Objects {
                 | op::ReplicaError::Overloaded
                 | op::ReplicaError::Stopping
                 | op::ReplicaError::Corrupt,
-            ) => Err(BrokerError::Overloaded { reason: "the topic takes no change at the moment" }),
+            ) => Err(BrokerError::Overloaded {
+                reason: "the topic's replicas cannot accept changes right now; retry later",
+            }),
             Err(_) => Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
         }
     }

@@ -125,7 +125,7 @@ async fn put_activates_subscription_and_is_idempotent() {
     let result = broker.objects.put_subscription(&eva, "news", "a", &other).await;
     let Err(BrokerError::ConfigConflict(differences)) = result else { panic!() };
     let fields: Vec<_> = differences.iter().map(|it| it.field).collect();
-    let expected = ["filter", "start", "deliver_to", "max_failures", "dead_letter", "paused"];
+    let expected = ["filter", "start", "deliver_to", "max_failures", "dead_letter_queue", "paused"];
     assert_eq!(fields, expected);
 }
 
@@ -165,9 +165,9 @@ async fn settings_and_names_are_validated() {
         (with_pattern("a..b"), "filter.routing_key"),
         (with_target("no/name"), "deliver_to"),
         (with_target(""), "deliver_to"),
-        (with_dead_letter_queue("no/name"), "dead_letter"),
-        (with_dead_letter_queue("nowhere"), "dead_letter"),
-        (with_dead_letter_queue("anas"), "dead_letter"),
+        (with_dead_letter_queue("no/name"), "dead_letter_queue"),
+        (with_dead_letter_queue("nowhere"), "dead_letter_queue"),
+        (with_dead_letter_queue("anas"), "dead_letter_queue"),
     ] {
         let error = broker.objects.put_subscription(&eva, "news", "a", &change).await.unwrap_err();
         assert_eq!(invalid_field(&error), field);
@@ -287,7 +287,7 @@ async fn only_mutable_settings_can_be_updated() {
     }
     assert_eq!(
         invalid_field(&update(with_dead_letter_queue("nowhere"), None).await.unwrap_err()),
-        "dead_letter"
+        "dead_letter_queue"
     );
     assert_eq!(
         update(with_dead_letter_queue(""), None).await.unwrap().value.config.dead_letter_queue,
@@ -333,7 +333,7 @@ async fn topic_has_at_most_1000_subscriptions() {
     let result = broker.objects.put_subscription(&eva, "news", "more", &defaults()).await;
     assert_eq!(
         result,
-        Err(BrokerError::QuotaExceeded { resource: "subscriptions of one topic", limit })
+        Err(BrokerError::QuotaExceeded { resource: "subscriptions per topic", limit })
     );
     broker.objects.put_subscription(&eva, "news", "s", &defaults()).await.unwrap();
     broker.objects.delete_subscription(&eva, "news", "s", None).await.unwrap();
@@ -364,7 +364,7 @@ async fn any_request_activates_starting_subscription() {
             }
             _ => drop(broker.objects.finish_deletions().await),
         }
-        assert_eq!(phase(), Phase::Active, "reader {case}");
+        assert_eq!(phase(), Phase::Active, "case {case}");
         assert!(broker.records.catalog.starting_subscriptions().is_empty());
     }
 }

@@ -128,7 +128,7 @@ async fn permissions_are_denied_unless_granted() {
     );
     let error =
         broker.objects.put_topic_grant(&ana, "news", "eva", [Permission::Send]).await.unwrap_err();
-    assert_eq!(invalid_field(&error), "rights[0]");
+    assert_eq!(invalid_field(&error), "permissions[0]");
     let not_owner = BrokerError::NotOwner { kind: "topic" };
     assert_eq!(
         broker.objects.list_topic_grants(&eva, "news", None, 10).await,

@@ -35,7 +35,7 @@ fn r36_backfilled_message_is_pending_on_late_replica() {
         assert_eq!(
             b.stream.backfill(1, SUB, &[position], 0),
             Err(ReplicaError::Behind),
-            "it would not get it"
+            "a replica that lacks the message cannot backfill it"
         );
         let pending = a.stream.pending_readers(dot);
         let changes = if is_leased {
@@ -107,8 +107,8 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
     let mut changes = a.stream.merge_settled(&report.0, 1);
     changes.extend(a.stream.merge_keyed(report.1, &report.2, 1));
     a.commit(changes);
-    assert!(a.stream.is_pending(SUB, sequenced), "by the summary");
-    assert!(a.stream.is_pending(SUB, keyed), "by the facts");
+    assert!(a.stream.is_pending(SUB, sequenced), "settled by the stream summary");
+    assert!(a.stream.is_pending(SUB, keyed), "settled by the keyed summaries");
 }
 
 /// Two nodes may have stamped a message: a row under the other stamp would stay when the message goes.

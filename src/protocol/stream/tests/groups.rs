@@ -78,8 +78,11 @@ impl Scenario {
                 // dead ones, whose time may be over meanwhile.
                 let is_dead = attempt.is_some_and(|attempt| attempt.dead_letter.is_some());
                 let is_exempt = state == MessageState::Settled || is_dead;
-                assert!(is_exempt || sibling > item.position, "before its turn: {state:?}");
-                assert!(state != MessageState::Leased || is_dead, "two of a group at a time");
+                assert!(is_exempt || sibling > item.position, "delivered out of order: {state:?}");
+                assert!(
+                    state != MessageState::Leased || is_dead,
+                    "two messages of one group are leased concurrently"
+                );
             }
         }
     }

@@ -135,7 +135,10 @@ impl TestReplica {
                 Change::DeleteAttempt(id, dot) => drop(self.attempts.remove(&(id, dot))),
                 Change::PutReason(id, dot, value) => drop(self.reasons.insert((id, dot), value)),
                 Change::DeleteReason(id, dot) => {
-                    assert!(self.reasons.remove(&(id, dot)).is_some(), "there is none");
+                    assert!(
+                        self.reasons.remove(&(id, dot)).is_some(),
+                        "deleted a failure reason that does not exist"
+                    );
                 }
                 Change::PutMeta => self.meta = self.stream.meta(),
                 Change::PutReader(id) => {

@@ -16,7 +16,7 @@ fn f11_delayed_message_is_not_leased_early_even_after_restart() {
     assert!(replica.receive(1, 500, 1_099).is_empty());
     let position = *replica.messages.keys().next().unwrap();
     let forced = replica.lease(Q, vec![position], Purpose::Deliver, 500, 1_099);
-    assert!(forced.is_empty(), "the replica itself refuses: the lease majority is the delay's");
+    assert!(forced.is_empty(), "each replica should enforce the delay itself");
     let item = replica.receive(1, 500, 1_100)[0];
     replica.settle(item, SettleAction::Ack, 1_100);
     assert!(replica.is_clean());
@@ -28,9 +28,13 @@ fn f18_expired_message_is_dropped_instead_of_delivered() {
     replica.send_with(1, 0, |h| h.ttl_ms = 1_000);
     replica.send_with(2, 0, |h| h.ttl_ms = 1_000);
     let leased = replica.receive(1, 5_000, 10)[0];
-    assert!(replica.receive(1, 500, 1_000).is_empty(), "the second is over");
+    assert!(replica.receive(1, 500, 1_000).is_empty(), "the second message has expired");
     replica.run_maintenance(Q, 1_000);
-    assert_eq!(replica.stream.count(), 1, "the first is held: its holder may still settle it");
+    assert_eq!(
+        replica.stream.count(),
+        1,
+        "the first message is leased, so its holder can still settle it"
+    );
     assert_eq!(replica.settle(leased, SettleAction::Ack, 1_200), SettleVote::Accepted);
     assert!(replica.is_clean());
 }
@@ -66,10 +70,14 @@ fn f19_expired_leases_count_toward_dead_lettering() {
     replica.send(1);
     replica.receive(1, 1_000, 0);
     replica.receive(1, 1_000, 2_000);
-    assert!(replica.receive(1, 1_000, 4_000).is_empty(), "it failed twice");
+    assert!(replica.receive(1, 1_000, 4_000).is_empty(), "the message has failed twice");
     assert!(replica.stream.has_maintenance_due(Q));
     let counts = replica.stream.counts(Q);
-    assert_eq!((counts.ready, counts.dead, counts.failed), (0, 0, 1), "it is counted all the time");
+    assert_eq!(
+        (counts.ready, counts.dead, counts.failed),
+        (0, 0, 1),
+        "the message should be counted as failed until it is dead-lettered"
+    );
     replica.run_maintenance(Q, 4_000);
     assert_eq!((replica.stream.counts(Q).dead, replica.stream.has_maintenance_due(Q)), (1, false));
     replica.restart(Incarnation(2), 5_000);
@@ -96,11 +104,11 @@ fn leased_dead_letter_stays_dead_until_acked_or_redriven() {
     replica.lease(Q, dead.clone(), Purpose::DeliverDead, 1_000, 100);
     replica.restart(Incarnation(2), 500);
     replica.stream.wake(Q, 5_000);
-    assert_eq!(replica.stream.counts(Q).dead, 1, "the lease lapsed");
+    assert_eq!(replica.stream.counts(Q).dead, 1, "the lease has expired");
     let redrive = SettleItem { action: SettleAction::Redrive, ..item };
     assert_eq!(replica.settle(redrive, SettleAction::Redrive, 5_001), SettleVote::Accepted);
     let redriven = replica.receive(1, 1_000, 5_002)[0];
-    assert_eq!(redriven.failure_count, 0, "failures count anew");
+    assert_eq!(redriven.failure_count, 0, "a redrive should reset the failure count");
     assert!(redriven.counter > item.counter);
     replica.settle(redriven, SettleAction::Ack, 5_003);
     assert!(replica.is_clean());
@@ -116,11 +124,15 @@ fn failure_reason_is_kept_until_settled_or_redriven() {
     let with_action = |item, action| SettleItem { action, ..item };
     let first = replica.receive(1, 1_000, 0)[0];
     replica.settle_with_reason(Q, with_action(first, REQUEUE), Some(b"tired"), 1);
-    assert_eq!(stored_reason(&replica), None, "nothing failed");
+    assert_eq!(stored_reason(&replica), None, "a requeue should not store a reason");
     let second = replica.receive(1, 1_000, 2)[0];
     replica.settle_with_reason(Q, with_action(second, FAILED), Some(b"one"), 3);
     replica.settle_with_reason(Q, with_action(second, FAILED), Some(b"again"), 3);
-    assert_eq!(stored_reason(&replica).as_deref(), Some(&b"one"[..]), "a repeat says nothing new");
+    assert_eq!(
+        stored_reason(&replica).as_deref(),
+        Some(&b"one"[..]),
+        "a repeated release should not replace the reason"
+    );
     replica.restart(Incarnation(2), 4);
     assert!(replica.stream.has_reason(Q, dot));
     replica.receive(1, 1_000, 5);
@@ -129,7 +141,11 @@ fn failure_reason_is_kept_until_settled_or_redriven() {
     let dead = replica.stream.dead_positions(Q, None, 9);
     let dead_lease = replica.lease(Q, dead, Purpose::DeliverDead, 1_000, 5_001)[0];
     replica.settle_with_reason(Q, with_action(dead_lease, FAILED), Some(b"late"), 5_002);
-    assert_eq!(stored_reason(&replica).as_deref(), Some(&b"one"[..]), "it died of that");
+    assert_eq!(
+        stored_reason(&replica).as_deref(),
+        Some(&b"one"[..]),
+        "a dead letter should keep its original reason"
+    );
     replica.settle(dead_lease, SettleAction::Redrive, 5_003);
     assert_eq!((stored_reason(&replica), replica.stream.has_reason(Q, dot)), (None, false));
     let third = replica.receive(1, 1_000, 5_004)[0];
@@ -163,7 +179,7 @@ fn two_consumers_do_not_pick_the_same_dead_letter() {
     let first: Vec<Position> = to_positions(replica.stream.pick_dead(Q, 2));
     let second: Vec<Position> = to_positions(replica.stream.pick_dead(Q, 2));
     assert_eq!((&first[..], &second[..]), (&dead[..2], &dead[2..]));
-    assert_eq!(replica.stream.counts(Q).dead, 3, "they are still there");
+    assert_eq!(replica.stream.counts(Q).dead, 3, "picked dead letters should still be counted");
     replica.stream.unpick(Q, first[0], None, 0);
     assert_eq!(to_positions(replica.stream.pick_dead(Q, 9)) as Vec<Position>, first[..1]);
     // A dead letter that was leased and given back is free for the next request.
@@ -207,7 +223,7 @@ fn g8_same_key_deduplicates_retry_and_rejects_other_content() {
     assert_eq!(
         replica.store(keyed_envelope(7, 0, 2), 10),
         StoreVote::Known,
-        "a fresh seal, the same message"
+        "the same message, encrypted again"
     );
     assert_eq!(
         replica.store(keyed_envelope(7, 1, 3), 10),
@@ -221,7 +237,7 @@ fn g8_same_key_deduplicates_retry_and_rejects_other_content() {
     assert_eq!(
         replica.store(keyed_envelope(7, 0, 5), 40),
         StoreVote::Known,
-        "settled, and remembered"
+        "the key should be remembered after settlement"
     );
     let last = replica.store(keyed_envelope(7, 0, 1_000), 1_000);
     assert_eq!(
@@ -232,7 +248,7 @@ fn g8_same_key_deduplicates_retry_and_rejects_other_content() {
     assert_eq!(
         replica.store(keyed_envelope(7, 0, 1_001), 1_001),
         StoreVote::Stored,
-        "its window is over"
+        "the window has expired"
     );
     retire_keys(&mut replica, 1_001);
     assert_eq!(replica.identities.len(), 1);
@@ -256,11 +272,14 @@ fn r32_purge_removes_exactly_the_seen_messages_even_if_leased() {
     replica.run_maintenance(Q, 1);
     assert_eq!(replica.messages.len(), 1);
     assert!(replica.stream.unswept_readers().is_empty() && replica.attempts.is_empty());
-    assert!(old.iter().all(|dot| replica.meta.context.contains(*dot)), "the tombstone stays [R12]");
+    assert!(
+        old.iter().all(|dot| replica.meta.context.contains(*dot)),
+        "purged dots should stay in the context [R12]"
+    );
     assert_eq!(
         replica.settle(leased[0], SettleAction::Ack, 2),
         SettleVote::Accepted,
-        "204 as ever"
+        "acknowledging a purged message should succeed"
     );
     let remaining = replica.receive(9, 1_000, 2);
     assert_eq!(remaining.iter().map(|i| i.position.1).collect::<Vec<_>>(), [new]);
@@ -284,15 +303,23 @@ fn f25_leased_or_failed_message_blocks_its_group() {
     ];
     let items = replica.receive(9, 1_000, 0);
     let dots_of = |items: &[SettleItem]| items.iter().map(|i| i.position.1).collect::<Vec<_>>();
-    assert_eq!(dots_of(&items), [dots[0], dots[2], dots[3]], "the second of the first group waits");
+    assert_eq!(
+        dots_of(&items),
+        [dots[0], dots[2], dots[3]],
+        "the second message of group A should wait"
+    );
     let second = *replica.messages.keys().nth(1).unwrap();
     assert!(replica.lease(Q, vec![second], Purpose::Deliver, 1_000, 0).is_empty());
     replica.settle(items[0], FAILED, 1);
     replica.restart(Incarnation(2), 2);
     let redelivered = replica.receive(9, 1_000, 3);
-    assert_eq!(dots_of(&redelivered), [dots[0]], "it holds its group");
+    assert_eq!(dots_of(&redelivered), [dots[0]], "a failed message should block its group");
     replica.settle(redelivered[0], FAILED, 4);
-    assert_eq!(dots_of(&replica.receive(9, 1_000, 5)), [dots[1]], "the dead hold nobody back");
+    assert_eq!(
+        dots_of(&replica.receive(9, 1_000, 5)),
+        [dots[1]],
+        "a dead letter should not block its group"
+    );
 }
 
 #[test]
@@ -317,7 +344,7 @@ fn topic_stores_message_until_all_matched_readers_settle_it() {
     let mut replica = TestReplica::with_rules(StreamKind::Topic, rules());
     let (x, y) = (SubscriptionId([1; 16]), SubscriptionId([2; 16]));
     replica.send(1);
-    assert!(replica.messages.is_empty(), "a topic without subscriptions keeps nothing");
+    assert!(replica.messages.is_empty(), "a topic without subscriptions should store nothing");
     let set = |version, ids: &[SubscriptionId]| SubscriptionSet {
         version,
         filters: ids.iter().map(|id| (*id, Filter::default())).collect(),
@@ -346,7 +373,7 @@ fn topic_stores_message_until_all_matched_readers_settle_it() {
     let items = replica.receive_as(x, 9, 1_000, 0);
     assert_eq!(items.len(), 1);
     replica.settle_as(x, items[0], SettleAction::Ack, 1);
-    assert_eq!(replica.messages.len(), 2, "the other one is not done with it");
+    assert_eq!(replica.messages.len(), 2, "the message is still pending for the other reader");
     replica.restart(Incarnation(2), 2);
     assert!(replica.receive_as(x, 9, 1_000, 3).is_empty());
     let items = replica.receive_as(y, 9, 1_000, 3);
@@ -356,14 +383,17 @@ fn topic_stores_message_until_all_matched_readers_settle_it() {
     assert_eq!(
         put(&mut replica, set(1, &[x])),
         Err(ReplicaError::StaleSet),
-        "a version is one set"
+        "a different set with the same version should be rejected"
     );
     put(&mut replica, set(3, &[x])).unwrap();
     // An earlier set that comes late is part of the one that is here.
     put(&mut replica, set(2, &[x, y])).unwrap();
     assert_eq!(replica.stream.subscriptions().version, 3);
     replica.run_maintenance(y, 5);
-    assert!(replica.is_clean() && !replica.stream.has_reader(y), "who left keeps nothing");
+    assert!(
+        replica.is_clean() && !replica.stream.has_reader(y),
+        "a removed reader should leave no rows"
+    );
 }
 
 #[test]
@@ -399,7 +429,10 @@ fn new_reader_backfills_stored_messages() {
         // Another node lets the reader adopt the message, too, and its request comes late.
         let changes = replica.stream.backfill(1, y, &positions, 3).unwrap();
         replica.commit(changes);
-        assert!(replica.receive_as(y, 9, 1_000, 4).is_empty(), "it is done with it");
+        assert!(
+            replica.receive_as(y, 9, 1_000, 4).is_empty(),
+            "the reader has already settled the message"
+        );
     }
     assert!(replica.is_clean());
 }
@@ -415,7 +448,11 @@ fn message_id_round_trips_through_text() {
         let id = MessageId::from_position((hlc, dot));
         let text = id.to_text(STREAM);
         assert_eq!(MessageId::parse(&text, STREAM), Some(id));
-        assert_eq!(MessageId::parse(&text, Generation([9; 16])), None, "another queue's");
+        assert_eq!(
+            MessageId::parse(&text, Generation([9; 16])),
+            None,
+            "the id belongs to another queue"
+        );
         assert!(text.bytes().all(|in_group_b| in_group_b.is_ascii_alphanumeric() || b"-_".contains(&in_group_b)));
         for index in 0..text.len() {
             let mut altered = text.clone();
@@ -443,7 +480,11 @@ fn f1_full_key_table_rejects_sends_until_windows_expire() {
     for item in replica.receive(2, 1_000, 3) {
         replica.settle(item, SettleAction::Ack, 3);
     }
-    assert_eq!(send(&mut replica, "c", 999), Err(ReplicaError::TooManyKeys), "both windows run");
+    assert_eq!(
+        send(&mut replica, "c", 999),
+        Err(ReplicaError::TooManyKeys),
+        "both windows are still open"
+    );
     retire_keys(&mut replica, 1_000);
     send(&mut replica, "c", 1_000).unwrap();
     assert_eq!(replica.identities.len(), 2);

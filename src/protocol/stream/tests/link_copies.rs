@@ -31,7 +31,11 @@ fn f17_copy_is_deduplicated_at_any_later_time() {
     replica.restart(Incarnation(2), 40);
     for now_ms in [50, 9 * LIMITS.dedup_ms, 900_000] {
         assert_eq!(replica.store(copy(1), now_ms), StoreVote::Known);
-        assert_eq!(replica.store(copy(now_ms), now_ms), StoreVote::Known, "by another stamp");
+        assert_eq!(
+            replica.store(copy(now_ms), now_ms),
+            StoreVote::Known,
+            "with a different timestamp"
+        );
     }
     assert!(replica.is_clean());
 }
@@ -46,16 +50,28 @@ fn f1_settlement_does_not_affect_next_message_with_same_key() {
     assert_eq!(replica.settle(first, SettleAction::Remove, now_ms), SettleVote::Accepted);
     assert_eq!(replica.settle(first, SettleAction::Ack, now_ms), SettleVote::Accepted);
     replica.restart(Incarnation(2), now_ms);
-    assert_eq!(replica.receive(1, 9, now_ms)[0].receive_count, 1, "the next one is there");
+    assert_eq!(
+        replica.receive(1, 9, now_ms)[0].receive_count,
+        1,
+        "the second message should still be pending"
+    );
 }
 
 #[test]
 fn f17_copy_is_forgotten_after_original_is_seen_settled_twice() {
     let mut replica = TestReplica::new();
     replica.store(copy(0), 0);
-    assert_eq!(replica.stream.copies_to_check(None, 90_000), (vec![], None), "it is here still");
+    assert_eq!(
+        replica.stream.copies_to_check(None, 90_000),
+        (vec![], None),
+        "the copy is still pending"
+    );
     replica.ack(1);
-    assert_eq!(replica.stream.copies_to_check(None, 59_999), (vec![], None), "it is young");
+    assert_eq!(
+        replica.stream.copies_to_check(None, 59_999),
+        (vec![], None),
+        "the copy is too recent"
+    );
     let count_due =
         |replica: &TestReplica, now_ms| replica.stream.copies_to_check(None, now_ms).0.len();
     assert_eq!(count_due(&replica, 60_000), 1);
@@ -64,8 +80,8 @@ fn f17_copy_is_forgotten_after_original_is_seen_settled_twice() {
         (retirable.len(), count_due(&replica, now_ms))
     };
     assert_eq!(record(false, 60_000), (0, 1));
-    assert_eq!(record(true, 61_000), (0, 0), "what was on its way may still come");
-    assert_eq!(record(false, 77_000), (0, 1), "it came");
+    assert_eq!(record(true, 61_000), (0, 0), "a request in flight may still arrive");
+    assert_eq!(record(false, 77_000), (0, 1), "the original is pending again");
     assert_eq!(record(true, 80_000), (0, 0));
     assert_eq!(record(true, 94_999), (0, 0));
     assert_eq!(record(true, 95_000), (1, 1));

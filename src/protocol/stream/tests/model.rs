@@ -219,7 +219,7 @@ impl Message {
                     released_state(last.is_dead_letter, now + delay_ms.unwrap_or(default_delay_ms));
             }
             SettleAction::Remove | SettleAction::Redrive | SettleAction::Withdraw => {
-                unreachable!("answered above")
+                unreachable!("handled above")
             }
         }
         true
@@ -477,7 +477,7 @@ proptest! {
         let (mut now, mut failure_count, mut last_backoff_ms, mut incarnation) = (0u64, 0u32, 0u64, 1);
         for (outcome, duration_ms) in outcomes {
             let items = replica.receive(1, duration_ms, now);
-            prop_assert_eq!(items.len(), 1, "it is due");
+            prop_assert_eq!(items.len(), 1, "the message should be due");
             prop_assert_eq!(items[0].failure_count, failure_count);
             // Given back at once; failed at once; lapsed; lapsed over a restart.
             let mut failed_at_ms = now;
@@ -491,7 +491,7 @@ proptest! {
             }
             failure_count += 1;
             let base_ms = min_ms.saturating_mul(1 << (failure_count - 1)).min(max_ms);
-            prop_assert!(base_ms >= last_backoff_ms, "it never shrinks");
+            prop_assert!(base_ms >= last_backoff_ms, "the backoff decreased");
             last_backoff_ms = base_ms;
             if outcome == 3 {
                 incarnation += 1;
@@ -501,9 +501,9 @@ proptest! {
             replica.stream.wake(Q, failed_at_ms);
             let due_ms = replica.stream.due_ms(Q, dot);
             prop_assert!((failed_at_ms + base_ms..=failed_at_ms + base_ms + base_ms / 10).contains(&due_ms));
-            prop_assert!(replica.receive(1, 1, due_ms - 1).is_empty(), "before its time");
+            prop_assert!(replica.receive(1, 1, due_ms - 1).is_empty(), "delivered before the backoff elapsed");
             let forced = replica.lease(Q, vec![items[0].position], Purpose::Deliver, 1, due_ms - 1);
-            prop_assert!(forced.is_empty(), "the replica itself refuses");
+            prop_assert!(forced.is_empty(), "the replica should enforce the backoff itself");
             now = due_ms;
         }
     }

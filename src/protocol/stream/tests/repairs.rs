@@ -48,7 +48,7 @@ fn f4_message_settled_by_repair_accepts_only_active_holders_ack() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     assert!(
         b.receive(1, 1_000, 0).is_empty(),
-        "its next request has another name than the first of a"
+        "an empty receive, so that b's next requester id differs from a's first"
     );
     let dot = a.send(1);
     let (_, changes) = b.stream.store(&store_op(vec![envelope(dot, 1)]), LIMITS, 0, true).unwrap();
@@ -106,14 +106,11 @@ fn r36_conflicting_sets_with_same_version_settle_nothing() {
     let remote_summary = c.stream.summary(1);
     assert_ne!(remote_summary.clone().digest(), a.stream.summary(1).digest());
     assert!(a.stream.merge_settled(&remote_summary, 1).is_empty());
-    assert!(a.stream.is_pending(SUB, sequenced), "known there, and open for nobody there");
+    assert!(a.stream.is_pending(SUB, sequenced), "c knows the message but never had it pending");
     let summaries = c.stream.keyed_summaries(7, None, 9);
     assert_eq!(summaries.len(), 1);
     assert!(a.stream.merge_keyed(remote_summary.subscriptions, &summaries, 1).is_empty());
-    assert!(
-        a.stream.is_pending(SUB, keyed),
-        "its key is known there, and it is open for nobody there"
-    );
+    assert!(a.stream.is_pending(SUB, keyed), "c knows the key but never had the message pending");
 }
 
 #[test]
@@ -163,7 +160,11 @@ fn repaired_message_is_deliverable_again() {
     let (mut a, _) = replica_pair(StreamKind::Queue, rules());
     let dot = a.send(1);
     let position = *a.messages.keys().next().unwrap();
-    assert_eq!(a.stream.pick(Q, 1, 0).len(), 1, "whoever opens it finds the hole");
+    assert_eq!(
+        a.stream.pick(Q, 1, 0).len(),
+        1,
+        "corruption is detected only after the message is picked"
+    );
     assert!(a.stream.mark_corrupt(position));
     assert!(a.receive(1, 1_000, 1).is_empty());
     let repaired =
@@ -183,7 +184,11 @@ fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
     let items = a.receive(1, 1_000, 1);
     let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
     assert_eq!(a.settle(items[0], poison, 2), SettleVote::Accepted);
-    assert_eq!(a.stream.pick_dead(Q, 1).len(), 1, "whoever opens it finds the hole");
+    assert_eq!(
+        a.stream.pick_dead(Q, 1).len(),
+        1,
+        "corruption is detected only after the message is picked"
+    );
     assert!(a.stream.mark_corrupt(position));
     assert!(a.stream.pick_dead(Q, 1).is_empty());
     let repaired =
@@ -205,10 +210,14 @@ fn r13_discarding_corrupt_message_unblocks_group() {
         a.commit(changes);
     }
     let [first, second] = *a.messages.keys().copied().collect::<Vec<_>>() else { panic!() };
-    assert_eq!(a.stream.pick(Q, 2, 0).len(), 1, "the second waits for the first");
+    assert_eq!(a.stream.pick(Q, 2, 0).len(), 1, "the second message should wait for the first");
     assert!(a.stream.mark_corrupt(first));
     let intact = DotSet::from_iter([second.1]);
-    assert_eq!(a.stream.discard_corrupt(&intact, 0), (0, vec![]), "it is whole");
+    assert_eq!(
+        a.stream.discard_corrupt(&intact, 0),
+        (0, vec![]),
+        "an intact message should not be discarded"
+    );
     let corrupt = a.stream.corrupt_dots();
     let (discarded, changes) = a.stream.discard_corrupt(&corrupt, 0);
     a.commit(changes);
@@ -234,7 +243,7 @@ fn purge_during_sweep_is_left_for_next_sweep() {
     a.commit(changes);
     assert_eq!(a.stream.unswept_readers(), [Q]);
     a.restart(Incarnation(2), 1);
-    assert_eq!(a.stream.count(), 0, "what was purged stays purged");
+    assert_eq!(a.stream.count(), 0, "purged messages should stay purged");
 }
 
 #[test]
@@ -295,7 +304,7 @@ fn f1_late_repair_does_not_resurrect_forgotten_message() {
     let items = a.receive(1, 1_000, 1);
     a.settle(items[0], SettleAction::Ack, 2);
     assert_eq!(a.stream.retirable_keys(now_ms, 0, 9), [id]);
-    assert_eq!(a.stream.retirable_keys(now_ms, now_ms, 9), [], "a request may still be on its way");
+    assert_eq!(a.stream.retirable_keys(now_ms, now_ms, 9), [], "a request may still be in flight");
     assert_eq!(c.stream.vote_on_retirement(&[(id, window)], now_ms), [true]);
     let changes = a.stream.retire_keys(&[id], now_ms);
     a.commit(changes);
@@ -312,7 +321,7 @@ fn r24_idle_stream_is_copied_in_one_step() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     assert!(a.stream.idle_snapshot(0).is_some_and(|idle| idle.is_unused()));
     let dot = a.send(1);
-    assert_eq!(a.stream.idle_snapshot(0), None, "a message is here");
+    assert_eq!(a.stream.idle_snapshot(0), None, "a stream with a message is not idle");
     let items = a.receive(1, 1_000, 0);
     a.settle_as(Q, items[0], SettleAction::Ack, 1);
     let idle = a.stream.idle_snapshot(1).unwrap();
@@ -322,7 +331,11 @@ fn r24_idle_stream_is_copied_in_one_step() {
     assert!(b.stream.is_known(dot) && b.stream.next_counter(Q) > items[0].counter);
     assert_eq!(b.stream.summary(1).digest(), a.stream.summary(1).digest());
     b.send(2);
-    assert_eq!(b.stream.merge_idle(&idle, 1), None, "something is here");
+    assert_eq!(
+        b.stream.merge_idle(&idle, 1),
+        None,
+        "a stream with a message should not merge an idle snapshot"
+    );
 }
 
 /// A lease request with the payload is still on its way when the other replicas forget the settled message.

@@ -234,15 +234,18 @@ impl Cluster {
     /// A lease was won: checks that this one was allowed, and that its fence rises.
     fn record_delivery(&mut self, item: SettleItem) {
         let dot = item.position.1;
-        assert!(!self.settled.contains(&dot), "G4: {dot} is delivered after its end");
+        assert!(!self.settled.contains(&dot), "G4: {dot} was delivered after it was settled");
         assert!(self.attempted.contains(&dot), "G6: {dot} was never sent");
         let now_ms = self.now_ms;
         let is_active = |lease: &GrantedLease| {
             lease.item.position.1 == dot && lease.until_ms > now_ms && !lease.is_released
         };
-        assert!(!self.leases.iter().any(is_active), "G3: two leases of {dot} at once");
+        assert!(!self.leases.iter().any(is_active), "G3: {dot} has two concurrent leases");
         let fence = self.fences.insert(dot, item.counter);
-        assert!(fence.is_none_or(|old| old < item.counter), "G5: the fence of {dot} fell");
+        assert!(
+            fence.is_none_or(|old| old < item.counter),
+            "G5: the fencing token of {dot} did not increase"
+        );
         let until_ms = now_ms + LEASE_MS;
         self.leases.push(GrantedLease { item, until_ms, is_released: false });
     }
@@ -521,6 +524,6 @@ fn r28_replica_that_missed_redrive_does_not_dead_letter_again() {
     cluster.replicas[0].stream.raise_counter(Q, 9);
     cluster.lease(0, Purpose::DeadLetter, position, 7, 7);
     cluster.lease(1, Purpose::Deliver, position, 4, 0);
-    assert_eq!(cluster.leases.len(), 3, "nobody has received it since");
+    assert_eq!(cluster.leases.len(), 3, "the redriven message should be deliverable");
     cluster.converge();
 }

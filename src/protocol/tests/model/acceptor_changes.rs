@@ -284,14 +284,14 @@ impl Model for AcceptorChange {
                 (model.decided(world) | model.initial_decision()).count_ones() <= 1
             }),
             Property::sometimes(
-                "it is decided in the new layout",
+                "a record is decided in the new layout",
                 |model: &Self, world: &World| world.layouts[0] == 2 && model.decided(world) != 0,
             ),
         ]
     }
 }
 
-const SINGLE_DECISION: &str = "one record is decided";
+const SINGLE_DECISION: &str = "at most one record is decided";
 
 /// Homes 0, 1 and 2; the last one is replaced, or leaves.
 const REPLACE: [u8; 2] = [0b111, 0b1011];
@@ -301,23 +301,23 @@ const GROW: [u8; 2] = [0b1, 0b111];
 
 #[test]
 fn g9_r37_single_decision_while_acceptor_is_replaced() {
-    assert_holds("a name while a home is replaced", AcceptorChange::new(REPLACE, 0b1, None));
+    assert_holds("replacing an acceptor", AcceptorChange::new(REPLACE, 0b1, None));
 }
 
 #[test]
 fn g9_r37_single_decision_while_acceptor_leaves() {
-    assert_holds("a name while a home leaves", AcceptorChange::new(SHRINK, 0b100, None));
+    assert_holds("removing an acceptor", AcceptorChange::new(SHRINK, 0b100, None));
 }
 
 #[test]
 fn g9_r37_single_decision_while_acceptors_are_added() {
-    assert_holds("a name while it gets more homes", AcceptorChange::new(GROW, 0b1, None));
+    assert_holds("adding acceptors", AcceptorChange::new(GROW, 0b1, None));
     let model = AcceptorChange { copies_state: false, ..AcceptorChange::new(GROW, 0b1, None) };
-    assert_violates("the same, the new ones copying nothing", model, SINGLE_DECISION);
+    assert_violates("adding acceptors that copy nothing", model, SINGLE_DECISION);
 }
 
 #[test]
 fn r37_copying_below_promise_decides_two_records() {
     let model = AcceptorChange::new(REPLACE, 0b1, Some(Rule::AcceptorsHonorPromises));
-    assert_violates("the same, copied over a promise", model, SINGLE_DECISION);
+    assert_violates("replacing an acceptor, copying below a promise", model, SINGLE_DECISION);
 }

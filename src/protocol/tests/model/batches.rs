@@ -213,32 +213,35 @@ impl Model for Batches {
             Variant::Correct => vec![
                 single_holder,
                 ack_is_final,
-                Property::sometimes("each has one of them", |_, world: &World| {
+                Property::sometimes("each request leases one message", |_, world: &World| {
                     let [x, y] = world.requests;
                     world.now < x.expires_at.min(y.expires_at)
                         && (x.leased, y.leased) == (RELEASED, ACKED)
                 }),
-                Property::sometimes("one has what the other gave back", |_, world: &World| {
-                    let [x, y] = world.requests;
-                    x.is_finished && x.leased == ACKED && y.leased == RELEASED
-                }),
+                Property::sometimes(
+                    "a released message is leased by the other request",
+                    |_, world: &World| {
+                        let [x, y] = world.requests;
+                        x.is_finished && x.leased == ACKED && y.leased == RELEASED
+                    },
+                ),
             ],
         }
     }
 }
 
-const SINGLE_HOLDER: &str = "one has each message at a time";
-const ACK_IS_FINAL: &str = "what is acknowledged does not come again";
+const SINGLE_HOLDER: &str = "each message has at most one lease holder";
+const ACK_IS_FINAL: &str = "an acknowledged message is not redelivered";
 
 #[test]
 fn g3_g4_batched_messages_are_leased_independently() {
-    assert_holds("two messages are leased in one request", Batches::new(Variant::Correct));
+    assert_holds("batch lease", Batches::new(Variant::Correct));
 }
 
 #[test]
 fn g3_treating_partial_grant_as_full_allows_two_holders() {
     assert_violates(
-        "the same, a part taken for all",
+        "batch lease, partial grant treated as full",
         Batches::new(Variant::PartialAsFull),
         SINGLE_HOLDER,
     );
@@ -246,5 +249,5 @@ fn g3_treating_partial_grant_as_full_allows_two_holders() {
 
 #[test]
 fn h06_without_f4_acked_batch_message_is_redelivered() {
-    assert_violates("the same without F4", Batches::new(Variant::WithoutF4), ACK_IS_FINAL);
+    assert_violates("batch lease without F4", Batches::new(Variant::WithoutF4), ACK_IS_FINAL);
 }

@@ -88,7 +88,7 @@ fn run_round(world: &World, address: u8, reachable: u8) -> NodeState {
     let peers = || SEEDS[node.seeds].into_iter().filter(|seed| *seed != address);
     let query = |seed: u8| match reachable >> seed & 1 {
         1 => Ok(report(world.nodes[seed as usize])),
-        _ => Err("nobody answers".to_owned()),
+        _ => Err("no response".to_owned()),
     };
     let round: BootstrapRound = peers().map(|seed| (seed.to_string(), query(seed))).collect();
     let mut bootstrap = Bootstrap::new(report(node));
@@ -164,11 +164,13 @@ impl Model for BootstrapModel {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("one cluster is in force", |_, world: &World| {
+            Property::always("at most one cluster is active", |_, world: &World| {
                 cluster_count(world) <= 1
             }),
-            Property::sometimes("a cluster is born", |_, world: &World| cluster_count(world) == 1),
-            Property::sometimes("who comes late is no member", |_, world: &World| {
+            Property::sometimes("a cluster bootstraps", |_, world: &World| {
+                cluster_count(world) == 1
+            }),
+            Property::sometimes("a late node is not a member", |_, world: &World| {
                 world.nodes.iter().any(|node| matches!(node.state, NodeState::Active(_, false)))
             }),
         ]
@@ -186,5 +188,5 @@ fn cluster_count(world: &World) -> usize {
 
 #[test]
 fn f13_overlapping_seed_lists_bootstrap_one_cluster() {
-    assert_holds("two lists of seeds overlap", BootstrapModel);
+    assert_holds("overlapping seed lists", BootstrapModel);
 }

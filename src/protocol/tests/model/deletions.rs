@@ -97,35 +97,32 @@ impl Model for Deletions {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(
-                "no send that begins after a deletion is acknowledged",
+                "a send that starts after a deletion is never acknowledged",
                 |_, world: &World| !(world.is_late && is_majority(world.stored)),
             ),
             Property::always(SEAL_IS_RECORDED, |_, world: &World| {
                 world.has_coordinator || world.sealed == 0 || world.record != Record::Live
             }),
             Property::sometimes(
-                "a send is acknowledged while it is deleted",
+                "a send is acknowledged during the deletion",
                 |_, world: &World| world.sealed != 0 && is_majority(world.stored),
             ),
-            Property::sometimes("a deletion is answered", |_, world: &World| world.is_confirmed),
+            Property::sometimes("a deletion is confirmed", |_, world: &World| world.is_confirmed),
         ]
     }
 }
 
-const SEAL_IS_RECORDED: &str = "what takes no sends is said to end";
+const SEAL_IS_RECORDED: &str = "a sealed queue is recorded as being deleted";
 
 #[test]
 fn g12_deletion_races_with_send() {
-    assert_holds(
-        "a queue is deleted while somebody sends",
-        Deletions { records_intent_first: true },
-    );
+    assert_holds("deletion during a send", Deletions { records_intent_first: true });
 }
 
 #[test]
 fn h48_sealing_before_recording_intent_strands_queue() {
     assert_violates(
-        "the same, sealing first",
+        "deletion during a send, sealing first",
         Deletions { records_intent_first: false },
         SEAL_IS_RECORDED,
     );
@@ -213,27 +210,27 @@ impl Model for ConditionalDeletions {
             Property::always(LINKS_SURVIVE, |_, world: &ConditionalState| {
                 world.record != DeletionState::Live || world.has_links
             }),
-            Property::sometimes("it is refused", |_, world: &ConditionalState| {
+            Property::sometimes("the deletion is rejected", |_, world: &ConditionalState| {
                 world.record == DeletionState::Live
             }),
-            Property::sometimes("it ends", |_, world: &ConditionalState| {
+            Property::sometimes("the queue is deleted", |_, world: &ConditionalState| {
                 world.record == DeletionState::Free
             }),
         ]
     }
 }
 
-const LINKS_SURVIVE: &str = "what lives on has all that belongs to it";
+const LINKS_SURVIVE: &str = "a queue that is not deleted still has its links";
 
 #[test]
 fn f5_rejected_deletion_preserves_links() {
-    assert_holds("a queue is deleted if it is empty", ConditionalDeletions { commits_first: true });
+    assert_holds("delete if empty", ConditionalDeletions { commits_first: true });
 }
 
 #[test]
 fn f5_deletion_by_local_count_wrongly_removes_links() {
     assert_violates(
-        "the same, by each one's own count",
+        "delete if empty, using each node's local count",
         ConditionalDeletions { commits_first: false },
         LINKS_SURVIVE,
     );

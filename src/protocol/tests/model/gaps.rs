@@ -308,17 +308,17 @@ impl Model for Gaps {
     }
 }
 
-const NO_COPY_LOST: &str = "a copy that came, or may come, is not counted as gone";
+const NO_COPY_LOST: &str = "a copy that has arrived or may still arrive is not marked as settled";
 
 #[test]
 fn f16_closing_gap_loses_no_copy() {
-    assert_holds("a link leaves a gap, which is closed", Gaps::new(Variant::Correct));
+    assert_holds("closing a link's gap", Gaps::new(Variant::Correct));
 }
 
 #[test]
 fn f16_querying_one_target_replica_loses_copy() {
     assert_violates(
-        "the same, asking one replica of the target",
+        "closing a gap, querying one target replica",
         Gaps::new(Variant::OneTarget),
         NO_COPY_LOST,
     );
@@ -327,7 +327,7 @@ fn f16_querying_one_target_replica_loses_copy() {
 #[test]
 fn f16_querying_only_source_majority_loses_copy() {
     assert_violates(
-        "the same, asking a majority of the source",
+        "closing a gap, querying a majority of the source",
         Gaps::new(Variant::SourceMajority),
         NO_COPY_LOST,
     );
@@ -336,7 +336,7 @@ fn f16_querying_only_source_majority_loses_copy() {
 #[test]
 fn f16_querying_target_before_source_loses_copy() {
     assert_violates(
-        "the same, asking the target first",
+        "closing a gap, querying the target first",
         Gaps::new(Variant::TargetFirst),
         NO_COPY_LOST,
     );

@@ -256,8 +256,8 @@ impl Model for KeyedSends {
 }
 
 const NO_SEND_LOST: &str = "an acknowledged send stays on a majority until it is delivered";
-const SINGLE_CONTENT: &str = "one content is stored under a key";
-const REJECTED_NOT_DELIVERED: &str = "a rejected content is not delivered";
+const SINGLE_CONTENT: &str = "at most one content is stored per key";
+const REJECTED_NOT_DELIVERED: &str = "rejected content is not delivered";
 const RETRY_IS_DUPLICATE: &str = "a retry is reported as a duplicate";
 const DELIVERED_ONCE: &str = "a send and its retries are delivered once";
 
@@ -275,18 +275,18 @@ fn reuse_model(disabled_rule: Option<Rule>) -> KeyedSends {
 
 #[test]
 fn f1_f2_one_content_per_key_is_stored_and_delivered() {
-    assert_holds("three sends have one key", race_model(None));
+    assert_holds("three sends with one key", race_model(None));
 }
 
 #[test]
 fn h40_without_f2_or_r11_two_contents_are_stored() {
     assert_violates(
-        "the same without F2",
+        "three sends with one key, without F2",
         race_model(Some(Rule::RejectKeyConflicts)),
         SINGLE_CONTENT,
     );
     assert_violates(
-        "the same without R11",
+        "three sends with one key, without R11",
         race_model(Some(Rule::VotesCoverContent)),
         SINGLE_CONTENT,
     );
@@ -296,7 +296,7 @@ fn h40_without_f2_or_r11_two_contents_are_stored() {
 #[test]
 fn g8_local_vote_alone_misses_duplicate() {
     assert_violates(
-        "the same, by one vote",
+        "three sends with one key, local vote only",
         KeyedSends { uses_local_vote: true, ..race_model(None) },
         RETRY_IS_DUPLICATE,
     );
@@ -306,24 +306,24 @@ fn g8_local_vote_alone_misses_duplicate() {
 fn f2_acknowledged_content_survives_replica_outage() {
     let model =
         KeyedSends { has_outage: true, ..KeyedSends::new(&[FIRST, OTHER_CONTENT], 1, None) };
-    assert_holds("two contents race during an outage", model);
+    assert_holds("conflicting sends during an outage", model);
 }
 
 #[test]
 fn g8_retry_with_new_id_is_delivered_once_during_outage() {
     let model = KeyedSends { has_outage: true, ..KeyedSends::new(&[FIRST, LATE_RETRY], 2, None) };
-    assert_holds("a retry falls into the next period", model);
+    assert_holds("retry in the next period", model);
 }
 
 #[test]
 fn f1_message_is_delivered_once_despite_key_gc() {
-    assert_holds("a message is acknowledged, and its key forgotten", expiry_model(None));
+    assert_holds("key collection after an ack", expiry_model(None));
 }
 
 #[test]
 fn h16_without_f1_message_is_redelivered() {
     assert_violates(
-        "the same without F1",
+        "key collection after an ack, without F1",
         expiry_model(Some(Rule::KeyGcRequiresAllReplicas)),
         DELIVERED_ONCE,
     );
@@ -331,13 +331,13 @@ fn h16_without_f1_message_is_redelivered() {
 
 #[test]
 fn r31_reused_key_creates_new_message() {
-    assert_holds("a key is used again", reuse_model(None));
+    assert_holds("key reuse", reuse_model(None));
 }
 
 #[test]
 fn h39_without_r31_reused_key_loses_message() {
     assert_violates(
-        "the same without R31",
+        "key reuse without R31",
         reuse_model(Some(Rule::KeyedIdsAreUniquePerSend)),
         NO_SEND_LOST,
     );

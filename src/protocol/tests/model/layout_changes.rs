@@ -339,7 +339,7 @@ impl Model for LayoutChange {
         })];
         if self.variant == Variant::Correct {
             properties.push(Property::sometimes(
-                "it is won in the new layout",
+                "the lease is won in the new layout",
                 |model: &Self, world: &World| {
                     let is_won = |it: &Client| *it == Client::Holding;
                     model.phase(world.decided).is_none() && world.clients.iter().any(is_won)
@@ -350,18 +350,18 @@ impl Model for LayoutChange {
     }
 }
 
-const SINGLE_HOLDER: &str = "one has the message at a time";
+const SINGLE_HOLDER: &str = "the message has at most one lease holder";
 
 #[test]
 fn g16_r49_single_holder_while_replica_is_replaced() {
-    assert_holds("a lease while a replica is replaced", LayoutChange::new(Variant::Correct));
+    assert_holds("lease during a replacement", LayoutChange::new(Variant::Correct));
 }
 
 #[test]
 fn g16_r49_single_holder_while_replica_joins() {
     let join = LayoutCommand::Join { node: NodeId(3), weight: 1, zone: None };
     assert_holds(
-        "a lease while a replica comes",
+        "lease during a join",
         LayoutChange::with_command(0b11, join, Variant::Correct, Interruption::None),
     );
 }
@@ -370,7 +370,7 @@ fn g16_r49_single_holder_while_replica_joins() {
 fn g16_r48_single_holder_while_replica_leaves() {
     let drain = LayoutCommand::Drain(NodeId(2));
     assert_holds(
-        "a lease while a replica leaves",
+        "lease during a drain",
         LayoutChange::with_command(0b111, drain, Variant::Correct, Interruption::None),
     );
 }
@@ -379,7 +379,7 @@ fn g16_r48_single_holder_while_replica_leaves() {
 fn g16_r48_single_holder_while_change_rolls_back() {
     let join = LayoutCommand::Join { node: NodeId(3), weight: 1, zone: None };
     assert_holds(
-        "the same, once back",
+        "lease during a rollback",
         LayoutChange::with_command(0b1, join, Variant::Correct, Interruption::RollBack),
     );
 }
@@ -389,13 +389,13 @@ fn g16_r48_single_holder_while_change_is_retargeted() {
     let join = LayoutCommand::Join { node: NodeId(3), weight: 1, zone: None };
     let remove = Interruption::Command(LayoutCommand::Remove(NodeId(1)));
     assert_holds(
-        "the same, and one leaves",
+        "lease during a join, then a removal",
         LayoutChange::with_command(0b11, join, Variant::Correct, remove),
     );
     let drain = LayoutCommand::Drain(NodeId(2));
     let then_join = Interruption::Command(join);
     assert_holds(
-        "one leaves, and one comes",
+        "lease during a drain, then a join",
         LayoutChange::with_command(0b111, drain, Variant::Correct, then_join),
     );
 }
@@ -407,10 +407,10 @@ fn g19_single_holder_while_excluded_member_rejoins() {
     let (before, during) = (rejoin.view(1), rejoin.view(2));
     let pair = [NodeId(0), REJOINING].into();
     assert!(!is_quorum(before, &pair) && is_quorum(during, &pair));
-    assert_holds("a lease while a replica returns", rejoin);
+    assert_holds("lease during a rejoin", rejoin);
     // The member rests again before it has copied everything: what it has helped to decide stays.
     let exclude_again = Interruption::Command(LayoutCommand::Exclude(REJOINING));
-    assert_holds("the same, and it rests again", LayoutChange::rejoin(exclude_again));
+    assert_holds("lease during a rejoin, then an exclusion", LayoutChange::rejoin(exclude_again));
 }
 
 /// Of three replicas one has kept everything and two return: these two would be a majority.
@@ -421,7 +421,7 @@ fn g19_two_rejoining_members_must_copy_before_voting() {
     let (copy, full) = (Some(ChangePhase::Copy), view(0b111));
     let layouts = vec![(None, view(0b1)), (copy, full.clone()), (None, full)];
     assert_violates(
-        "two replicas return at once",
+        "two replicas rejoin concurrently",
         LayoutChange { variant: Variant::Correct, new_replica: 2, layouts },
         SINGLE_HOLDER,
     );
@@ -430,7 +430,7 @@ fn g19_two_rejoining_members_must_copy_before_voting() {
 #[test]
 fn r49_copying_leases_only_once_allows_two_holders() {
     assert_violates(
-        "the same, copied only once",
+        "lease during a replacement, copied only once",
         LayoutChange::new(Variant::NoSecondCopy),
         SINGLE_HOLDER,
     );
@@ -439,7 +439,7 @@ fn r49_copying_leases_only_once_allows_two_holders() {
 #[test]
 fn h59_not_copying_leases_allows_two_holders() {
     assert_violates(
-        "the same, leases not copied",
+        "lease during a replacement, leases not copied",
         LayoutChange::new(Variant::NoLeaseCopy),
         SINGLE_HOLDER,
     );
@@ -448,7 +448,7 @@ fn h59_not_copying_leases_allows_two_holders() {
 #[test]
 fn f22_copying_from_old_view_allows_two_holders() {
     assert_violates(
-        "the same, not waiting for the view",
+        "lease during a replacement, copied from the old view",
         LayoutChange::new(Variant::CopyBeforeAdoption),
         SINGLE_HOLDER,
     );
@@ -457,7 +457,7 @@ fn f22_copying_from_old_view_allows_two_holders() {
 #[test]
 fn r2_copying_from_one_replica_allows_two_holders() {
     assert_violates(
-        "the same, copied from one replica",
+        "lease during a replacement, copied from one replica",
         LayoutChange::new(Variant::CopyFromOne),
         SINGLE_HOLDER,
     );

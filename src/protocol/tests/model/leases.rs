@@ -331,7 +331,7 @@ impl Model for Leases {
 
     fn properties(&self) -> Vec<Property<Self>> {
         let mut properties = vec![
-            Property::always("one has the message at a time", |_, world: &World| {
+            Property::always("the message has at most one lease holder", |_, world: &World| {
                 let is_holder = |client: &&Client| matches!(client, Client::Holding { expires_at, .. } if world.now < *expires_at);
                 world.clients.iter().filter(is_holder).count() <= 1
             }),
@@ -349,12 +349,15 @@ impl Model for Leases {
             }),
         ];
         if self.releases {
-            properties.push(Property::sometimes("both have it in turn", |_, world: &World| {
-                world.fence == 2
-                    && world.clients.iter().any(|it| matches!(it, Client::Released { .. }))
-            }));
+            properties.push(Property::sometimes(
+                "both clients lease the message in turn",
+                |_, world: &World| {
+                    world.fence == 2
+                        && world.clients.iter().any(|it| matches!(it, Client::Released { .. }))
+                },
+            ));
         } else {
-            properties.push(Property::sometimes("an ack comes too late", |_, world: &World| {
+            properties.push(Property::sometimes("an ack arrives too late", |_, world: &World| {
                 world.clients.contains(&Client::Finished(AckOutcome::LeaseLost))
             }));
             properties.push(Property::sometimes("an ack is final", |_, world: &World| {
@@ -365,32 +368,32 @@ impl Model for Leases {
     }
 }
 
-const ACK_IS_FINAL: &str = "what is acknowledged does not come again";
-const FENCE_INCREASES: &str = "the fence rises";
-const REJECTED_ACK_NOT_STORED: &str = "an ack that is told to be lost is recorded nowhere";
+const ACK_IS_FINAL: &str = "an acknowledged message is not redelivered";
+const FENCE_INCREASES: &str = "the fencing token increases";
+const REJECTED_ACK_NOT_STORED: &str = "no replica stores an ack that was rejected as lease lost";
 
 #[test]
 fn g3_g4_g7_two_clients_compete_for_one_message() {
     let model = Leases { ticks: 3, releases: false, disabled_rule: None };
-    assert_holds("two lease and acknowledge a message", model);
+    assert_holds("competing leases with ack", model);
 }
 
 #[test]
 fn g5_released_message_is_leased_again() {
     let model = Leases { ticks: 3, releases: true, disabled_rule: None };
-    assert_holds("two lease a message and give it back", model);
+    assert_holds("competing leases with release", model);
 }
 
 #[test]
 fn h06_without_f4_acked_message_is_redelivered() {
     let model =
         Leases { ticks: 3, releases: false, disabled_rule: Some(Rule::AckRequiresCurrentLease) };
-    assert_violates("the same without F4", model, ACK_IS_FINAL);
+    assert_violates("competing leases without F4", model, ACK_IS_FINAL);
 }
 
 #[test]
 fn h26_without_r24_fencing_token_regresses() {
     let model =
         Leases { ticks: 3, releases: true, disabled_rule: Some(Rule::FencingTokensIncrease) };
-    assert_violates("the same without R24", model, FENCE_INCREASES);
+    assert_violates("competing leases without R24", model, FENCE_INCREASES);
 }

@@ -219,7 +219,7 @@ impl Model for LostPromises {
             Property::always(SINGLE_DECISION, |model: &Self, world: &World| {
                 model.decided(world).count_ones() <= 1
             }),
-            Property::sometimes("the home that forgot votes again", |_, world: &World| {
+            Property::sometimes("the faulty acceptor votes again", |_, world: &World| {
                 let has_new_vote =
                     |it: &Attempt| it.accepted >> FAULTY & 1 == 1 && !it.has_lost_vote;
                 let is_voting = world.has_lost_state && !world.is_abstaining;
@@ -231,14 +231,14 @@ impl Model for LostPromises {
     }
 }
 
-const SINGLE_DECISION: &str = "one record is decided, whatever a home forgets";
+const SINGLE_DECISION: &str = "at most one record is decided despite lost promises";
 
 #[test]
 fn r8_r37_acceptor_recovers_from_lost_promises() {
     for (initial, ballot) in [(0b1, 2), (0b1, 4), (0b1, 6), (0b11, 4), (0b11, 6)] {
         let model =
             LostPromises { initial, ballot, needs_read_quorum: true, waits_for_proposers: true };
-        assert_holds("a home forgets its promises", model);
+        assert_holds("lost promises", model);
     }
 }
 
@@ -250,7 +250,7 @@ fn r8_recovery_from_one_acceptor_is_unsafe() {
         needs_read_quorum: false,
         waits_for_proposers: true,
     };
-    assert_violates("the same, asking one other home", model, SINGLE_DECISION);
+    assert_violates("lost promises, recovering from one acceptor", model, SINGLE_DECISION);
 }
 
 #[test]
@@ -261,5 +261,5 @@ fn r8_recovery_must_wait_for_holders_of_lost_promise() {
         needs_read_quorum: true,
         waits_for_proposers: false,
     };
-    assert_violates("the same, while somebody has its old promise", model, SINGLE_DECISION);
+    assert_violates("lost promises, not waiting for proposers", model, SINGLE_DECISION);
 }

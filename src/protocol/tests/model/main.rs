@@ -44,7 +44,7 @@ where
 {
     let checker = model.checker().spawn_bfs().join();
     let states = checker.unique_state_count();
-    println!("model: {name}: {states} states, nothing is broken");
+    println!("model: {name}: {states} states, no violations");
     assert!(states < STATES_MAX, "{states} states");
     checker.assert_properties();
 }
@@ -59,8 +59,9 @@ where
     let stop_condition = HasDiscoveries::AnyOf([property].into());
     let checker = model.checker().finish_when(stop_condition).spawn_bfs().join();
     let path = checker.discovery(property);
-    let steps: Vec<M::Action> = path.expect("it breaks without the rule").into_actions();
-    println!("model: {name}: \"{property}\" is broken in {} steps", steps.len());
+    let steps: Vec<M::Action> =
+        path.expect("the property should be violated without the rule").into_actions();
+    println!("model: {name}: \"{property}\" is violated in {} steps", steps.len());
 }
 
 /// The nodes whose bits are set.

@@ -183,14 +183,14 @@ impl Model for MovedPermissions {
                 !(world.is_confirmed && world.trusts_permission(model.refreshes_layout))
             }),
             Property::sometimes(
-                "the right is used by the new layout",
+                "the permission is used under the new layout",
                 |model: &Self, world: &World| {
                     world.known_phase == Phase::After
                         && world.trusts_permission(model.refreshes_layout)
                 },
             ),
             Property::sometimes(
-                "it is taken by homes that the node has not heard of",
+                "the permission is revoked by acceptors unknown to the user's node",
                 |_, world: &World| {
                     world.is_confirmed
                         && world.known_phase == Phase::Before
@@ -201,24 +201,33 @@ impl Model for MovedPermissions {
     }
 }
 
-const REVOCATION_HOLDS: &str = "nobody uses a right whose end was answered, whoever its homes are";
+const REVOCATION_HOLDS: &str =
+    "a permission is not used after its revocation is confirmed, even if its acceptors change";
 
 const CORRECT: MovedPermissions =
     MovedPermissions { refreshes_layout: true, waits_after_copy: true };
 
 #[test]
 fn g11_revocation_holds_while_acceptors_change() {
-    assert_holds("a right whose homes change", CORRECT);
+    assert_holds("revocation during an acceptor change", CORRECT);
 }
 
 #[test]
 fn f3_node_with_stale_layout_queries_wrong_acceptors() {
     let model = MovedPermissions { refreshes_layout: false, ..CORRECT };
-    assert_violates("the same, asking only the homes", model, REVOCATION_HOLDS);
+    assert_violates(
+        "revocation during an acceptor change, without layout refresh",
+        model,
+        REVOCATION_HOLDS,
+    );
 }
 
 #[test]
 fn r48_response_from_before_copy_must_expire() {
     let model = MovedPermissions { waits_after_copy: false, ..CORRECT };
-    assert_violates("the same, where the new home decides alone at once", model, REVOCATION_HOLDS);
+    assert_violates(
+        "revocation during an acceptor change, without waiting after the copy",
+        model,
+        REVOCATION_HOLDS,
+    );
 }

@@ -221,10 +221,10 @@ impl Model for Names {
                 let versions: BTreeSet<u8> = decided.iter().map(|(version, _)| *version).collect();
                 versions.len() == decided.len()
             }),
-            Property::always("what is decided is not forgotten", |_, world: &World| {
+            Property::always("a decided record is never lost", |_, world: &World| {
                 !world.is_record_lost
             }),
-            Property::sometimes("a node builds on what the other made", |_, world: &World| {
+            Property::sometimes("one proposer updates the other's record", |_, world: &World| {
                 let decided = world.decided();
                 decided.contains(&(1, 1)) && decided.contains(&(2, 0))
             }),
@@ -232,15 +232,18 @@ impl Model for Names {
     }
 }
 
-const SINGLE_DECISION: &str = "one record is decided per version";
+const SINGLE_DECISION: &str = "at most one record is decided per version";
 
 #[test]
 fn g9_only_one_proposer_creates_name() {
-    assert_holds("two nodes change a name", Names { ballots_max: [2, 1], disabled_rule: None });
+    assert_holds(
+        "concurrent updates of a name",
+        Names { ballots_max: [2, 1], disabled_rule: None },
+    );
 }
 
 #[test]
 fn h43_without_promises_both_proposers_create_name() {
     let model = Names { ballots_max: [1, 1], disabled_rule: Some(Rule::AcceptorsHonorPromises) };
-    assert_violates("the same without R37", model, SINGLE_DECISION);
+    assert_violates("concurrent updates of a name, without R37", model, SINGLE_DECISION);
 }

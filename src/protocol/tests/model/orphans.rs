@@ -289,37 +289,37 @@ impl Model for Orphans {
     }
 }
 
-const SINGLE_HOLDER: &str = "one has the message at a time";
-const LEASE_SURVIVES: &str = "a lease that was won stays to its end";
-const ORPHAN_IS_DROPPED: &str = "what nobody can have is found to be free";
+const SINGLE_HOLDER: &str = "the message has at most one lease holder";
+const LEASE_SURVIVES: &str = "a lease that was won lasts until it expires";
+const ORPHAN_IS_DROPPED: &str = "an orphaned grant is detected and dropped";
 
 #[test]
 fn f10_only_orphaned_grants_are_dropped() {
-    assert_holds("a few grant what nobody waits for", Orphans::new(2, Scenario::Basic, None));
+    assert_holds("orphaned grants", Orphans::new(2, Scenario::Basic, None));
 }
 
 #[test]
 fn h27_without_f10_rejected_grant_is_completed() {
     let model = || Orphans::new(0, Scenario::Basic, Some(Rule::RejectAbandonedBallots));
-    assert_violates("the same without F10", model(), LEASE_SURVIVES);
-    assert_violates("the same without F10", model(), SINGLE_HOLDER);
+    assert_violates("orphaned grants without F10", model(), LEASE_SURVIVES);
+    assert_violates("orphaned grants without F10", model(), SINGLE_HOLDER);
 }
 
 #[test]
 fn f10_unchecked_grant_hides_message() {
     let model = Orphans { checks_grants: false, ..Orphans::new(0, Scenario::Basic, None) };
-    assert_violates("the same, nothing checked", model, ORPHAN_IS_DROPPED);
+    assert_violates("orphaned grants without checks", model, ORPHAN_IS_DROPPED);
 }
 
 /// A replica that disowned a grant still counts its extension; the one that checked it then keeps it.
 #[test]
 fn f10_extended_lease_is_not_dropped() {
-    assert_holds("a lease is extended", Orphans::new(2, Scenario::Extended, None));
+    assert_holds("lease extension", Orphans::new(2, Scenario::Extended, None));
 }
 
 /// Two dispatchers of one request may draw one counter: a replica must not take the second ballot for the
 /// first, whose lease is over.
 #[test]
 fn f26_retried_request_uses_distinct_ballot() {
-    assert_holds("a request is repeated", Orphans::new(2, Scenario::Retried, None));
+    assert_holds("request retry", Orphans::new(2, Scenario::Retried, None));
 }

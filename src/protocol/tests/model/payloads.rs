@@ -151,7 +151,7 @@ impl Model for Payloads {
         })];
         if self.0 == Variant::Correct {
             properties.push(Property::sometimes(
-                "the first reader is done with it everywhere, and the new one is not",
+                "the first reader has settled the message everywhere, but the new reader has not",
                 |_, world: &World| {
                     world.is_late && is_majority(world.votes) && world.pending[0] == 0
                 },
@@ -161,17 +161,18 @@ impl Model for Payloads {
     }
 }
 
-const NO_PUBLISH_LOST: &str = "what is published after a subscription is kept for it";
+const NO_PUBLISH_LOST: &str =
+    "a message published after a subscription is stored for that subscription";
 
 #[test]
 fn g2_r36_dropping_payloads_by_local_set_is_safe() {
-    assert_holds("a subscription meets a publish", Payloads(Variant::Correct));
+    assert_holds("subscribe during a publish", Payloads(Variant::Correct));
 }
 
 #[test]
 fn h42_accepting_older_set_loses_message() {
     assert_violates(
-        "the same, older sets taken",
+        "subscribe during a publish, accepting older sets",
         Payloads(Variant::AcceptOlderSet),
         NO_PUBLISH_LOST,
     );
@@ -180,7 +181,7 @@ fn h42_accepting_older_set_loses_message() {
 #[test]
 fn f23_accepting_newer_set_loses_message() {
     assert_violates(
-        "the same, newer sets taken",
+        "subscribe during a publish, accepting newer sets",
         Payloads(Variant::AcceptNewerSet),
         NO_PUBLISH_LOST,
     );

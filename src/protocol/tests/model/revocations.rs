@@ -141,27 +141,28 @@ impl Model for Revocations {
             Property::always(REVOCATION_HOLDS, |_, world: &World| {
                 !(world.is_confirmed && world.trusts_permission())
             }),
-            Property::sometimes("it is answered while a node does not know", |_, world: &World| {
+            Property::sometimes("confirmed before all nodes are informed", |_, world: &World| {
                 world.is_confirmed && world.informed != 0b111
             }),
-            Property::sometimes("the right is used after it was taken", |_, world: &World| {
-                world.informed != 0 && world.trusts_permission()
-            }),
+            Property::sometimes(
+                "the permission is used during its revocation",
+                |_, world: &World| world.informed != 0 && world.trusts_permission(),
+            ),
         ]
     }
 }
 
-const REVOCATION_HOLDS: &str = "nobody uses a right whose end was answered";
+const REVOCATION_HOLDS: &str = "a permission is not used after its revocation is confirmed";
 
 #[test]
 fn g11_permission_is_unusable_after_confirmed_revocation() {
-    assert_holds("a right is taken away", Revocations { ticks: 6, waits_for_all: true });
+    assert_holds("revocation", Revocations { ticks: 6, waits_for_all: true });
 }
 
 #[test]
 fn h51_node_presumed_down_keeps_using_permission() {
     assert_violates(
-        "the same, waiting for the living",
+        "revocation, waiting only for live members",
         Revocations { ticks: 6, waits_for_all: false },
         REVOCATION_HOLDS,
     );

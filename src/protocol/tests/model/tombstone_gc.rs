@@ -235,28 +235,28 @@ impl Model for TombstoneGc {
                 world.decided().iter().filter(|(_, author)| *author != TOMBSTONE_AUTHOR).count()
                     <= 1
             }),
-            Property::sometimes("a name that nobody remembers is taken", |_, world: &World| {
-                let has_collected = |acceptor: &AcceptorState| acceptor.floor == 1;
-                world.acceptors.iter().all(has_collected) && !world.decided().is_empty()
-            }),
+            Property::sometimes(
+                "a name collected by all acceptors is created again",
+                |_, world: &World| {
+                    let has_collected = |acceptor: &AcceptorState| acceptor.floor == 1;
+                    world.acceptors.iter().all(has_collected) && !world.decided().is_empty()
+                },
+            ),
         ]
     }
 }
 
-const SINGLE_CREATOR: &str = "one of two makes the name";
+const SINGLE_CREATOR: &str = "at most one proposer creates the name";
 
 #[test]
 fn f28_only_one_proposer_creates_collected_name() {
-    assert_holds(
-        "two nodes take a name that is being forgotten",
-        TombstoneGc { retains_ballot: true },
-    );
+    assert_holds("create during tombstone collection", TombstoneGc { retains_ballot: true });
 }
 
 #[test]
 fn f28_without_ballot_floor_both_proposers_create_name() {
     assert_violates(
-        "the same without its ballots",
+        "create during tombstone collection, without the ballot floor",
         TombstoneGc { retains_ballot: false },
         SINGLE_CREATOR,
     );

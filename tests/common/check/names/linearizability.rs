@@ -75,7 +75,7 @@ pub fn check(calls: &[&Call]) -> Result<bool, String> {
     let etags: Vec<&str> = etags.collect();
     let distinct: BTreeSet<&str> = etags.iter().copied().collect();
     if distinct.len() < etags.len() {
-        return Err(format!("{}: an etag was made twice: {etags:?}", calls[0].name));
+        return Err(format!("{}: an etag was created twice: {etags:?}", calls[0].name));
     }
     let mut search =
         Search { calls, created_etags: distinct, pending: BTreeSet::new(), unknown: (0, 0) };
@@ -118,7 +118,10 @@ pub fn check(calls: &[&Call]) -> Result<bool, String> {
             let last = &returned[returned.len().saturating_sub(REPORTED_OPS_MAX)..];
             let last: Vec<String> =
                 last.iter().map(|index| format!("{:?}", calls[*index])).collect();
-            return Err(format!("no order explains the last of\n{}", last.join("\n")));
+            return Err(format!(
+                "the last of these operations cannot be linearized:\n{}",
+                last.join("\n")
+            ));
         }
         search.pending.remove(&index);
     }

@@ -30,9 +30,9 @@ async fn f8_recreated_queue_has_higher_version() {
             .put_queue(&caller, "q", QueueChange::default())
             .await
             .unwrap();
-        assert!(result.0, "it is new");
+        assert!(result.0, "the queue should be new");
         let record = result.1.record;
-        assert!(record.version > last, "it has version {}, and had {last}", record.version);
+        assert!(record.version > last, "version {} is not greater than {last}", record.version);
         // Its deletion takes two more versions: sealed, and free.
         last = record.version + 2;
         for other in 0..3 {
@@ -247,7 +247,7 @@ async fn two_admins_removing_each_other_leaves_one() {
             };
             tokio::join!(delete(0), delete(1))
         };
-        assert!(first.is_err() || second.is_err(), "round {round}: nobody is left");
+        assert!(first.is_err() || second.is_err(), "round {round}: no administrator is left");
         survivor = usize::from(second.is_ok());
         for node in 0..3 {
             cluster.eventually(node, async |_| count(node) > 0).await;

@@ -18,7 +18,7 @@ async fn s2_keyed_messages_are_requested_in_bounded_batches() {
     assert_eq!(cluster.count(2).await, MESSAGES as u64);
     // 2,048 names of 16 bytes, and which stream.
     let largest = cluster.max_repair_bytes(2, 0);
-    assert!(largest <= 2_048 * 16 + 64, "a question of {largest} bytes");
+    assert!(largest <= 2_048 * 16 + 64, "the largest request has {largest} bytes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -33,7 +33,8 @@ async fn unresponsive_peer_does_not_block_repair_with_other_peers() {
     // Node 2 does not answer until the end; node 1 can be reached again.
     cluster.revive(0).await;
     let has_message = async || cluster.count(0).await > 0;
-    eventually("node 1 has it", Duration::from_secs(15), has_message).await;
+    eventually("node 0 has pulled the message from node 1", Duration::from_secs(15), has_message)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -44,10 +45,15 @@ async fn replica_that_learns_of_queue_late_gets_earlier_messages() {
     for node in [0, 1] {
         cluster.wait_for_repair_request(node, 2).await;
         let has_compared = async || cluster.is_repair_done(node, 2);
-        eventually("it finds no queue there", Duration::from_secs(15), has_compared).await;
+        eventually(
+            "the comparison with node 2 has finished",
+            Duration::from_secs(15),
+            has_compared,
+        )
+        .await;
     }
     cluster.add_record(2).await;
     // Nothing changes, and no client waits: only the digests of their slots tell that they differ.
     let has_message = async || cluster.count(2).await > 0;
-    eventually("node 2 has it", Duration::from_secs(30), has_message).await;
+    eventually("node 2 has the message", Duration::from_secs(30), has_message).await;
 }

@@ -63,7 +63,7 @@ async fn g19_ack_does_not_wait_for_lost_lease_in_its_batch() {
     let valid = Box::pin(join_all(acks[..9].iter().map(|ack| cluster.settle(*ack, false))));
     let Either::Left((valid, lost)) = select(valid, Box::pin(cluster.settle(foreign, false))).await
     else {
-        panic!("the others have waited for the lost one");
+        panic!("the valid acks waited for the lost one");
     };
     cluster.release(2);
     assert_eq!((valid, lost.await), (vec![SettleOutcome::Done; 9], SettleOutcome::Lost));
@@ -84,7 +84,7 @@ async fn g19_send_does_not_wait_for_conflicting_send_in_its_batch() {
     cluster.hold(2);
     let valid = Box::pin(join_all((0..9).map(send)));
     let Either::Left((valid, conflicting)) = select(valid, Box::pin(send(9))).await else {
-        panic!("the others have waited for the disputed one");
+        panic!("the other sends waited for the conflicting one");
     };
     cluster.release(2);
     let outcomes = [valid, vec![conflicting.await]].concat();

@@ -15,24 +15,27 @@ use tertulia_store::Table;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_replica_that_lost_grants_votes_only_after_resync() {
     let cluster = ReplicaCluster::start().await;
-    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.send_at(a, NewMessage::new(content("one")), true).await;
     cluster.kill(c);
     assert_eq!(cluster.receive_at(a, 1, 100 * LEASE_MS).await.unwrap().len(), 1);
     cluster.revive(c).await;
-    assert_eq!(cluster.leased_count(c).await, 0, "it has missed the lease");
+    assert_eq!(cluster.leased_count(c).await, 0, "the replica missed the lease");
     assert!(cluster.corrupt_and_unload(b, Table::Grants).await);
     cluster.receive_at(b, 1, LEASE_MS).await.unwrap();
-    assert!(!cluster.resync_step(b).await, "it waits before it copies");
+    assert!(!cluster.resync_step(b).await, "the replica must wait before resyncing");
     cluster.kill(a);
     let second = cluster.receive_at(c, 1, LEASE_MS).await.unwrap_or_default();
-    assert!(second.is_empty(), "two hold one message");
+    assert!(second.is_empty(), "the message was leased twice");
     cluster.revive(a).await;
-    assert!(!cluster.resync_step(b).await, "what it has voted for may be under way");
+    assert!(!cluster.resync_step(b).await, "operations that it voted on may still be in flight");
     cluster.advance_time(OPERATION_TIMEOUT + Duration::from_secs(1));
     assert!(cluster.resync_step(b).await);
     cluster.kill(a);
-    assert!(cluster.receive_at(c, 1, LEASE_MS).await.unwrap().is_empty(), "it knows of the lease");
+    assert!(
+        cluster.receive_at(c, 1, LEASE_MS).await.unwrap().is_empty(),
+        "the resynced replica should know the lease"
+    );
 }
 
 /// Whichever table is damaged, clients can send and receive through any node.
@@ -74,7 +77,11 @@ async fn g19_queue_stays_available_with_corrupt_row_in_any_table() {
         cluster.advance_time(OPERATION_TIMEOUT + Duration::from_secs(1));
         assert!(cluster.resync_step(dispatcher).await, "{table:?}");
         let count = cluster.count(dispatcher).await;
-        assert_eq!(count, cluster.count((dispatcher + 1) % 3).await, "{table:?}: it has all again");
+        assert_eq!(
+            count,
+            cluster.count((dispatcher + 1) % 3).await,
+            "{table:?}: the replica should have all messages again"
+        );
     }
 }
 
@@ -86,11 +93,15 @@ async fn g19_queue_stays_available_after_dispatcher_read_error() {
         let replicas = cluster.replicas_and_others().0;
         cluster.send("one", true).await;
         cluster.unload(replicas[0]);
-        assert_eq!(cluster.count(replicas[0]).await, 1, "it is loaded, without its payload");
+        assert_eq!(
+            cluster.count(replicas[0]).await,
+            1,
+            "the message should be loaded without its payload"
+        );
         cluster.fail_reads(replicas[0], true);
         let deliveries = cluster.receive_at(replicas[entry], 1, 100 * LEASE_MS).await;
         assert_eq!(deliveries.map(|deliveries| deliveries.len()), Ok(1), "through replica {entry}");
-        assert!(!cluster.resync_step(replicas[0]).await, "it is damaged");
+        assert!(!cluster.resync_step(replicas[0]).await, "the replica should be marked corrupt");
         cluster.fail_reads(replicas[0], false);
         cluster.advance_time(OPERATION_TIMEOUT + Duration::from_secs(1));
         assert!(cluster.resync_step(replicas[0]).await);
@@ -106,7 +117,7 @@ async fn g19_queue_stays_available_with_one_full_disk() {
     cluster.send("before", true).await;
     cluster.set_disk_full(dispatcher, true);
     let is_full = async || cluster.is_full(dispatcher);
-    eventually("the store has noticed", Duration::from_secs(10), is_full).await;
+    eventually("the store detects the full disk", Duration::from_secs(10), is_full).await;
     for node in 0..3 {
         let outcome = cluster.send_at(node, NewMessage::new(content("one")), false).await;
         assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "at {node}: {outcome:?}");
@@ -123,7 +134,7 @@ async fn g19_queue_stays_available_with_one_full_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_f27_corrupt_peer_does_not_confirm_empty_queue() {
     let cluster = ReplicaCluster::start().await;
-    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.kill(a);
     cluster.send_at(b, NewMessage::new(content("one")), true).await;
     cluster.revive(a).await;
@@ -151,7 +162,7 @@ async fn g19_grouped_sends_succeed_while_dispatcher_is_corrupt() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_f27_corrupt_dispatcher_does_not_count_its_own_vote() {
     let cluster = ReplicaCluster::start().await;
-    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.kill(b);
     cluster.send_at(a, NewMessage::new(content("one")), true).await;
     cluster.revive(b).await;
@@ -165,7 +176,7 @@ async fn r13_f27_corrupt_dispatcher_does_not_count_its_own_vote() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_r13_copy_from_corrupt_replica_does_not_complete_handoff() {
     let cluster = ReplicaCluster::start().await;
-    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.kill(a);
     cluster.send_at(b, NewMessage::new(content("one")), true).await;
     cluster.revive(a).await;
@@ -180,7 +191,7 @@ async fn r2_r13_copy_from_corrupt_replica_does_not_complete_handoff() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_g18_repairing_a_queue_keeps_its_intact_messages() {
     let cluster = ReplicaCluster::start().await;
-    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.kill(a);
     cluster.send_at(b, NewMessage::new(content("one")), true).await;
     cluster.revive(a).await;
@@ -197,7 +208,7 @@ async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
     let readers @ [acked, pending] = [1, 2].map(|id| SubscriptionId([id; 16]));
     let cluster = ReplicaCluster::with_topic().await;
     cluster.put_set_at(0, 1, &readers).await;
-    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.send_at(a, NewMessage::new(content("one")), true).await;
     cluster.kill(b);
     let ack = cluster.read_at(a, acked).await[0].lease.to_settle_item(SettleAction::Ack);
@@ -216,7 +227,7 @@ async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_g18_verification_detects_corruption_on_peer() {
     let cluster = ReplicaCluster::start().await;
-    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("three replicas") };
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.send("one", true).await;
     cluster.corrupt_messages(b).await;
     assert_eq!(

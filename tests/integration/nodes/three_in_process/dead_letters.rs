@@ -25,13 +25,13 @@ async fn f18_any_node_redrives_message_right_after_final_failure() {
         failures += 1;
         cluster.advance_time(DAY);
     }
-    assert!(failures > 1, "it came back until it had failed too often");
+    assert!(failures > 1, "the message should be redelivered up to the failure limit");
     let redriven = cluster.redrive_at(2, 10).await;
     assert_eq!((redriven.moved, redriven.remaining), (1, 0));
     assert_eq!(
         cluster.receive_at(0, 1, LEASE_MS).await.unwrap().len(),
         1,
-        "as if it had never failed"
+        "the redriven message should be deliverable"
     );
 }
 
@@ -72,5 +72,5 @@ async fn g21_repaired_dead_letter_keeps_retention_start() {
     let cell = replica.cell(stream.generation).await.unwrap();
     let until_ms = cell.decide(|it| it.retained_until_ms(SubscriptionId::QUEUE, dot, 3 * DAY_MS));
     let remaining_ms = until_ms.unwrap().saturating_sub(replica.service_clock().now_ms());
-    assert!(remaining_ms.abs_diff(2 * DAY_MS) < 60_000, "{remaining_ms} ms are left");
+    assert!(remaining_ms.abs_diff(2 * DAY_MS) < 60_000, "{remaining_ms} ms remaining");
 }

@@ -90,7 +90,10 @@ async fn f1_repair_replaces_losing_message_with_winner() {
     let cluster = setup_conflict().await;
     cluster.catch_up(2, 0).await;
     let digests = cluster.digests().await;
-    assert!(digests.iter().all(|digest| *digest == digests[0]), "or they compare for ever");
+    assert!(
+        digests.iter().all(|digest| *digest == digests[0]),
+        "differing digests would trigger repair forever"
+    );
     // Any two of the three replicas are enough again.
     cluster.kill(0);
     let deliveries = cluster.receive_at(2, 1, LEASE_MS).await.unwrap();

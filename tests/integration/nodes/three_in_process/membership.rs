@@ -35,7 +35,7 @@ async fn r1_f15_non_replica_neither_votes_nor_gives_evidence() {
     };
     assert!(responses.iter().all(is_empty), "{responses:?}");
     let responses = cluster.repair_responses(replica, replicas[1]).await;
-    assert!(!responses.iter().any(is_empty), "a replica answers: {responses:?}");
+    assert!(!responses.iter().any(is_empty), "a replica should return data: {responses:?}");
     assert_eq!(cluster.stats_at(replicas[1]).await, Response::Count(1));
 }
 
@@ -63,7 +63,10 @@ async fn r15_r10_former_replica_drops_data_and_never_reuses_sequences() {
     assert_eq!(cluster.drop_as_removed(node).await, 1);
     assert!(!cluster.is_known(node, first).await && !cluster.is_known(node, second).await);
     assert_eq!((cluster.count(node).await, cluster.count(replicas[1]).await), (0, 2));
-    assert!(send_one(&cluster, node).await > second, "others would take it for the old one");
+    assert!(
+        send_one(&cluster, node).await > second,
+        "peers would mistake a reused dot for the old message"
+    );
     assert_eq!(cluster.count(replicas[1]).await, 3);
 }
 
@@ -85,7 +88,7 @@ async fn r1_repair_does_not_pull_from_non_replica() {
     assert_eq!(outcome, Response::Stored(vec![StoreVote::Stored]));
     cluster.start_repair();
     cluster.queue_repair(replicas[0], others[0] as u64);
-    eventually("nothing is left to compare", Duration::from_secs(20), async || {
+    eventually("no repairs are pending", Duration::from_secs(20), async || {
         cluster.is_repair_done(replicas[0], others[0] as u64)
     })
     .await;

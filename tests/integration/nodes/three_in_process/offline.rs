@@ -54,7 +54,9 @@ async fn long_poll_rechecks_message_leased_through_another_node() {
     // The holder may give the message back without this node hearing of it.
     let notified = listener.notify().notified();
     cluster.start_repair();
-    tokio::time::timeout(Duration::from_secs(20), notified).await.expect("the bell rings");
+    tokio::time::timeout(Duration::from_secs(20), notified)
+        .await
+        .expect("the listener should be notified");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,8 +80,8 @@ async fn f10_node_discovers_missed_release() {
     let (replicas, _) = cluster.replicas_and_others();
     let (first, other) = (replicas[0], replicas[1]);
     let send = |text| cluster.send_at(other, NewMessage::new(content(text)), true);
-    send("kept").await;
-    send("given back").await;
+    send("leased").await;
+    send("released").await;
     let deliveries = cluster.receive_at(first, 2, 12 * 3_600_000).await.unwrap();
     cluster.check_grants(first).await;
     cluster.kill(first);
@@ -87,9 +89,12 @@ async fn f10_node_discovers_missed_release() {
     let release = cluster.settle_at(other, deliveries[1].lease.to_settle_item(action), false).await;
     assert_eq!(release, SettleOutcome::Done);
     cluster.revive(first).await;
-    assert!(cluster.receive_at(first, 2, LEASE_MS).await.unwrap().is_empty(), "it does not know");
+    assert!(
+        cluster.receive_at(first, 2, LEASE_MS).await.unwrap().is_empty(),
+        "the node missed the release"
+    );
     cluster.check_grants(first).await;
     let deliveries = cluster.receive_at(first, 2, LEASE_MS).await.unwrap();
     let bodies: Vec<_> = deliveries.iter().map(|delivery| &delivery.content).collect();
-    assert_eq!(bodies, [&content("given back")], "the other one is somebody's");
+    assert_eq!(bodies, [&content("released")], "the other message is still leased");
 }

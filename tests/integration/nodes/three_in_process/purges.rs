@@ -26,12 +26,13 @@ async fn f1_purge_does_not_wait_for_concurrently_collected_key() {
             cluster.collect_keys(2).await;
             !cluster.is_known(1, dot).await && !cluster.is_known(2, dot).await
         };
-        eventually("the others have forgotten it", Duration::from_secs(20), is_collected).await;
+        eventually("nodes 1 and 2 have collected the key", Duration::from_secs(20), is_collected)
+            .await;
         cluster.release(1);
         cluster.release(2);
     };
     let (purged, ()) = tokio::join!(cluster.purge_at(0), remove_and_collect);
-    assert_eq!(purged, Ok(Some(0)), "it has seen the message, and nobody had it any more");
+    assert_eq!(purged, Ok(Some(0)), "the purge listed the message, but it was already removed");
 }
 
 /// One replica purges, one rejects the request, and one is down. Repair will spread the purge.

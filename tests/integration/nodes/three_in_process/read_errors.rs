@@ -23,7 +23,9 @@ async fn read_after(fault: impl AsyncFn(&ReplicaCluster, usize), read: Read) -> 
     let cluster = ReplicaCluster::start().await;
     let node = cluster.replicas_and_others().0[0];
     let (replica, maintenance, stream) = cluster.components(node);
-    let MessageId::At(position) = id_of(&cluster.send("one", true).await) else { panic!("no key") };
+    let MessageId::At(position) = id_of(&cluster.send("one", true).await) else {
+        panic!("expected a sequenced message id")
+    };
     let message = scan::message(replica.store(), stream.generation, position).unwrap().unwrap();
     let (header, cell) = (stream.header(), replica.cell(stream.generation).await.unwrap());
     fault(&cluster, node).await;
@@ -78,7 +80,9 @@ async fn g18_unreadable_message_is_marked_corrupt() {
 async fn f23_repeated_store_replaces_corrupt_message() {
     let cluster = ReplicaCluster::start().await;
     let (replica, _, stream) = cluster.components(0);
-    let MessageId::At(position) = id_of(&cluster.send("one", true).await) else { panic!("no key") };
+    let MessageId::At(position) = id_of(&cluster.send("one", true).await) else {
+        panic!("expected a sequenced message id")
+    };
     let stored = || scan::message(replica.store(), stream.generation, position).unwrap();
     let envelopes = vec![stored().unwrap().envelope];
     cluster.corrupt_messages(0).await;

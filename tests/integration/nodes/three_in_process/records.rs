@@ -23,7 +23,7 @@ async fn f20_node_does_not_use_record_older_than_request() {
     assert_eq!(
         outcome,
         StoreOutcome::NotStored(ReplicaError::Sealed),
-        "it acts on what was sealed"
+        "the sealed record version must be rejected"
     );
 }
 

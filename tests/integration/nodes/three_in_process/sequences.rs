@@ -16,7 +16,7 @@ async fn r14_replica_claiming_unallocated_sequences_has_no_vote() {
     for node in [1, 2] {
         cluster.mark_settled(node, (0, 1), 1_000).await;
     }
-    assert_eq!(cluster.send("lost on them", false).await, StoreOutcome::Unknown);
+    assert_eq!(cluster.send("ignored by peers", false).await, StoreOutcome::Unknown);
     // Node 0 skips these numbers from then on.
     let outcome = cluster.send_at(0, NewMessage::new(content("after")), true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
@@ -37,7 +37,7 @@ async fn f16_fully_settled_incarnations_are_pruned() {
     add_incarnations(2..=9).await;
     assert_eq!(cluster.origin_counts().await, [8; 3]);
     cluster.kill(2);
-    assert_eq!(cluster.prune_incarnations_at(0).await, None, "one of them cannot tell");
+    assert_eq!(cluster.prune_incarnations_at(0).await, None, "one replica is unreachable");
     cluster.revive(2).await;
     cluster.prune_incarnations_at(0).await.unwrap();
     assert_eq!(cluster.origin_counts().await, [1; 3]);
@@ -48,7 +48,7 @@ async fn f16_fully_settled_incarnations_are_pruned() {
     cluster.prune_incarnations_at(0).await.unwrap();
     assert_eq!(cluster.origin_counts().await, [4, 4, 5]);
     cluster.catch_up(2, 0).await;
-    assert_eq!(cluster.count(2).await, 1, "it is not over");
+    assert_eq!(cluster.count(2).await, 1, "the message should still be pending");
 }
 
 /// [R13] Found by the simulation: a send reached one disk alone, and was damaged there. No other replica
@@ -64,7 +64,7 @@ async fn r13_corrupt_message_without_other_copies_is_dropped() {
     assert_eq!((cluster.count(dispatcher).await, cluster.corrupt_count(dispatcher).await), (1, 1));
     cluster.start_repair();
     let is_dropped = async || cluster.count(dispatcher).await == 0;
-    eventually("it is given up", Duration::from_secs(60), is_dropped).await;
+    eventually("the message is dropped", Duration::from_secs(60), is_dropped).await;
 }
 
 /// [R13] Found by the simulation: a dead letter that was damaged at its dispatcher never left its queue, as

@@ -19,11 +19,14 @@ async fn f11_late_repair_preserves_remaining_delay() {
     cluster.catch_up(2, 0).await;
     cluster.kill(1);
     cluster.advance_time(HOUR / 2);
-    assert!(cluster.receive_at(2, 1, LEASE_MS).await.unwrap().is_empty(), "early is not allowed");
+    assert!(
+        cluster.receive_at(2, 1, LEASE_MS).await.unwrap().is_empty(),
+        "the message must not be delivered early"
+    );
     // The age that one replica reports counts but for a fiftieth, by which its clock may be fast.
     cluster.advance_time(HOUR);
     let deliveries = cluster.receive_at(2, 1, LEASE_MS).await.unwrap();
-    assert_eq!(deliveries.len(), 1, "two replicas have it, and it is due at both");
+    assert_eq!(deliveries.len(), 1, "the message should be due on both live replicas");
 }
 
 /// A repeat could arrive after a short window has ended, and would be stored as a second message.
@@ -32,7 +35,7 @@ async fn g7_keyed_send_is_retried_after_lost_response_only_with_long_window() {
     for (dedup_window_seconds, is_retried) in [(1, false), (600, true)] {
         let cluster = ReplicaCluster::with_dedup_window(3, dedup_window_seconds).await;
         let [dispatcher, other, _] = cluster.replicas_and_others().0[..] else {
-            panic!("three replicas")
+            panic!("expected three replicas")
         };
         cluster.drop_next_response(other, dispatcher);
         let outcome = cluster.send_at(other, keyed("k", "one"), false).await;

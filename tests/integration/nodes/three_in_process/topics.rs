@@ -30,7 +30,7 @@ async fn r36_keyed_publish_reaches_subscription_unknown_to_coordinator() {
     }
     let outcome = cluster.send_at(1, keyed("k", "one"), false).await;
     assert!(matches!(outcome, StoreOutcome::Done { .. }), "{outcome:?}");
-    assert_eq!(cluster.read_at(2, NEW).await.len(), 1, "NEW was there before the first attempt");
+    assert_eq!(cluster.read_at(2, NEW).await.len(), 1, "NEW existed before the first attempt");
 }
 
 /// The first node's copy reaches no other replica; they hear of it after another node has made one.
@@ -42,7 +42,7 @@ async fn f17_copy_repeated_by_another_node_is_deduplicated() {
     assert!(cluster.forward_at(0).await.is_err(), "no majority has the copy");
     // Node 0's own disk may answer after the outcome is known.
     let has_both = async || cluster.count(0).await == 2;
-    eventually("the message and its copy are there", Duration::from_secs(20), has_both).await;
+    eventually("node 0 has the message and its copy", Duration::from_secs(20), has_both).await;
     assert_eq!(cluster.forward_at(1).await, Ok(1));
     cluster.revive(0).await;
     for (node, peer) in [(0, 1), (1, 0), (2, 0)] {
@@ -64,7 +64,7 @@ async fn f16_copy_missed_by_one_replica_is_not_a_gap() {
         cluster.revive(offline).await;
     }
     let copies = [cluster.count(first).await, cluster.count(node).await, cluster.count(last).await];
-    assert_eq!(copies, [1, 2, 1], "a replica that was away lacks that copy");
+    assert_eq!(copies, [1, 2, 1], "each offline replica should miss one copy");
     cluster.close_gaps_at(node).await;
     for (node, peer) in [(first, node), (last, node), (node, first), (node, last)] {
         cluster.catch_up(node, peer as u64).await;
@@ -118,16 +118,16 @@ async fn f17_copy_is_forgotten_once_it_cannot_be_repeated() {
         }
         is_settled_everywhere
     };
-    eventually("it is over at each replica", Duration::from_secs(20), is_settled).await;
+    eventually("the copy is settled on every replica", Duration::from_secs(20), is_settled).await;
     let is_collected_after = async |seconds| {
         cluster.advance_time(Duration::from_secs(seconds));
         cluster.collect_keys(0).await;
         !cluster.is_known(0, dot).await
     };
-    assert!(!is_collected_after(50).await, "it is young");
-    assert!(!is_collected_after(20).await, "what was on its way may still come");
+    assert!(!is_collected_after(50).await, "the copy is too recent");
+    assert!(!is_collected_after(20).await, "an in-flight copy may still arrive");
     cluster.kill(2);
-    assert!(!is_collected_after(40).await, "somebody does not answer");
+    assert!(!is_collected_after(40).await, "one replica is unreachable");
     cluster.revive(2).await;
     assert!(is_collected_after(1).await);
 }

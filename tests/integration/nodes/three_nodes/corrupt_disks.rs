@@ -83,10 +83,12 @@ async fn assert_resynced(mut cluster: Cluster) {
     assert!(cluster.node(2).replication().coordinator.health().had_corrupt_metadata);
     let replica = cluster.node(2).replication().coordinator.replica().clone();
     assert!(!replica.is_healthy(STREAM));
-    eventually("its rows are salvaged", WAIT_TIMEOUT, async || replica.cell(STREAM).await.is_ok())
-        .await;
+    eventually("the intact rows are salvaged", WAIT_TIMEOUT, async || {
+        replica.cell(STREAM).await.is_ok()
+    })
+    .await;
     cluster.clocks[2].advance_ms(2 * OPERATION_TIMEOUT.as_millis() as u64);
-    eventually("it is copied", WAIT_TIMEOUT, async || replica.is_healthy(STREAM)).await;
+    eventually("the queue is resynced", WAIT_TIMEOUT, async || replica.is_healthy(STREAM)).await;
     assert_eq!(replica.loaded_message_count(STREAM), Some(MESSAGES as u64));
     cluster.stop_node(0).await;
     assert_eq!(cluster.receive(cluster.node(2)).await.unwrap().len(), MESSAGES);
@@ -100,8 +102,10 @@ async fn r8_single_node_with_lost_page_serves_intact_data() {
     flip_bit(&cluster.disks[0], Table::Records, -1);
     cluster.start_node(0).await;
     let coordinator = &cluster.node(0).replication().coordinator;
-    eventually("it serves again", WAIT_TIMEOUT, async || coordinator.replica().is_healthy(STREAM))
-        .await;
+    eventually("the queue is healthy again", WAIT_TIMEOUT, async || {
+        coordinator.replica().is_healthy(STREAM)
+    })
+    .await;
     assert!(coordinator.health().had_corrupt_metadata);
     cluster.send(0, "later", true).await;
     assert_eq!(cluster.receive_up_to(cluster.node(0), 20).await.unwrap().len(), MESSAGES + 1);
@@ -135,7 +139,7 @@ async fn r2_g1_drain_repairs_latent_corruption_before_intact_replica_leaves() {
     let request = ChangeRequest { command, accept_loss: false, is_dry_run: false };
     broker.cluster.change_layout(&caller, request).await.unwrap();
     let layouts = cluster.node(0).replication().coordinator.layouts().clone();
-    eventually("the drain ends", WAIT_TIMEOUT, async || layouts.is_single_node()).await;
+    eventually("the drain completes", WAIT_TIMEOUT, async || layouts.is_single_node()).await;
     cluster.stop_node(1).await;
     assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGES);
 }
@@ -164,7 +168,7 @@ async fn g18_scrubber_repairs_unread_message() {
     let intact = || stored_rows(&cluster.disks[2].image(), Table::Messages).len();
     assert_eq!(intact(), MESSAGES - 1);
     assert_eq!(cluster.node(2).replication().repairer.scrub_all(ScrubSettings::default()).await, 0);
-    eventually("it is repaired", WAIT_TIMEOUT, async || intact() == MESSAGES).await;
+    eventually("the message is repaired", WAIT_TIMEOUT, async || intact() == MESSAGES).await;
 }
 
 /// A scrub reads one table after the other, so it sees messages that are newer than the context it has read.
@@ -187,7 +191,7 @@ async fn g19_scrubbing_busy_queue_finds_no_corruption() {
     };
     tokio::select! {
         _ = futures_util::future::join_all((0..8).map(|_| sending())) => {}
-        () = scrubbing => panic!("a healthy queue counts as damaged"),
+        () = scrubbing => panic!("a healthy queue was reported as corrupt"),
     }
 }
 
@@ -224,10 +228,11 @@ async fn g18_single_node_survives_temporarily_unreadable_page() {
         failed += disk.take_failed_reads().bad_sector;
         failed >= 5
     };
-    eventually("it keeps trying", WAIT_TIMEOUT, has_retried).await;
-    assert!(replica.store().pending_corruption().is_some(), "the page is given up");
+    eventually("the read is retried", WAIT_TIMEOUT, has_retried).await;
+    assert!(replica.store().pending_corruption().is_some(), "the page was discarded too early");
     disk.clear_bad_sectors();
-    eventually("it serves again", WAIT_TIMEOUT, async || replica.is_healthy(STREAM)).await;
+    eventually("the queue is healthy again", WAIT_TIMEOUT, async || replica.is_healthy(STREAM))
+        .await;
     assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGES);
 }
 
@@ -243,6 +248,7 @@ async fn g18_single_node_delivers_temporarily_unreadable_messages() {
     assert!(cluster.receive(node).await.unwrap_or_default().is_empty());
     assert_eq!(corrupt_count(), MESSAGES);
     cluster.disks[0].fail_journal_reads(false);
-    eventually("they are read again", WAIT_TIMEOUT, async || corrupt_count() == 0).await;
+    eventually("the messages are readable again", WAIT_TIMEOUT, async || corrupt_count() == 0)
+        .await;
     assert_eq!(cluster.receive(node).await.unwrap().len(), MESSAGES);
 }

@@ -22,7 +22,7 @@ impl Cluster {
         if digests.len() != 1 {
             let summaries: Vec<Summary> =
                 self.replicas.iter().map(|replica| replica.stream.summary(self.now_ms)).collect();
-            panic!("replicas that told each other everything differ: {summaries:#?}");
+            panic!("replicas differ after a full repair: {summaries:#?}");
         }
         for dot in self.stored.clone() {
             let is_pending = |replica: &TestReplica| replica.stream.is_pending(Q, dot);
@@ -30,7 +30,10 @@ impl Cluster {
             assert!(pending_count == 3 || self.maybe_settled.contains(&dot), "G1: {dot} is lost");
         }
         for dot in &self.settled {
-            assert!(!self.replicas[0].stream.is_pending(Q, *dot), "G4: {dot} is back");
+            assert!(
+                !self.replicas[0].stream.is_pending(Q, *dot),
+                "G4: {dot} is pending again after it was settled"
+            );
         }
         self.drain();
         self.repair_all();
@@ -39,7 +42,7 @@ impl Cluster {
             let is_clean = messages.is_empty()
                 && grants.is_empty()
                 && attempts.values().all(Attempt::may_be_moved);
-            assert!(is_clean, "{node} keeps rows of what is over: {rows:#?}");
+            assert!(is_clean, "{node} still has rows of settled messages: {rows:#?}");
         }
     }
 
@@ -75,7 +78,7 @@ impl Cluster {
                     positions.map(describe).collect::<Vec<_>>()
                 };
                 let remaining: Vec<_> = self.replicas.iter().map(remaining).collect();
-                panic!("messages stay that nobody can get: {remaining:#?}");
+                panic!("undeliverable messages remain: {remaining:#?}");
             }
             self.now_ms += 2 * LEASE_MS;
             self.repair_all();

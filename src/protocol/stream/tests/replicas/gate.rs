@@ -156,7 +156,7 @@ fn h35_one_replica_stores_two_reject() {
     tally.record_no(NodeId(3));
     assert!(
         tally.outcome() != Some(QuorumOutcome::NotStored),
-        "G7: refused for certain, and stored"
+        "G7: a stored message was reported as definitely not stored"
     );
 }
 
@@ -188,7 +188,7 @@ fn h40_same_key_different_content() {
     assert!(cluster.try_store(&keyed_envelope(7, 1, 10), A | B));
     assert!(
         !cluster.try_store(&keyed_envelope(7, 2, 10), B | C),
-        "G8: two contents of one key are acknowledged"
+        "G8: two different messages were acknowledged under one key"
     );
 }
 
@@ -215,7 +215,7 @@ fn h48_send_races_with_seal() {
     }
     let dot = cluster.replicas[2].stream.next_dot(0);
     cluster.store(2, dot, B | C);
-    assert!(!cluster.stored.contains(&dot), "G12: {dot} is acknowledged after the deletion");
+    assert!(!cluster.stored.contains(&dot), "G12: {dot} was acknowledged after the deletion");
 }
 
 fn h27_abandoned_grant_completes() {
@@ -246,7 +246,7 @@ fn h31_message_crashes_consumers() {
         cluster.now_ms += 2 * LEASE_MS;
     }
     let leases = cluster.leases.len();
-    assert!(leases == 2, "G14: handed out {leases} times, and may fail twice");
+    assert!(leases == 2, "G14: delivered {leases} times although the failure limit is 2");
 }
 
 fn h12_sequence_number_reused() {
@@ -261,7 +261,7 @@ fn h12_sequence_number_reused() {
     cluster.stored.clear();
     let dot = cluster.replicas[0].stream.next_dot(0);
     cluster.store(0, dot, A | B | C);
-    assert!(cluster.stored.contains(&dot), "a send is refused");
+    assert!(cluster.stored.contains(&dot), "the send was rejected");
     cluster.repair(0, 1);
     assert!(cluster.pending_count(dot) > 0, "G1: {dot} is lost");
 }
@@ -299,17 +299,20 @@ fn h40_vote_for_different_content() {
     // A client receives the content that only A has.
     let position = cluster.first_position(0);
     cluster.lease(0, Purpose::Deliver, position, A | B | C, A | B | C);
-    assert!(cluster.leases.is_empty(), "G1: another content is delivered for the acknowledged one");
+    assert!(
+        cluster.leases.is_empty(),
+        "G1: the delivered content differs from the acknowledged content"
+    );
 }
 
 fn h30_delivery_from_single_replica() {
     let mut cluster = Cluster::new();
     let position = cluster.send(0, A);
     cluster.lease(0, Purpose::Deliver, position, A | B, 0);
-    assert!(cluster.leases.len() == 1, "nothing is received");
+    assert!(cluster.leases.len() == 1, "no message was received");
     // A never comes back.
     let is_pending = |n: usize| cluster.replicas[n].stream.is_pending(Q, position.1);
-    assert!(is_pending(1) || is_pending(2), "G1: {} was handed out and is lost", position.1);
+    assert!(is_pending(1) || is_pending(2), "G1: {} was delivered and then lost", position.1);
 }
 
 fn h31_minority_grants_only() {
@@ -319,7 +322,11 @@ fn h31_minority_grants_only() {
         cluster.lease(node, Purpose::Deliver, position, mask, A | B | C);
     }
     cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
-    assert!(cluster.leases.len() == 1, "G14: {} died without having been received", position.1);
+    assert!(
+        cluster.leases.len() == 1,
+        "G14: {} was dead-lettered without ever being delivered",
+        position.1
+    );
 }
 
 fn h25_late_withdrawal() {
@@ -334,7 +341,7 @@ fn h25_late_withdrawal() {
     let mut second = LeaseRequest { item: SettleItem { counter, ..first.item }, votes: 0 };
     cluster.send_request(&mut second, 0);
     cluster.send_request(&mut second, 2);
-    assert!(cluster.leases.len() == 1, "nothing is received");
+    assert!(cluster.leases.len() == 1, "no message was received");
     for n in 0..3 {
         cluster.settle_at(n, SettleItem { action: SettleAction::Withdraw, ..first.item });
     }
@@ -386,7 +393,7 @@ fn h32_one_fast_clock() {
     cluster.send_request(&mut request, 0);
     cluster.now_ms = now_ms;
     cluster.send_request(&mut request, 1);
-    assert!(cluster.leases.is_empty(), "G2: {dot} is handed out before it is due");
+    assert!(cluster.leases.is_empty(), "G2: {dot} was delivered before it was due");
 }
 
 fn h23_renewal_after_long_extension() {
@@ -402,7 +409,11 @@ fn h23_renewal_after_long_extension() {
     }
     let state =
         cluster.replicas[0].stream.message_state(Q, position, cluster.now_ms + 9 * LEASE_MS);
-    assert!(state == MessageState::Leased, "G3: {} is free while its lease runs", position.1);
+    assert!(
+        state == MessageState::Leased,
+        "G3: {} is available before its lease has expired",
+        position.1
+    );
 }
 
 fn h34_dead_letter_outlives_ttl() {
@@ -438,7 +449,7 @@ fn h33_expiry_of_leased_message() {
     let action = SettleAction::Extend { duration_ms: LEASE_MS };
     let extend_on = |n: usize| cluster.settle_at(n, SettleItem { action, ..item });
     let extend_on = (0..3).map(extend_on).filter(|vote| *vote == SettleVote::Accepted).count();
-    assert!(extend_on >= MAJORITY, "G3: {} is dropped while bob holds it", position.1);
+    assert!(extend_on >= MAJORITY, "G3: {} was dropped while leased to a consumer", position.1);
 }
 
 fn h29_dispatcher_lacks_oldest_message() {
@@ -461,7 +472,7 @@ fn h29_dispatcher_lacks_oldest_message() {
     // B lacks the first of the group, and begins with the second.
     let second = cluster.first_position(1);
     cluster.lease(1, Purpose::Deliver, second, B | C, B | C);
-    assert!(cluster.leases.is_empty(), "G2: {} overtakes the first of its group", second.1);
+    assert!(cluster.leases.is_empty(), "G2: {} overtook the first message of its group", second.1);
 }
 
 fn h57_all_stores_corrupt() {
@@ -477,7 +488,10 @@ fn h57_all_stores_corrupt() {
     let step = Bootstrap::new(empty(11))
         .with_replaced_member(Some(NodeId(1)))
         .process_round(&others.into());
-    assert!(matches!(step, BootstrapStep::Wait(_)), "G17: the cluster starts over empty: {step:?}");
+    assert!(
+        matches!(step, BootstrapStep::Wait(_)),
+        "G17: an empty cluster was bootstrapped: {step:?}"
+    );
 }
 
 /// The text with which a schedule panics, if it does.
@@ -495,11 +509,11 @@ fn mutants() {
         for (_, name, run) in
             SCHEDULES.iter().filter(|(scheduled_rule, ..)| *scheduled_rule == rule)
         {
-            assert_eq!(panic_message(run), None, "{name} objects to the rules as they are");
+            assert_eq!(panic_message(run), None, "{name} failed with all rules enabled");
             let violation = without(rule, || panic_message(run)).unwrap_or_default();
             // It has to be a law of the history, not another assertion or an accident.
             let is_violation = violation.starts_with('G') && violation.contains(": ");
-            assert!(is_violation, "{name} does not see that {rule:?} is gone: {violation:?}");
+            assert!(is_violation, "{name} did not detect that {rule:?} is disabled: {violation:?}");
             println!("{rule:?}: {name}: {violation}");
             caught += 1;
         }

@@ -127,7 +127,7 @@ fn f2_undecidable_conflict_delivers_both_messages() {
     cluster.repair(1, 0);
     cluster.deliver(&first, 0b011);
     cluster.deliver(&second, 0b011);
-    assert_eq!(cluster.leases.len(), 2, "nothing waits for the third replica");
+    assert_eq!(cluster.leases.len(), 2, "delivery should not wait for the third replica");
     cluster.offline = None;
     cluster.converge();
 }

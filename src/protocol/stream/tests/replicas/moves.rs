@@ -36,7 +36,10 @@ pub(super) fn h56_expired_lease_acked_after_move() {
     let mut cluster = Cluster::with_moved_message();
     (0..3).for_each(|node| cluster.apply(Step::Restart { node }));
     cluster.settle(0, 0, 0b111);
-    assert!(cluster.settled.is_empty(), "G4: 204 for a message that lives on in another queue");
+    assert!(
+        cluster.settled.is_empty(),
+        "G4: an ack was accepted for a message that was moved to another queue"
+    );
 }
 
 #[test]
@@ -62,7 +65,7 @@ fn r58_old_leases_stay_rejected_after_tombstone_removal() {
     let position = replica.receive(1, LEASE_MS, now_ms)[0].position;
     let lease = replica.lease(Q, vec![position], Purpose::Move, LEASE_MS, now_ms + 2 * LEASE_MS)[0];
     replica.settle(lease, SettleAction::Ack, now_ms + 2 * LEASE_MS);
-    assert_eq!(replica.attempts.len(), 1, "the first tombstone is gone");
+    assert_eq!(replica.attempts.len(), 1, "the first tombstone should have been removed");
     replica.restart(Incarnation(2), now_ms);
     assert_eq!(
         replica.settle(cluster.leases[0].item, SettleAction::Ack, now_ms),

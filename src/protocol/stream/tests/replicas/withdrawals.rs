@@ -90,10 +90,10 @@ fn b5_withdrawal_restores_previous_lease() {
     cluster.apply(Step::Restart { node: 2 });
     assert!(
         settle_on(&mut cluster, x, SettleAction::Ack, &[0, 2]) < MAJORITY,
-        "another had it since"
+        "another consumer has leased the message since"
     );
     let failures = cluster.replicas[2].stream.failures(Q, position.1, cluster.now_ms);
-    assert_eq!(failures, (0, 1), "and what it counted stands");
+    assert_eq!(failures, (0, 1), "that consumer's failure should still count");
 }
 
 /// X holds a message by grants of A and B. C is new, and has granted it to Y when it copies their leases;
