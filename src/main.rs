@@ -9,7 +9,8 @@ mod cli;
 
 use std::process::ExitCode;
 
-/// Each request allocates and frees some hundred times, often on another thread than it began on.
+/// A request makes a few hundred allocations, which are often freed on another thread. mimalloc
+/// handles that well.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,7 +1,8 @@
-//! Admission: which account a request is charged to, before its body is read and until its answer is.
+//! Admission control: charges each request to a memory account, from before its body is read until
+//! the client has read the response.
 //!
-//! A request on a private route is authenticated first, so the requests of users never need room in the
-//! strangers' pool unless their credentials take time to check.
+//! A request on a private route is authenticated first, so it uses the anonymous pool only if its
+//! credentials cannot be checked immediately.
 
 use super::auth::authenticate_header;
 use super::context::RequestContext;
@@ -17,10 +18,11 @@ use tertulia_base::memory::{Account, MemoryFull, Reservation, attach_reservation
 use tertulia_broker::{BrokerError, Caller};
 use tokio::time::Instant;
 
-/// Finds the request's account, and charges the request to it.
+/// Selects the request's memory account and reserves memory for the request.
 ///
 /// # Errors
-/// 401 for a private route without valid credentials, 429 beyond the user's rate, 503 beyond the share.
+/// Returns 401 if a private route is called without valid credentials, 429 if the user's rate limit
+/// is exceeded, and 503 if the account is out of memory.
 pub(super) async fn admit(
     request: &Request,
     ctx: &RequestContext,
@@ -40,7 +42,8 @@ pub(super) async fn admit(
     Ok((account, reservation))
 }
 
-/// The caller of a private route. While a password is hashed or other nodes are asked, it is a stranger.
+/// Authenticates the caller of a private route. The request is charged to the anonymous pool while
+/// it waits for password hashing or for other nodes.
 async fn authenticate(
     request: &Request,
     ctx: &RequestContext,
@@ -65,9 +68,10 @@ async fn authenticate(
     caller.ok_or_else(problem::no_credentials)
 }
 
-/// Bytes of a request's target and header. They are charged twice, as the query is also kept decoded.
+/// Returns the size of the request target and headers in bytes. Admission charges twice this amount
+/// because a decoded copy of the query is also stored.
 fn head_bytes(request: &Request) -> usize {
-    /// What a header table takes for an entry, beside its name and value.
+    /// The overhead of one header map entry, in addition to its name and value.
     const FIELD_BYTES: usize = 64;
     let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
     let fields = request.headers().iter();
@@ -75,7 +79,7 @@ fn head_bytes(request: &Request) -> usize {
         + fields.map(|(name, value)| name.as_str().len() + value.len() + FIELD_BYTES).sum::<usize>()
 }
 
-/// Bytes of its body that a client can make the node hold before the body is read.
+/// Returns how many body bytes a client can make the node buffer before the body is read.
 fn buffered_body_bytes(request: &Request, ctx: &RequestContext) -> usize {
     let window = if request.version() == Version::HTTP_2 { HTTP2_WINDOW_BYTES as usize } else { 0 };
     declared_bytes(request).unwrap_or(if ctx.is_write() { window } else { 0 }).min(window)
@@ -86,27 +90,27 @@ pub(super) fn memory_full_problem(error: MemoryFull) -> Problem {
     BrokerError::from(error).into()
 }
 
-/// Charges an answer until its client has read it. `reservation`: what its request was charged; `None`: the request
-/// was not admitted.
+/// Charges a response to an account until the client has read it. `reservation` is the request's
+/// reservation, or `None` if the request was not admitted.
 ///
 /// # Errors
-/// [`MemoryFull`] for a read whose answer the account has no room for. The answer to a write always leaves,
-/// because the write has happened.
+/// Returns [`MemoryFull`] if the response to a read does not fit in the account. The response to a
+/// write is always sent, because the write has already happened.
 pub(super) async fn charge_response(
     response: &mut Response,
     reservation: Option<Reservation>,
     ctx: &RequestContext,
 ) -> Result<(), MemoryFull> {
     if response.content_type() == Some(super::body::EventStream::CONTENT_TYPE) {
-        // Each of its events is charged by itself.
+        // Each event is charged separately.
         return Ok(());
     }
-    // The body is in memory already.
+    // The body is already in memory.
     let bytes = response.take_body().into_bytes().await.unwrap_or_default();
     if bytes.is_empty() {
         return Ok(());
     }
-    // All answers with a document share its bytes.
+    // Static documents share one buffer across all responses.
     let is_document = ctx.operation.is_none() && ctx.mom.is_none() && response.is_success();
     let required_bytes = RESPONSE_OVERHEAD_BYTES + if is_document { 0 } else { bytes.len() };
     let reservation = match reservation {
@@ -119,7 +123,7 @@ pub(super) async fn charge_response(
         }
         None => match ctx.app.broker.memory.error_account(ctx.address).reserve(required_bytes) {
             Ok(reservation) => reservation,
-            // An answer without a body waits for no client.
+            // Send the response without a body, so it holds no memory for a slow client.
             Err(MemoryFull) => return Ok(()),
         },
     };

@@ -1,5 +1,6 @@
-//! The caller of a request: HTTP Basic, or a session token or API key as Bearer, on every request. Comes
-//! first among a handler's arguments, so that no body is parsed without valid credentials.
+//! Authentication extractors. Every request carries HTTP Basic credentials, or a session token or
+//! API key as a Bearer token. The extractor must be a handler's first argument, so that no body is
+//! parsed without valid credentials.
 
 use super::context::{RequestContext, RequestInfo};
 use super::problem::{self, Problem};
@@ -15,11 +16,11 @@ use tertulia_broker::Caller;
 use tertulia_broker::error::BrokerError;
 use zeroize::Zeroizing;
 
-/// The caller, checked, with the request's scope.
+/// An extractor for the authenticated caller and the request context.
 pub struct Auth {
-    /// The authenticated user, and its rights.
+    /// The authenticated user and their permissions.
     pub caller: Caller,
-    /// Its hold on one of the node's slots for requests; absent where nothing caps them.
+    /// The request's concurrency slot, or `None` if the request is exempt from the limit.
     pub slot: Option<InFlight>,
     ctx: RequestContext,
 }
@@ -42,7 +43,7 @@ impl<'a> FromRequest<'a> for Auth {
     }
 }
 
-/// The caller where the route is public: no credentials are fine, wrong ones are not.
+/// An extractor for public routes. Credentials are optional, but invalid ones are rejected.
 pub struct OptionalAuth {
     /// The caller, if the request has credentials.
     pub caller: Option<Caller>,
@@ -64,13 +65,14 @@ impl<'a> FromRequest<'a> for OptionalAuth {
     }
 }
 
-/// What an `Authorization` header says.
+/// The contents of an `Authorization` header.
 enum Credentials {
     Basic { name: String, password: Zeroizing<String> },
     Bearer(Zeroizing<String>),
 }
 
-/// Reads the header's text. `None`: neither scheme, or not shaped like it.
+/// Parses an `Authorization` header. Returns `None` if the scheme is unsupported or the value is
+/// malformed.
 fn parse(header: &str) -> Option<Credentials> {
     let (scheme, rest) = header.split_once(' ')?;
     let rest = rest.trim();
@@ -79,7 +81,7 @@ fn parse(header: &str) -> Option<Credentials> {
     }
     if scheme.eq_ignore_ascii_case("basic") {
         let bytes = Zeroizing::new(STANDARD.decode(rest).ok()?);
-        // Some clients write Latin-1, whose bytes are the first 256 characters of Unicode.
+        // Some clients send Latin-1, whose bytes map to the first 256 Unicode code points.
         let text = std::str::from_utf8(&bytes).map(str::to_owned);
         let text = Zeroizing::new(
             text.unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect()),
@@ -91,8 +93,8 @@ fn parse(header: &str) -> Option<Credentials> {
     None
 }
 
-/// The caller of a request, if its credentials are good for the operation; `None` when it brings
-/// no `Authorization` header.
+/// Authenticates the request and rejects scoped API keys on operations that do not accept them.
+/// Returns `None` if there is no `Authorization` header.
 async fn authenticate(request: &Request, ctx: &RequestContext) -> Result<Option<Caller>, Problem> {
     let caller = identify(request, ctx).await?;
     let is_scoped = caller.as_ref().is_some_and(|caller| caller.scopes().is_some());
@@ -105,29 +107,29 @@ async fn authenticate(request: &Request, ctx: &RequestContext) -> Result<Option<
     Ok(caller)
 }
 
-/// For how long the caller that a request was admitted for is believed. A request whose body took longer is
-/// authenticated again: its credential may have ended meanwhile [R45].
+/// How long the caller authenticated at admission is reused. If reading the body takes longer, the
+/// request is authenticated again, because its credential may have expired or been revoked [R45].
 const ADMITTED_CALLER_TTL: Duration = Duration::from_millis(50);
 
-/// The caller that the request was admitted for a moment ago.
+/// Returns the caller authenticated at admission, unless `ADMITTED_CALLER_TTL` has elapsed.
 fn recently_admitted_caller(ctx: &RequestContext) -> Option<Caller> {
     let (caller, admitted_at) = ctx.admitted.get()?;
     (admitted_at.elapsed() < ADMITTED_CALLER_TTL).then(|| caller.clone())
 }
 
-/// The caller of a request. The scopes of its API key are not checked here.
+/// Returns the request's caller without checking API key scopes.
 pub(super) async fn identify(
     request: &Request,
     ctx: &RequestContext,
 ) -> Result<Option<Caller>, Problem> {
     match recently_admitted_caller(ctx) {
         Some(caller) => Ok(Some(caller)),
-        // Boxed: few requests get here, and all would carry the size of this future.
+        // Boxed so that this rare path does not enlarge every request's future.
         None => Box::pin(authenticate_header(request, ctx)).await,
     }
 }
 
-/// The caller by the request's `Authorization` header; `None`: it has none.
+/// Authenticates the `Authorization` header. Returns `None` if the header is absent.
 pub(super) async fn authenticate_header(
     request: &Request,
     ctx: &RequestContext,
@@ -149,7 +151,8 @@ pub(super) async fn authenticate_header(
         None => Err(BrokerError::Unauthenticated),
     };
     let caller = result.map_err(|error| match error {
-        // `bad-credentials` is the code of a login; elsewhere all credentials fail alike.
+        // `bad-credentials` is reserved for login. Other routes report all credential failures the
+        // same way.
         BrokerError::BadCredentials => BrokerError::Unauthenticated,
         other => other,
     })?;

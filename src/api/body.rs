@@ -1,4 +1,5 @@
-//! Bodies in and out: JSON bytes straight into types and back, without a detour through a tree.
+//! Request and response bodies. JSON is converted directly to and from types, without an
+//! intermediate value tree.
 
 use super::codes;
 use super::context::RequestContext;
@@ -21,13 +22,13 @@ use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits::RESPONSE_OVERHEAD_BYTES;
 use tertulia_base::memory::Reservation;
 
-/// The one content type of request bodies and of successful answers.
+/// The content type of request bodies and of successful JSON responses.
 const JSON: &str = "application/json";
 
-/// Bytes of a usual answer beside the bodies of its messages.
+/// The typical size of a response, excluding message bodies.
 const RESPONSE_METADATA_BYTES: usize = 1_024;
 
-/// A request's body: checked against the schema and the bounds.
+/// A JSON request body that has been deserialized and validated.
 pub struct JsonBody<T>(pub T);
 
 impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for JsonBody<T> {
@@ -55,7 +56,7 @@ impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for J
         if is_json_type == Some(false) {
             return Err(unsupported_media_type().into());
         }
-        // The middleware has read it, within its bounds.
+        // The middleware has already read the body and enforced its size limit.
         let bytes = body.take()?.into_bytes().await?;
         if is_json_type.is_none() && !bytes.is_empty() {
             return Err(unsupported_media_type().into());
@@ -72,7 +73,7 @@ fn unsupported_media_type() -> Problem {
     )
 }
 
-/// Whether a content type is JSON in UTF-8.
+/// Returns whether a content type denotes UTF-8 JSON.
 fn is_json(content_type: &str) -> bool {
     let mut parts = content_type.split(';').map(str::trim);
     let essence = parts.next().unwrap_or_default();
@@ -86,16 +87,17 @@ fn is_json(content_type: &str) -> bool {
         })
 }
 
-/// Reads and checks a body. A field that is `null` counts as not given.
+/// Deserializes and validates a body. A `null` field is treated as absent.
 ///
 /// # Errors
-/// 400 `malformed` when it is not JSON at all, 422 `validation` when a field is wrong.
+/// Returns 400 `malformed-request` if the body is not JSON, and 422 `validation-failed` if a field
+/// is invalid.
 pub fn decode<T: DeserializeOwned + Validate>(bytes: &[u8]) -> Result<T, Problem> {
     decode_with(bytes, Nulls::Drop)
 }
 
 fn decode_with<T: DeserializeOwned + Validate>(bytes: &[u8], nulls: Nulls) -> Result<T, Problem> {
-    // Clients that are generated for Go say `null` for a body that was left out.
+    // Generated Go clients send `null` for an omitted body.
     let is_absent = bytes.is_empty() || bytes.trim_ascii() == b"null";
     let bytes = if is_absent && T::MAY_BE_ABSENT { b"{}" } else { bytes };
     let value = match serde_json::from_slice::<Strict<T>>(bytes) {
@@ -107,7 +109,7 @@ fn decode_with<T: DeserializeOwned + Validate>(bytes: &[u8], nulls: Nulls) -> Re
     violations.into_result().map(|()| value)
 }
 
-/// A body as text, if it is JSON.
+/// Checks that a body is well-formed JSON and returns it as a string.
 fn check_json(bytes: &[u8]) -> Result<&str, Problem> {
     let malformed = |detail: String| Problem::new(codes::MALFORMED_REQUEST, detail);
     if bytes.is_empty() {
@@ -121,13 +123,14 @@ fn check_json(bytes: &[u8]) -> Result<&str, Problem> {
     }
 }
 
-/// Reads JSON that did not fit as it was written.
+/// Normalizes and parses JSON that failed strict deserialization.
 fn parse_leniently<T: DeserializeOwned>(json: &str, nulls: Nulls) -> Result<T, Problem> {
     let value = parse_with_path(&normalize(json, Nulls::Drop))?;
     if nulls == Nulls::Drop {
         return Ok(value);
     }
-    // In a PATCH some mean "clear it" by null, and others "leave it": neither is guessed.
+    // In a PATCH, null could mean either "clear" or "leave unchanged", so reject it instead of
+    // guessing.
     parse_with_path(&normalize(json, Nulls::Keep)).map_err(|problem| {
         let field = problem.errors.into_iter().flatten().next().map(|error| error.field);
         let message = "must not be null; omit the field to keep its value, or clear it with \
@@ -136,12 +139,12 @@ fn parse_leniently<T: DeserializeOwned>(json: &str, nulls: Nulls) -> Result<T, P
     })
 }
 
-/// Reads JSON, and keeps track of the path, to name the field that does not fit.
+/// Parses JSON while tracking the path, so that an error can name the invalid field.
 fn parse_with_path<T: DeserializeOwned>(json: &str) -> Result<T, Problem> {
     let mut deserializer = serde_json::Deserializer::from_str(json);
     match serde_path_to_error::deserialize::<_, Strict<T>>(&mut deserializer) {
         Ok(Strict(value)) => Ok(value),
-        // It is JSON, so it is the shape that is wrong, whatever the parser calls it.
+        // The input is well-formed JSON, so any error is a schema mismatch.
         Err(error) => {
             let path = error.path().to_string();
             Err(field_error(&path, &error.into_inner().to_string()))
@@ -149,7 +152,7 @@ fn parse_with_path<T: DeserializeOwned>(json: &str) -> Result<T, Problem> {
     }
 }
 
-/// The fault that a deserializer's message tells of, at its field.
+/// Converts a serde error message to a validation problem for the affected field.
 fn field_error(path: &str, message: &str) -> Problem {
     let message = message.rsplit_once(" at line ").map_or(message, |(text, _)| text);
     let message = &truncate(message, 300);
@@ -180,39 +183,40 @@ fn field_error(path: &str, message: &str) -> Problem {
     Problem::invalid(path, message, "type")
 }
 
-/// A successful answer with a body.
+/// A successful response with a JSON body.
 pub struct JsonResponse<T> {
     status: StatusCode,
     etag: Option<String>,
-    /// Bytes of the messages in `value`.
+    /// The total size of the messages in `value`.
     payload_bytes: usize,
-    /// What these messages are charged, until they are encoded.
+    /// The memory reservation for those messages, held until they are encoded.
     _memory: Option<Arc<Reservation>>,
     value: T,
 }
 
 impl<T> JsonResponse<T> {
-    /// 200.
+    /// Creates a 200 response.
     pub fn ok(value: T) -> Self {
         Self { status: StatusCode::OK, etag: None, payload_bytes: 0, _memory: None, value }
     }
 
-    /// 201.
+    /// Creates a 201 response.
     pub fn created(value: T) -> Self {
         Self { status: StatusCode::CREATED, ..Self::ok(value) }
     }
 
-    /// 202.
+    /// Creates a 202 response.
     pub fn accepted(value: T) -> Self {
         Self { status: StatusCode::ACCEPTED, ..Self::ok(value) }
     }
 
-    /// 200, with messages of so many bytes: many are encoded beside the runtime's other tasks.
+    /// Creates a 200 response that contains `payload_bytes` of messages. Large payloads are encoded
+    /// without blocking the runtime's other tasks.
     pub fn with_messages(value: T, payload_bytes: usize, memory: Option<Arc<Reservation>>) -> Self {
         Self { payload_bytes, _memory: memory, ..Self::ok(value) }
     }
 
-    /// With the header `ETag`.
+    /// Sets the `ETag` header.
     #[must_use]
     pub fn etag(mut self, etag: &str) -> Self {
         self.etag = Some(format!("\"{etag}\""));
@@ -222,7 +226,8 @@ impl<T> JsonResponse<T> {
 
 impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
     fn into_response(self) -> Response {
-        // A buffer that grows by doubling would hold twice the bytes that the answer is charged.
+        // Preallocate, because a buffer that grows by doubling could use twice the memory charged
+        // for the response.
         let mut body = Vec::with_capacity(self.payload_bytes + RESPONSE_METADATA_BYTES);
         run_cpu_bound(self.payload_bytes, || {
             serde_json::to_writer(&mut body, &self.value).expect("response types always serialize");
@@ -248,17 +253,17 @@ impl<T: Type> ApiResponse for JsonResponse<T> {
     }
 }
 
-/// A successful answer without a body.
+/// A successful response without a body.
 pub struct Empty(StatusCode);
 
 impl Empty {
-    /// 204: done.
+    /// Creates a 204 response.
     #[must_use]
     pub fn no_content() -> Self {
         Self(StatusCode::NO_CONTENT)
     }
 
-    /// 202: begun.
+    /// Creates a 202 response, for an operation that continues in the background.
     #[must_use]
     pub fn accepted() -> Self {
         Self(StatusCode::ACCEPTED)
@@ -279,7 +284,7 @@ impl ApiResponse for Empty {
     fn register(_registry: &mut Registry) {}
 }
 
-/// A successful answer in Prometheus' text format.
+/// A successful response in the Prometheus text format.
 pub struct MetricsResponse(pub String);
 
 impl IntoResponse for MetricsResponse {
@@ -297,11 +302,10 @@ impl ApiResponse for MetricsResponse {
     fn register(_registry: &mut Registry) {}
 }
 
-/// A successful answer in server-sent events, which goes on.
+/// A streaming response of server-sent events.
 pub struct EventStream(pub poem::Body);
 
 impl EventStream {
-    /// Its content type.
     pub const CONTENT_TYPE: &'static str = "text/event-stream";
 }
 
@@ -309,7 +313,7 @@ impl IntoResponse for EventStream {
     fn into_response(self) -> Response {
         Response::builder()
             .content_type(Self::CONTENT_TYPE)
-            // A message that lies in a proxy's buffer does not reach the client.
+            // Disable proxy buffering, which would hold messages back from the client.
             .header("x-accel-buffering", "no")
             .body(self.0)
     }
@@ -324,7 +328,8 @@ impl ApiResponse for EventStream {
     fn register(_registry: &mut Registry) {}
 }
 
-/// The one success that the handlers' types tell of; the operations table knows the statuses.
+/// Returns the OpenAPI metadata of a handler's success response. The actual status codes come from
+/// the operations table.
 fn success_meta(status: u16, content: Vec<MetaMediaType>) -> MetaResponses {
     let response = MetaResponse {
         description: "",

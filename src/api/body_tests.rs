@@ -7,7 +7,7 @@ use crate::dto::settlements::{SettlementAction, SettlementRequest};
 use crate::dto::subscriptions::SubscriptionConfig;
 use tertulia_broker as broker;
 
-/// Code and first field of the problem with a body; `None` when it is valid.
+/// Returns the error code and the first invalid field, or `None` if the body is valid.
 fn decode_error<T: DeserializeOwned + Validate>(body: &[u8]) -> Option<(String, String)> {
     let problem = decode::<T>(body).err()?;
     let field = problem.errors.map(|errors| errors[0].field.clone());
@@ -28,10 +28,10 @@ fn invalid_json_is_malformed() {
         "malformed-request"
     );
     assert_rejected::<SendRequest>(&"[".repeat(10_000), "malformed-request", "");
-    // A lone surrogate is JSON, but no text.
+    // A lone surrogate is valid JSON but not a valid string.
     let body = r#"{"messages": [{"body": "\ud800"}]}"#;
     assert_rejected::<SendRequest>(body, "validation-failed", "messages[0].body");
-    // A field is wrong, but the rest is no JSON either.
+    // A syntax error takes precedence over an earlier invalid field.
     assert_rejected::<SendRequest>(r#"{"messages": 5, "#, "malformed-request", "");
 }
 

@@ -1,4 +1,4 @@
-//! Where a request comes from, also when a proxy brings it.
+//! Determines the client's IP address, including behind trusted proxies.
 
 use ipnet::IpNet;
 use poem::http::HeaderMap;
@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 const FORWARDED_FOR: &str = "x-forwarded-for";
 
-/// The address of the client: that of the connection, unless it is a trusted proxy's. Then the last
-/// address in `X-Forwarded-For` that is no trusted proxy's: what stands before it may be made up by
-/// the client.
+/// Returns the client's address. If the peer is a trusted proxy, this is the last address in
+/// `X-Forwarded-For` that is not a trusted proxy, since the client can forge earlier entries.
+/// Otherwise it is the peer's address.
 pub(super) fn client_address(peer: IpAddr, trusted: &[IpNet], headers: &HeaderMap) -> IpAddr {
     let is_trusted = |address: IpAddr| {
         let address = address.to_canonical();
@@ -21,7 +21,7 @@ pub(super) fn client_address(peer: IpAddr, trusted: &[IpNet], headers: &HeaderMa
         headers.get_all(FORWARDED_FOR).iter().map(|line| line.to_str().unwrap_or("?")).collect();
     let mut client = peer;
     for text in lines.iter().rev().flat_map(|line| line.rsplit(',')) {
-        // An entry that is no address cannot be from a trusted proxy.
+        // An unparsable entry cannot have come from a trusted proxy.
         let Ok(address) = text.trim().parse() else { break };
         client = address;
         if !is_trusted(address) {
@@ -59,7 +59,7 @@ mod tests {
     fn client_supplied_entries_are_ignored() {
         assert_eq!(resolve("10.1.2.3", &["203.0.113.9, 198.51.100.7"]), "198.51.100.7");
         assert_eq!(resolve("10.1.2.3", &["203.0.113.9", "198.51.100.7"]), "198.51.100.7");
-        // Through two proxies.
+        // The request passed through two proxies.
         assert_eq!(resolve("::1", &["203.0.113.9, 198.51.100.7, 10.9.9.9"]), "198.51.100.7");
         assert_eq!(resolve("10.1.2.3", &["nonsense"]), "10.1.2.3");
         assert_eq!(resolve("10.1.2.3", &["198.51.100.7, nonsense, 10.2.2.2"]), "10.2.2.2");

@@ -1,20 +1,20 @@
-//! Every code a problem can carry: one row each, with its status and what never changes about it.
+//! The table of API error codes, each with its HTTP status, title and retry behavior.
 
-/// A code: the word clients branch on.
+/// An API error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Code {
-    /// The word.
+    /// The machine-readable identifier that clients match on.
     pub id: &'static str,
-    /// Its HTTP status.
+    /// The HTTP status code.
     pub status: u16,
-    /// What it means, for people; the same at each occurrence.
+    /// A human-readable summary that is the same for every occurrence.
     pub title: &'static str,
-    /// The same request may succeed later.
+    /// Whether the same request may succeed later.
     pub retryable: bool,
 }
 
 impl Code {
-    /// Whether the answer tells when to come back.
+    /// Returns whether responses with this code include a `Retry-After` header.
     #[must_use]
     pub fn has_retry_after(&self) -> bool {
         matches!(self.status, 429 | 503)
@@ -28,7 +28,7 @@ macro_rules! codes {
             pub const $name: Code =
                 Code { id: $id, status: $status, title: $title, retryable: codes!(@ $($retry)?) };
         )*
-        /// All of them, by status.
+        /// All error codes, sorted by status.
         pub const ALL: &[Code] = &[$($name),*];
     };
     (@ retry) => { true };

@@ -1,6 +1,6 @@
-//! The console: the page at `/`. Its files are in the folder `console`, and need no build step.
+//! Serves the web console at `/`. Its files are in the `console` directory and need no build step.
 //!
-//! It is a client of `/v1` like any other: the node has no route and no kind of session for it alone.
+//! The console is an ordinary client of `/v1`: it has no dedicated API routes or session type.
 
 use super::file::StaticFile;
 use crate::dto::settings::SCHEMAS;
@@ -9,7 +9,7 @@ use poem::{Route, get};
 use serde_json::{Value, json};
 use tertulia_protocol::settings::{Kind, Setting};
 
-/// Only the console's own files, and calls to this node. No other page may frame it.
+/// Allows only the console's own files and requests to this node, and forbids framing.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -17,32 +17,34 @@ macro_rules! files {
     ($($name:literal)*) => { &[$(($name, include_str!(concat!("console/", $name)))),*] };
 }
 
-/// The name and the text of each module, behind those that it imports. They are served as one, `all.js`: a browser
-/// takes longer over each request than over the code.
+/// The name and source of each module, listed after the modules it imports. They are bundled as
+/// `all.js` because separate requests would take the browser longer than processing the code.
 const MODULES: &[(&str, &str)] = files! {
     "lib.js" "texts-admin.js" "texts-common.js" "texts-messages.js" "state.js" "api.js" "text.js"
     "source.js" "components.js" "charts.js" "forms.js" "cluster.js" "send.js" "settings.js"
     "sign-in.js" "transfer.js" "stats.js" "credentials.js" "message.js" "overview.js" "users.js"
     "dead-letters.js" "messages.js" "queue.js" "topic.js" "main.js"
 };
-/// Served as one, `all.css`.
+/// Stylesheets, bundled as `all.css`.
 const STYLES: &[(&str, &str)] = files! { "base.css" "components.css" };
-/// Served as they are.
+/// Files that are served unchanged.
 const OTHERS: &[(&str, &str)] = files! {
     "icon.svg" "index.html" "vendor/hooks.js" "vendor/htm.LICENSE" "vendor/htm.js"
     "vendor/preact.LICENSE" "vendor/preact.js"
 };
 
-/// Files one after the other, without their imports of each other. So modules share their top-level names.
+/// Concatenates files and removes their imports of each other. As a result, all modules share one
+/// top-level scope.
 fn bundle(files: &[(&str, &str)]) -> String {
     let lines = files.iter().flat_map(|(_, text)| text.split_inclusive('\n'));
     lines.filter(|line| !line.starts_with("import ") || line.contains("./vendor/")).collect()
 }
 
-/// The string literal in `settings.js` that stands for the settings table.
+/// The string literal in `settings.js` that is replaced by the settings table.
 const SETTINGS_PLACEHOLDER: &str = "\"$SETTINGS\"";
 
-/// All modules, with the settings table filled in. It is far smaller than the OpenAPI document, and saves a request.
+/// Bundles all modules and inlines the settings table. The table is far smaller than the OpenAPI
+/// document, and inlining it saves a request.
 fn build_script() -> String {
     let describe = |setting: &Setting| {
         let mut row = match setting.kind {
@@ -61,7 +63,7 @@ fn build_script() -> String {
     bundle(MODULES).replace(SETTINGS_PLACEHOLDER, &literal)
 }
 
-/// Adds the routes of the console's files.
+/// Adds a route for each console file.
 pub(super) fn routes(route: Route) -> Route {
     let others = OTHERS.iter().map(|(name, text)| (*name, (*text).to_owned()));
     let files = others.chain([("all.js", build_script()), ("all.css", bundle(STYLES))]);
@@ -108,7 +110,7 @@ mod tests {
             if let Kind::Choice { values, .. } = setting.kind {
                 keys.extend(values.iter().map(|value| format!("{name}.{value}")));
             }
-            // It has a button instead of a form field.
+            // `paused` has a button instead of a form field.
             for key in keys.iter().filter(|_| name != "paused") {
                 assert!(
                     script.contains(&format!("\"{key}\":")),

@@ -1,4 +1,4 @@
-//! One request's surroundings: what every handler and extractor may ask for.
+//! Per-request state that is available to every handler and extractor.
 
 use super::ApiState;
 use super::legacy::{MomCall, MomOperation};
@@ -12,33 +12,32 @@ use tertulia_base::limits;
 use tertulia_broker::{Caller, RequestOrigin};
 use tokio::time::Instant;
 
-/// What is known of a request before its handler runs.
+/// Information about a request, collected before its handler runs.
 pub struct RequestInfo {
-    /// The node's parts.
     pub app: Arc<ApiState>,
-    /// Names the request in answers and in the log.
+    /// Identifies the request in the response and in the log.
     pub request_id: String,
-    /// The row of the operations table, where the path and method have one.
+    /// The entry in the operations table that matches the method and path, if any.
     pub operation: Option<&'static Operation>,
-    /// The call, if the request is for one of the MOM routes.
+    /// Set if the request targets a legacy MOM route.
     pub mom: Option<MomCall>,
-    /// The query's parameters, decoded, in order.
+    /// The decoded query parameters, in request order.
     pub query: Vec<(String, String)>,
-    /// The request's header `traceparent`, if it is valid.
+    /// The `traceparent` header, if it is present and valid.
     pub traceparent: Option<String>,
-    /// Where the request comes from.
+    /// The client's IP address.
     pub address: IpAddr,
-    /// The request was made on this machine, and no other machine can reach the node.
+    /// Whether the request came from this machine and the listener is bound to a loopback address.
     pub is_local: bool,
-    /// The caller of a private route as it was admitted, and when.
+    /// The caller that was authenticated during admission, and the time of admission. Set only for
+    /// private routes.
     pub admitted: OnceLock<(Caller, Instant)>,
-    /// The caller's name, once it is known; for the log.
+    /// The caller's name for the access log. Set after authentication.
     pub user: OnceLock<String>,
-    /// When the answer is due.
     pub deadline: ResponseDeadline,
 }
 
-/// A request's scope, as an extractor.
+/// An extractor for the shared [`RequestInfo`].
 #[derive(Clone)]
 pub struct RequestContext(pub Arc<RequestInfo>);
 
@@ -51,10 +50,10 @@ impl Deref for RequestContext {
 }
 
 impl RequestContext {
-    /// The scope that the outermost middleware put into the request.
+    /// Returns the context that the middleware attached to the request.
     ///
     /// # Panics
-    /// When the request did not pass the outermost middleware.
+    /// Panics if the request did not pass through the middleware.
     #[must_use]
     pub fn from_extensions(request: &Request) -> Self {
         request.data::<Self>().expect("the middleware attaches a context to every request").clone()
@@ -62,43 +61,45 @@ impl RequestContext {
 }
 
 impl RequestInfo {
-    /// Whether the request changes something.
+    /// Returns whether the request is a write operation.
     #[must_use]
     pub fn is_write(&self) -> bool {
         self.operation.is_some_and(|op| !op.is_read()) || self.mom.is_some_and(MomCall::is_write)
     }
 
-    /// Whether the request writes, or takes a message by `GET` as one of the MOM routes does.
+    /// Returns whether the request is a write, or a legacy `GET` that consumes a message.
     #[must_use]
     pub fn has_side_effects(&self) -> bool {
         self.is_write() || self.mom_operation().is_some_and(|op| !op.is_safe())
     }
 
-    /// Whether the request asks if the node lives or is ready. It is answered however loaded the node is.
+    /// Returns whether the request is a liveness or readiness probe. Probes are served even under
+    /// overload.
     #[must_use]
     pub fn is_probe(&self) -> bool {
         self.operation.is_some_and(|op| matches!(op.id, "get_liveness" | "get_readiness"))
     }
 
-    /// Whether the request needs credentials.
+    /// Returns whether the request requires authentication.
     #[must_use]
     pub fn is_private(&self) -> bool {
         self.operation.is_some_and(Operation::requires_auth)
             || self.mom_operation().is_some_and(MomOperation::requires_auth)
     }
 
-    /// Bytes of the request's body, at most; `None`: only the bound of the node applies.
+    /// Returns the route's body size limit in bytes, or `None` if only the node-wide limit applies.
     #[must_use]
     pub fn body_bytes_max(&self) -> Option<usize> {
         match self.operation {
             Some(op) => op.body_bytes_max(),
             None if self.is_private() => None,
-            // Also where there is no such route: the body is read before that is answered.
+            // Unknown routes get this limit too, because the body is read before the 404 is
+            // returned.
             None => Some(limits::PUBLIC_BODY_BYTES_MAX),
         }
     }
 
-    /// Whether clients make this request for every message.
+    /// Returns whether this is a high-volume operation that clients call for every message.
     #[must_use]
     pub fn is_message_operation(&self) -> bool {
         self.operation.is_some_and(|op| op.tag == "messages")
@@ -109,7 +110,7 @@ impl RequestInfo {
         self.mom.and_then(|call| call.row)
     }
 
-    /// Where the request comes from, as the broker knows it.
+    /// Returns the request's origin in the form that the broker expects.
     #[must_use]
     pub fn origin(&self) -> RequestOrigin {
         RequestOrigin {
@@ -126,7 +127,8 @@ impl<'a> FromRequest<'a> for RequestContext {
     }
 }
 
-/// When an answer is due [R54]. The operation's time begins when the body is here; a wait for messages adds to it.
+/// The deadline for a response [R54]. The timeout starts once the body has been read, and a long
+/// poll extends it by its wait time.
 pub struct ResponseDeadline(Mutex<Instant>);
 
 impl Default for ResponseDeadline {
@@ -136,12 +138,13 @@ impl Default for ResponseDeadline {
 }
 
 impl ResponseDeadline {
-    /// Grants this long from now. Once [`Self::expired`] is waited for, the time can only be made longer.
+    /// Sets the deadline to `timeout` from now. Once [`Self::expired`] is being awaited, the
+    /// deadline can only be extended.
     pub fn set(&self, timeout: Duration) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + timeout;
     }
 
-    /// Returns when the time is over.
+    /// Waits until the deadline has passed.
     pub async fn expired(&self) {
         while self.get() > Instant::now() {
             tokio::time::sleep_until(self.get()).await;

@@ -1,4 +1,5 @@
-//! CORS: scripts of other web pages may call only from origins that the settings list.
+//! CORS: scripts on other web pages may call the API only from origins listed in
+//! `http.cors_origins`.
 
 use super::context::RequestContext;
 use super::problem::Problem;
@@ -12,15 +13,15 @@ use poem::http::header::{
 use poem::http::{Method, StatusCode};
 use poem::{Request, Response};
 
-/// What a script may send.
+/// The request headers that a script may send.
 const ALLOWED_HEADERS: &str = "authorization, baggage, content-encoding, content-type, idempotency-key, \
      if-match, last-event-id, traceparent, tracestate, x-request-id";
-/// What a script may read.
+/// The response headers that a script may read.
 const EXPOSED_HEADERS: &str = "etag, retry-after, x-request-id";
-/// Seconds for which a browser remembers the permission.
+/// How long a browser may cache a preflight response, in seconds.
 const MAX_AGE: &str = "600";
 
-/// The request's origin, if it is listed.
+/// Returns the request's `Origin` header if that origin is allowed.
 #[must_use]
 pub fn allowed_origin(allowed: &[String], request: &Request) -> Option<HeaderValue> {
     if allowed.is_empty() {
@@ -30,8 +31,9 @@ pub fn allowed_origin(allowed: &[String], request: &Request) -> Option<HeaderVal
     allowed.iter().any(|entry| origin == entry.as_str()).then(|| origin.clone())
 }
 
-/// Refuses the request of a page whose origin is not listed, unless it only reads what is public. A browser
-/// hides the answer from such a page, but sends its forms and images with whatever credentials it has.
+/// Returns a problem for a cross-origin request from an origin that is not allowed, unless it only
+/// reads public data. Browsers hide the response from such a page, but still attach credentials to
+/// its form submissions and image requests.
 #[must_use]
 pub fn check_origin(request: &Request, ctx: &RequestContext) -> Option<Problem> {
     let is_harmless =
@@ -47,7 +49,8 @@ pub fn check_origin(request: &Request, ctx: &RequestContext) -> Option<Problem> 
     Some(Problem::new(codes::FORBIDDEN, detail))
 }
 
-/// The answer to the preflight request of a browser.
+/// Returns the response to a preflight request, or `None` if this is not a preflight request for a
+/// known route from an allowed origin.
 #[must_use]
 pub fn preflight(
     origin: Option<&HeaderValue>,
@@ -67,7 +70,7 @@ pub fn preflight(
     Some(response.finish())
 }
 
-/// Lets the origin's scripts read the answer.
+/// Adds the headers that let scripts from `origin` read the response.
 pub fn add_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED_HEADERS));

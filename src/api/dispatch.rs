@@ -1,5 +1,5 @@
-//! From a request's row in the table of operations to its handler. The path was matched for that row, and is not
-//! matched again. poem-openapi defines the handlers; only its router is left out.
+//! Dispatches a request to the handler of its entry in the operations table. The path has already
+//! been matched, so poem-openapi only defines the handlers and its router is bypassed.
 
 use super::spec::operations::{OPERATIONS, Operation};
 use super::spec::routes::MatchedPath;
@@ -13,19 +13,22 @@ use poem_openapi::OpenApi as _;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
 
-/// A handler at work. It borrows nothing, so it can go on when its client has left.
+/// A running handler. The future is `'static`, so it can continue after the client disconnects.
 pub(super) type HandlerFuture = BoxFuture<'static, poem::Result<Response>>;
 
-/// All handlers. They have no state: each request brings its node along.
+/// The table of all handlers. Handlers are stateless: each request carries a reference to its
+/// node's state.
 pub(super) struct HandlerTable {
     by_operation: BTreeMap<&'static str, BoxEndpoint<'static>>,
-    /// The pages, the documents, the MOM routes and the WebSocket.
+    /// Serves the console, the documentation, the legacy MOM routes and the WebSocket.
     fallback: BoxEndpoint<'static>,
 }
 
 impl HandlerTable {
+    /// Returns the process-wide table, building it on first use.
+    ///
     /// # Panics
-    /// When an operation has no handler, which any test would show.
+    /// Panics if an operation has no handler. Any API test would catch this.
     pub(super) fn shared() -> &'static Self {
         static TABLE: LazyLock<HandlerTable> = LazyLock::new(|| {
             let mut routes = HashMap::new();
@@ -46,7 +49,7 @@ impl HandlerTable {
         &TABLE
     }
 
-    /// Hands a request to its handler.
+    /// Dispatches a request to its handler.
     pub(super) fn call(
         &'static self,
         request: Request,
@@ -69,7 +72,8 @@ impl HandlerTable {
     }
 }
 
-/// A template as poem-openapi writes it: its parameters are `:param0`, `:param1`, and so on.
+/// Converts a path template to poem-openapi's form, in which the parameters are named `:param0`,
+/// `:param1` and so on.
 fn number_params(template: &str) -> String {
     let mut numbers = 0..;
     let segment = |segment: &str| match segment.starts_with('{') {

@@ -1,5 +1,6 @@
-//! The document and Swagger UI, served by every node without any other host's help. All are made
-//! once per process, when its first node starts; the same bytes have the same etag.
+//! Serves the OpenAPI documents and Swagger UI from the node itself, with no external resources.
+//! The files are built once per process, when the first node starts. ETags are derived from the
+//! content.
 
 mod display;
 
@@ -14,14 +15,15 @@ use poem_openapi::OpenApiService;
 use sha2::{Digest as _, Sha256};
 use std::sync::LazyLock;
 
-/// Operation ids beside the paths stay on one line; code within text does not overlap.
+/// Keeps the operation ids next to the paths on one line, and stops inline code from overlapping.
 const STYLE: &str = "\
     .swagger-ui .opblock .opblock-summary-operation-id\
     {white-space:nowrap;word-break:normal;flex:none;max-width:none}\
     @media(max-width:760px){.swagger-ui .opblock .opblock-summary-operation-id{display:none}}\
     .swagger-ui .renderedMarkdown code{padding:1px 4px}.swagger-ui .renderedMarkdown a code{text-decoration:underline}";
 
-/// Opens an operation that the introduction names on the same page: a new tab would not have the credentials.
+/// Opens links from the introduction to an operation in the same tab, because a new tab would not
+/// have the credentials.
 const LINK_SCRIPT: &str = "\
     document.addEventListener('click', event => {\n  \
       const link = event.target.closest('.information-container a[href*=\"#/\"]');\n  \
@@ -33,7 +35,7 @@ const LINK_SCRIPT: &str = "\
       setTimeout(() => document.getElementById(`operations-${tag}-${id}`)?.scrollIntoView());\n\
     });\n";
 
-/// The style of the pages of text.
+/// The stylesheet for plain text pages.
 const PLAIN_STYLE: &str = "\
     :root{color-scheme:light dark}\
     body{font:17px/1.5 system-ui,sans-serif;max-width:48em;margin:2em auto;padding:0 1em}\
@@ -41,7 +43,8 @@ const PLAIN_STYLE: &str = "\
     table{border-collapse:collapse}td,th{padding:.3em 1em .3em 0;text-align:left;vertical-align:top;\
     border-bottom:1px solid #8884}td{overflow-wrap:anywhere}";
 
-/// Only what the page brings itself, and calls to this node. Its scripts are named by their hashes.
+/// Builds a policy that allows only inline content and requests to this node. Scripts are allowed
+/// by hash.
 fn content_security_policy(scripts: &[String]) -> HeaderValue {
     let hash = |script: &String| format!(" 'sha256-{}'", STANDARD.encode(Sha256::digest(script)));
     let hashes: String = scripts.iter().map(hash).collect();
@@ -53,7 +56,7 @@ fn content_security_policy(scripts: &[String]) -> HeaderValue {
     HeaderValue::try_from(policy).expect("base64 is valid in a header value")
 }
 
-/// Adds the document's and the UI's routes.
+/// Adds the routes for the OpenAPI documents and their pages.
 pub fn routes(route: Route) -> Route {
     static API: LazyLock<Document> =
         LazyLock::new(|| Document::new("Tertulia REST API", spec::json(), spec::yaml()));
@@ -65,7 +68,7 @@ pub fn routes(route: Route) -> Route {
     MOM.add_routes(route, "/mom")
 }
 
-/// A page of text in the plain style.
+/// Returns an endpoint that serves `body` as a plain HTML page.
 fn plain_page(title: &str, body: &str) -> impl Endpoint + use<> {
     let html = format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
@@ -75,7 +78,7 @@ fn plain_page(title: &str, body: &str) -> impl Endpoint + use<> {
     get(StaticFile::new("text/html; charset=utf-8", html, content_security_policy(&[])).endpoint())
 }
 
-/// An OpenAPI document and its page.
+/// An OpenAPI document and its Swagger UI page.
 struct Document {
     json: StaticFile,
     yaml: StaticFile,
@@ -96,7 +99,7 @@ impl Document {
         }
     }
 
-    /// Adds the routes below a prefix.
+    /// Adds the document's routes under `prefix`.
     fn add_routes(&self, route: Route, prefix: &str) -> Route {
         let location = format!("{prefix}/docs/");
         route
@@ -111,30 +114,31 @@ fn redirect(location: &str) -> Response {
     Response::builder().status(StatusCode::PERMANENT_REDIRECT).header(LOCATION, location).finish()
 }
 
-/// The part of a text between two marks.
+/// Returns the part of `text` between the first `start` and the following `end`.
 fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
     let rest = &text[text.find(start)? + start.len()..];
     Some(&rest[..rest.find(end)?])
 }
 
-/// Our page around Swagger UI's script and style, which `poem-openapi` bundles; and the texts of the
-/// page's scripts. Credentials are not remembered, because a browser would keep them in the clear.
+/// Builds the Swagger UI page from the script and stylesheet bundled with `poem-openapi`. Returns
+/// the HTML and the source of its two scripts. Credentials are not persisted, because the browser
+/// would store them in plaintext.
 ///
 /// # Panics
-/// When the bundle is shaped otherwise, which a test would show.
+/// Panics if the structure of the bundle has changed. A test would catch this.
 fn swagger_page(title: &str, spec_json: &str) -> (String, [String; 2]) {
     let bundle = OpenApiService::new((), "", "").swagger_ui_html();
     let style = between(&bundle, "<style charset=\"UTF-8\">", "</style>");
     let script = between(&bundle, "<script charset=\"UTF-8\">", "</script>\n</head>");
     let (style, script) =
         style.zip(script).expect("the Swagger UI bundle contains a stylesheet and a script");
-    // A closing tag inside the script would end it.
+    // Escape closing tags, which would terminate the script element.
     let spec = display::adapt_for_ui(spec_json).replace("</", "<\\/");
     let init_script = format!(
         "\nconst page = SwaggerUIBundle({{\n  dom_id: '#ui',\n  spec: {spec},\n  validatorUrl: null,\n  deepLinking: true,\n  \
         displayOperationId: true,\n  tryItOutEnabled: true,\n  displayRequestDuration: true\n}});\n{LINK_SCRIPT}"
     );
-    // A browser changes these characters before it hashes a script.
+    // Browsers normalize these characters before hashing a script.
     let script = script.replace("\r\n", "\n").replace('\0', "\u{fffd}");
     let html = format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\

@@ -9,7 +9,7 @@ use tertulia_base::limits;
 use tertulia_base::rng::SystemRng;
 use tokio::sync::oneshot;
 
-/// A broker for tests that send it no requests.
+/// Creates a broker for tests that do not exercise it.
 fn broker() -> Arc<Broker> {
     tertulia_broker::testing::broker()
 }
@@ -30,7 +30,7 @@ fn api(ready: Readiness) -> ApiDeps {
     }
 }
 
-/// An answer, read whole.
+/// A response whose body has been read.
 struct TestResponse {
     status: u16,
     response: Response,
@@ -46,7 +46,8 @@ impl TestResponse {
         serde_json::from_str(&self.body).unwrap()
     }
 
-    /// The code of a problem, which is whole, and its first field.
+    /// Asserts that the response is a well-formed problem, and returns its code and first invalid
+    /// field.
     fn problem(&self) -> (String, String) {
         let problem = self.json();
         assert_eq!(self.header("content-type"), problem::CONTENT_TYPE);
@@ -241,11 +242,11 @@ async fn cors_allows_only_listed_origins() {
     assert_eq!((reply.status, reply.header("access-control-allow-origin")), (405, ""));
 }
 
-// The credentials of the user of the endpoint that `behind` has made last in this test.
+// The credentials for the endpoint that `with_handler` most recently created on this thread.
 thread_local!(static TOKEN: std::cell::RefCell<String> = const { std::cell::RefCell::new(String::new()) });
 
-/// An endpoint that runs `work` instead of the routes, behind the outermost middleware. From now on [`authenticated`]
-/// gives the credentials of its user.
+/// Creates an endpoint that runs `work` behind the middleware instead of the real handlers. Also
+/// registers a user, whose credentials [`authenticated`] adds to requests.
 async fn with_handler<F, Fut>(work: F) -> BoxEndpoint<'static>
 where
     F: Fn(Request) -> Fut + Send + Sync + 'static,
@@ -256,7 +257,7 @@ where
     endpoint_with(api, Box::new(move |request, _| Box::pin(work(request))))
 }
 
-/// Registers a user, and returns the value of an `Authorization` header with a session of it.
+/// Registers a user and returns an `Authorization` header value for a new session.
 async fn create_session(broker: &Broker, name: &str) -> String {
     use tertulia_broker::testing::{CLIENT_IP, PASSWORD, user};
     user(broker, name).await;

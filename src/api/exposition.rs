@@ -1,4 +1,4 @@
-//! `/metrics`: which clients get them, and the series that name users and queues.
+//! The `/metrics` endpoint: access control, and the per-queue and per-user series.
 
 use super::auth::identify;
 use super::context::RequestContext;
@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use tertulia_broker::messages::depths::STATES;
 use tertulia_broker::{Broker, Caller, Quota};
 
-/// Whether a request gets the metrics without credentials.
+/// Returns whether a request may read the metrics without credentials.
 pub(super) fn allows_anonymous(request: &Request, access: MetricsAccess) -> bool {
     match access {
         MetricsAccess::All => true,
@@ -19,10 +19,10 @@ pub(super) fn allows_anonymous(request: &Request, access: MetricsAccess) -> bool
     }
 }
 
-/// The metrics that a request may see, in Prometheus' text format.
+/// Renders the metrics that the caller may see, in the Prometheus text format.
 ///
 /// # Errors
-/// 401 when the request needs credentials and has no valid ones.
+/// Returns 401 if credentials are required but missing or invalid.
 pub(super) async fn render(request: &Request) -> Result<String, problem::Problem> {
     let ctx = RequestContext::from_extensions(request);
     let caller = match identify(request, &ctx).await {
@@ -38,12 +38,13 @@ pub(super) async fn render(request: &Request) -> Result<String, problem::Problem
     Ok(text)
 }
 
-/// The lines in front of a gauge's series.
+/// Returns the `HELP` and `TYPE` lines of a gauge.
 fn gauge_header(name: &str, help: &str) -> String {
     format!("# HELP {name} {help}\n# TYPE {name} gauge\n")
 }
 
-/// The series of the queues and subscriptions that the caller may see. Each of their replicas tells them.
+/// Renders the series of the queues and subscriptions that the caller may see. Every replica
+/// exports them.
 fn queue_series(broker: &Broker, caller: &Caller) -> String {
     let (depths, omitted) = broker.messages.visible_depths(caller);
     let mut messages = gauge_header(
@@ -63,7 +64,7 @@ fn queue_series(broker: &Broker, caller: &Caller) -> String {
         "Number of replicas that are offline or lagging.",
     );
     for depth in depths {
-        // A name has no character that a label would have to escape.
+        // Names contain no characters that need escaping in a label.
         let queue = format!("queue=\"{}\"", depth.name);
         for (state, count) in STATES.into_iter().zip(depth.messages) {
             let _ =
@@ -90,7 +91,8 @@ fn queue_series(broker: &Broker, caller: &Caller) -> String {
     )
 }
 
-/// A series for each quota that is set, and one for its use. Only administrators see any.
+/// Renders a limit series and a usage series for each configured quota. Only administrators see
+/// them.
 async fn quota_series(broker: &Broker, caller: &Caller) -> String {
     let users = broker.access.list_user_quotas(caller);
     if users.is_empty() {
@@ -102,7 +104,7 @@ async fn quota_series(broker: &Broker, caller: &Caller) -> String {
     for (user, usage) in users.iter().zip(usages) {
         for quota in Quota::ALL {
             let Some(limit) = quota.limit_in(&user.quotas) else { continue };
-            // A name has no character that a label would have to escape.
+            // Names contain no characters that need escaping in a label.
             let labels = format!("{{user=\"{}\",quota=\"{}\"}}", user.name, quota.name());
             let _ = writeln!(limits, "tertulia_user_quota{labels} {limit}");
             if let Some(amount) = usage.for_quota(quota) {

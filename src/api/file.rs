@@ -1,4 +1,5 @@
-//! A file that is part of the program: a page, a script, a document. The same bytes have the same etag.
+//! Static files embedded in the binary, such as pages, scripts and documents. ETags are derived
+//! from the content.
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
@@ -12,7 +13,7 @@ use poem::{EndpointExt as _, Request, Response};
 use sha2::{Digest as _, Sha256};
 use std::io::Write as _;
 
-/// Bytes that do not change while the process runs.
+/// A file whose content is fixed for the lifetime of the process.
 #[derive(Clone)]
 pub(super) struct StaticFile {
     content_type: &'static str,
@@ -21,7 +22,7 @@ pub(super) struct StaticFile {
     gzipped: Option<EncodedFile>,
 }
 
-/// The bytes of a file in one coding.
+/// A file's content in one content encoding.
 #[derive(Clone)]
 struct EncodedFile {
     bytes: Bytes,
@@ -38,7 +39,7 @@ impl EncodedFile {
 }
 
 impl StaticFile {
-    /// A file with its `Content-Security-Policy`.
+    /// Creates a file that is served with `policy` as its `Content-Security-Policy`.
     pub(super) fn new(
         content_type: &'static str,
         bytes: impl Into<Bytes>,
@@ -47,7 +48,7 @@ impl StaticFile {
         Self { content_type, policy, plain: EncodedFile::new(bytes.into()), gzipped: None }
     }
 
-    /// The file, compressed for clients that accept gzip.
+    /// Adds a compressed variant for clients that accept gzip.
     pub(super) fn compressed(self) -> Self {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         let gzipped = encoder.write_all(&self.plain.bytes).and_then(|()| encoder.finish());
@@ -79,7 +80,7 @@ impl StaticFile {
     }
 }
 
-/// Whether an `Accept-Encoding` names gzip, with a weight above zero.
+/// Returns whether an `Accept-Encoding` header lists gzip with a weight above zero.
 fn accepts_gzip(header: &str) -> bool {
     header.split(',').any(|choice| {
         let (coding, weight) = choice.split_once(';').unwrap_or((choice, "q=1"));

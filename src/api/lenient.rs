@@ -1,23 +1,23 @@
-//! What serializers write without meaning harm: `null` for a field that is not given, and `300.0` for 300.
+//! Tolerates harmless serializer quirks: `null` for an absent field, and `300.0` for 300.
 //!
-//! A body that does not fit its type is rewritten without these, and read once more. So the usual body is read
-//! in one pass, and no field needs a reader of its own.
+//! A body that fails to deserialize is normalized and parsed again. This way a typical body is
+//! parsed in one pass, and no field needs a custom deserializer.
 
-/// What becomes of the fields that are `null`.
+/// How to handle fields whose value is `null`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Nulls {
     Drop,
     Keep,
 }
 
-/// The greatest whole number that a JSON reader keeps exactly.
+/// The largest integer that JSON parsers are guaranteed to represent exactly.
 const SAFE_INTEGER_MAX: f64 = ((1_u64 << 53) - 1) as f64;
 
-/// Rewrites valid JSON: whole numbers lose their fraction and exponent, and white space goes. The result is
-/// at most twice as long.
+/// Normalizes valid JSON: writes integers without a fraction or exponent, removes whitespace, and
+/// handles `null` fields as `nulls` specifies. The output is at most twice as long as the input.
 pub(super) fn normalize(mut json: &str, nulls: Nulls) -> String {
     let mut out = String::with_capacity(json.len());
-    // Where the last string begins in `out`: before a colon it is the field's name.
+    // The offset of the last string in `out`. If a colon follows, that string is a field name.
     let mut string_start = 0;
     loop {
         json = json.trim_ascii_start();
@@ -35,14 +35,14 @@ pub(super) fn normalize(mut json: &str, nulls: Nulls) -> String {
                     out.pop();
                 }
             }
-            // The fields before it were all dropped.
+            // All preceding fields were dropped.
             Some(b',') if out.ends_with('{') => {}
             _ => out.push_str(as_integer(token).as_deref().unwrap_or(token)),
         }
     }
 }
 
-/// Bytes of the string, the number, the word or the punctuation mark that valid JSON begins with.
+/// Returns the length in bytes of the first token of valid JSON.
 fn token_len(json: &str) -> usize {
     let mut bytes = json.bytes().enumerate();
     match bytes.next() {
@@ -62,7 +62,7 @@ fn token_len(json: &str) -> usize {
     }
 }
 
-/// The digits of a number that is whole though it has a fraction or an exponent.
+/// Returns the integer form of a whole number that is written with a fraction or an exponent.
 fn as_integer(token: &str) -> Option<String> {
     let number: f64 = token.contains(['.', 'e', 'E']).then(|| token.parse().ok())??;
     let digits = (number.fract() == 0.0 && number.abs() <= SAFE_INTEGER_MAX)
@@ -91,7 +91,7 @@ mod tests {
         })
     }
 
-    /// The same rewriting on a tree.
+    /// A reference implementation that normalizes a value tree.
     fn expected(value: &Value, nulls: Nulls) -> Value {
         match value {
             Value::Array(items) => items.iter().map(|item| expected(item, nulls)).collect(),

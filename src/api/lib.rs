@@ -10,7 +10,7 @@
 //! from the handlers.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
-// A problem is built once per failed request: its size costs nothing that a box would save.
+// A problem is built only once per failed request, so boxing it would gain nothing.
 #![allow(clippy::result_large_err)]
 
 mod admission;
@@ -57,78 +57,72 @@ use tertulia_base::ids::NodeId;
 use tertulia_broker::Broker;
 use tokio::sync::watch;
 
-/// Which clients get the metrics without credentials.
+/// Specifies which clients can read the metrics without credentials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricsAccess {
     /// Every client.
     All,
     /// Clients on the node's own machine.
     Local,
-    /// No client.
+    /// No client: credentials are always required.
     Authenticated,
 }
 
-/// What the API is made of.
+/// The dependencies and settings of the API.
 pub struct ApiDeps {
-    /// Answers everything.
     pub broker: Arc<Broker>,
-    /// This node, named in problems.
+    /// This node's id, which is included in problems.
     pub node: NodeId,
-    /// Whether this node takes requests.
+    /// Whether this node accepts requests.
     pub ready: watch::Receiver<Readiness>,
-    /// Writes the metrics in Prometheus' text format.
+    /// Renders the metrics in the Prometheus text format.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
-    /// Which clients get the metrics without credentials.
     pub metrics_access: MetricsAccess,
-    /// Draws request ids.
+    /// Generates request ids.
     pub rng: Arc<dyn Rng>,
-    /// The machine's clocks.
     pub clock: Arc<dyn Clock>,
-    /// Bytes of a request's body, at most.
+    /// The maximum size of a request body.
     pub max_body_bytes: usize,
-    /// Origins of web pages whose scripts may call.
+    /// The origins that may make cross-origin requests.
     pub cors_origins: Vec<String>,
-    /// Proxies that are believed about where a request comes from.
+    /// The proxies whose `X-Forwarded-For` header is trusted.
     pub trusted_proxies: Vec<IpNet>,
-    /// Starts tasks and threads.
     pub spawn: Arc<dyn Spawn>,
 }
 
-/// What the API is made of, as requests share it.
+/// The state shared by all requests.
 pub struct ApiState {
-    /// Answers everything.
     pub broker: Arc<Broker>,
-    /// This node's name in problems.
+    /// This node's id, which is included in problems.
     pub node: String,
-    /// Whether this node takes requests.
+    /// Whether this node accepts requests.
     pub ready: watch::Receiver<Readiness>,
-    /// Writes the metrics.
+    /// Renders the metrics in the Prometheus text format.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
-    /// Which clients get the metrics without credentials.
     pub metrics_access: MetricsAccess,
-    /// Draws request ids.
+    /// Generates request ids.
     pub rng: Arc<dyn Rng>,
-    /// The machine's clocks.
     pub clock: Arc<dyn Clock>,
-    /// Bytes of a request's body, at most.
+    /// The maximum size of a request body.
     pub max_body_bytes: usize,
-    /// Origins of web pages whose scripts may call.
+    /// The origins that may make cross-origin requests.
     pub cors_origins: Vec<String>,
-    /// Proxies that are believed about where a request comes from.
+    /// The proxies whose `X-Forwarded-For` header is trusted.
     pub trusted_proxies: Vec<IpNet>,
-    /// Places for event streams and WebSockets.
+    /// Limits the number of open event streams and WebSockets.
     pub push_slots: push::PushSlots,
     parsers: parsers::ParserPool,
 }
 
-/// The whole API as one endpoint: it answers everything itself and returns no errors.
+/// Builds the endpoint that serves the whole API. The endpoint converts every error to a response,
+/// so it never returns `Err`.
 #[must_use]
 pub fn endpoint(deps: ApiDeps) -> BoxEndpoint<'static> {
     let handlers = HandlerTable::shared();
     endpoint_with(deps, Box::new(|request, route| handlers.call(request, route)))
 }
 
-/// The middleware around these handlers.
+/// Wraps `handlers` in the middleware.
 fn endpoint_with(app: ApiDeps, handlers: middleware::Dispatch) -> BoxEndpoint<'static> {
     let options = BodyOptions { body_bytes_max: app.max_body_bytes, ..BodyOptions::default() };
     let (bodies, spawn) = (BodyReader::new(options, app.spawn.clone()), app.spawn.clone());
@@ -160,7 +154,7 @@ fn endpoint_with(app: ApiDeps, handlers: middleware::Dispatch) -> BoxEndpoint<'s
     .boxed()
 }
 
-/// The path of the WebSocket, which the API's own document cannot describe.
+/// The WebSocket path, which is not in the OpenAPI document because OpenAPI cannot describe it.
 const WEBSOCKET_PATH: &str = "/v1/connect";
 
 #[cfg(test)]

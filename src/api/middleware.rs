@@ -1,7 +1,9 @@
-//! The one middleware: every request and every answer passes it. Gives the request its scope, its body, a slot and
-//! its time, catches panics, turns errors into problems, sets the headers that every answer has, counts and logs.
+//! The middleware that every request and response passes through. It creates the request context,
+//! reads the body, acquires a slot, sets the deadline, catches panics, converts errors to problems,
+//! adds the common headers, and records metrics and logs.
 //!
-//! The steps are calls, not layers of endpoints: each layer would move the request into one more future.
+//! The steps are function calls instead of endpoint layers, because each layer would move the
+//! request into another future.
 
 use super::admission;
 use super::client_address::client_address;
@@ -39,17 +41,16 @@ use tertulia_base::memory::{Account, Reservation};
 use tertulia_broker::error::Outcome;
 use tokio::time::Instant;
 
-/// The header that names a request.
 pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-/// Characters of a caller's request id, at most.
+/// The maximum length of a client-supplied request id.
 const REQUEST_ID_CHARS_MAX: usize = 64;
-/// The template in logs and metrics of a path that has none.
+/// The route label used in logs and metrics for paths that match no route.
 const UNMATCHED: &str = "unmatched";
 
-/// Hands a request to the handler of its route.
+/// Dispatches a request to the handler of its route.
 pub(super) type Dispatch = Box<dyn Fn(Request, Option<MatchedPath>) -> HandlerFuture + Send + Sync>;
 
-/// The endpoint of the whole API.
+/// The endpoint that serves the whole API.
 pub(super) struct ApiEndpoint {
     pub(super) app: Arc<ApiState>,
     pub(super) bodies: BodyReader,
@@ -68,7 +69,7 @@ impl Endpoint for ApiEndpoint {
         let origin = cors::allowed_origin(&self.app.cors_origins, &request);
         let ctx = RequestContext(Arc::new(self.request_info(&request, route)));
         request.set_data(ctx.clone());
-        // A browser would insist on HTTPS for every port of localhost.
+        // HSTS on localhost would make browsers require HTTPS on all of its ports.
         let use_hsts = *request.scheme() == Scheme::HTTPS && !site::has_loopback_host(&request);
         let is_browser =
             request.headers().keys().any(|name| name.as_str().starts_with("sec-fetch-"));
@@ -81,12 +82,14 @@ impl Endpoint for ApiEndpoint {
             response = respond_checked(admission::memory_full_problem(error), &ctx, route);
             let _ = admission::charge_response(&mut response, None, &ctx).await;
         }
-        // Some clients send their password only when it is asked for. A browser would open its login box.
+        // Some clients send their password only after a Basic challenge. Browsers get none, because
+        // it would open their login dialog.
         if response.status() == StatusCode::UNAUTHORIZED && !is_browser {
             let basic = HeaderValue::from_static("Basic realm=\"tertulia\", charset=\"UTF-8\"");
             response.headers_mut().append(WWW_AUTHENTICATE, basic);
         }
-        // If the node closed the connection later, the client's next request could be on its way just then.
+        // Close the connection with this response, because closing it later could race with the
+        // client's next request.
         let should_close = is_http_1 && *self.app.ready.borrow() == Readiness::Stopping;
         if should_close && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -110,7 +113,7 @@ impl ApiEndpoint {
             app: self.app.clone(),
             request_id: request_id(self.app.rng.as_ref(), request),
             operation: route.and_then(|route| route.operation),
-            // A path of the MOM routes has a template, but no row in the table of operations.
+            // Legacy MOM routes have a path template but no entry in the operations table.
             mom: route
                 .filter(|route| route.operation.is_none())
                 .and_then(|_| MomCall::from_request(request)),
@@ -124,7 +127,8 @@ impl ApiEndpoint {
         }
     }
 
-    /// The answer, whatever happens behind. `reserved` gets what the request is charged, once it is admitted.
+    /// Handles a request and always produces a response, even if the handler fails or panics.
+    /// Stores the request's memory reservation in `reserved` once it is admitted.
     async fn handle(
         &self,
         request: &mut Request,
@@ -140,7 +144,7 @@ impl ApiEndpoint {
         }
         let mut account = None;
         if !ctx.is_probe() || has_body(request) {
-            // Boxed: a request that waits for messages would keep the room of this future.
+            // Boxed so that a long poll does not hold this future's memory while it waits.
             match Box::pin(admission::admit(request, ctx)).await {
                 Ok((admitted, reservation)) => {
                     (account, *reserved) = (Some(admitted), Some(reservation))
@@ -174,7 +178,8 @@ impl ApiEndpoint {
         }
     }
 
-    /// Reads the body and then takes a slot, so that a slow body costs none. A probe has no account, and needs neither.
+    /// Reads the body, acquires a slot and starts the handler. The body is read first so that a
+    /// slow client does not occupy a slot. Probes have no account and need no slot.
     async fn start_handler(
         &self,
         request: &mut Request,
@@ -189,7 +194,7 @@ impl ApiEndpoint {
     }
 }
 
-/// What is wrong with a request whatever its operation is.
+/// Runs the checks that apply to every request, and returns the first problem found.
 fn check_request(
     request: &Request,
     ctx: &RequestContext,
@@ -205,12 +210,13 @@ fn check_request(
     check_path(request.uri().path(), route).or_else(|| cors::check_origin(request, ctx))
 }
 
-/// Counted before the query is decoded: each parameter then takes many times the two bytes that it may have.
+/// Counts the parameters before the query is decoded, because a two-byte parameter takes many times
+/// as much memory once decoded.
 fn has_too_many_parameters(request: &Request) -> bool {
     request.uri().query().is_some_and(|query| query.split('&').nth(PARAMETERS_MAX).is_some())
 }
 
-/// The caller's request id if it is short and visible, else a fresh one.
+/// Returns the client's request id if it is short, visible ASCII. Otherwise generates a new one.
 pub(super) fn request_id(rng: &dyn Rng, request: &Request) -> String {
     let provided = request.headers().get(X_REQUEST_ID).and_then(|value| value.to_str().ok());
     let is_valid = |text: &&str| {
@@ -221,7 +227,7 @@ pub(super) fn request_id(rng: &dyn Rng, request: &Request) -> String {
     provided.filter(is_valid).map_or_else(generate, str::to_owned)
 }
 
-/// What is wrong with a path that cannot name anything: an empty segment, or one that is no text.
+/// Returns a problem if the path has an empty segment or one that does not decode to UTF-8.
 fn check_path(path: &str, route: Option<MatchedPath>) -> Option<Problem> {
     let invalid_index =
         path.split('/').position(|segment| routes::percent_decode(segment).is_none());
@@ -253,7 +259,8 @@ fn has_body(request: &Request) -> bool {
     [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| request.headers().contains_key(name))
 }
 
-/// An answer that is given before the body was read ends an HTTP/1.1 connection: it says so.
+/// Adds `Connection: close` to an HTTP/1.1 response if the request has a body, because the
+/// connection cannot be reused while that body is unread.
 fn close_if_body_unread(mut response: Response, request: &Request) -> Response {
     if request.version() == Version::HTTP_11 && has_body(request) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -261,8 +268,9 @@ fn close_if_body_unread(mut response: Response, request: &Request) -> Response {
     response
 }
 
-/// An answer that is given before the body was read: the rest of it is read beside the answer. A client
-/// that asks before sending (`Expect`) has sent nothing, and one without credentials is not waited for.
+/// Drains the unread request body in the background while the response is sent. Closes the
+/// connection instead if the client sent `Expect`, and so has not sent the body yet, or if it has
+/// no credentials.
 fn discard_body(response: Response, request: &mut Request) -> Response {
     let headers = request.headers();
     let has_credentials = [AUTHORIZATION, COOKIE].iter().any(|name| headers.contains_key(name));
@@ -276,9 +284,11 @@ fn discard_body(response: Response, request: &mut Request) -> Response {
     }
 }
 
-/// A query parameter that the operation does not have: a typo never passes silently.
+/// Returns a problem for a query parameter that the operation does not define, so that typos are
+/// not silently ignored.
 fn check_query(op: &Operation, ctx: &RequestContext) -> Option<Problem> {
-    // Clients of event streams add parameters of their own when they reconnect, and give up after an error.
+    // Event stream clients add their own parameters when they reconnect, and give up after an
+    // error.
     if !op.is_versioned() || ctx.query.is_empty() || op.is_event_stream() {
         return None;
     }
@@ -292,7 +302,7 @@ fn check_query(op: &Operation, ctx: &RequestContext) -> Option<Problem> {
     ))
 }
 
-/// An operation whose time is over [R54]. A write may have happened.
+/// Returns the problem for an operation that timed out [R54]. A write may still have taken effect.
 fn timeout_problem(ctx: &RequestContext) -> Problem {
     Problem::not_enough_replicas(ctx.is_write().then_some(Outcome::Unknown))
 }
@@ -302,7 +312,8 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("non-string panic payload")
 }
 
-/// A problem as it leaves. One that its operation's row does not have is a mistake of ours.
+/// Converts a problem to a response. With the `checks` feature, asserts that the operations table
+/// lists the problem's code for this operation.
 fn respond_checked(problem: Problem, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
     if let Some(op) = ctx.operation.filter(|_| cfg!(feature = "checks")) {
         assert!(
@@ -315,7 +326,7 @@ fn respond_checked(problem: Problem, ctx: &RequestContext, route: Option<Matched
     respond(problem, ctx, route)
 }
 
-/// The problem as an answer to this request.
+/// Converts a problem to the response for this request.
 fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
     problem.request_id.clone_from(&ctx.request_id);
     problem.node.clone_from(&ctx.app.node);
@@ -332,7 +343,8 @@ fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath
     }
 }
 
-/// A success passes; a bare status that some part of the framework made becomes a problem.
+/// Passes a successful response through, and converts a bare error status from the framework to a
+/// problem.
 fn check_success(response: Response, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
     let status = response.status();
     if ctx.mom.is_some() {
@@ -351,7 +363,8 @@ fn check_success(response: Response, ctx: &RequestContext, route: Option<Matched
     response
 }
 
-/// The headers that every answer has. `use_hsts`: browsers are told never to use plain HTTP for this host.
+/// Adds the headers that every response has. If `use_hsts` is set, also instructs browsers never to
+/// use plain HTTP for this host.
 fn add_common_headers(
     response: &mut Response,
     ctx: &RequestContext,
@@ -375,7 +388,8 @@ fn add_common_headers(
     }
 }
 
-/// Counts and logs. The template only: paths hold receipts.
+/// Records metrics and logs the request. Uses the route template instead of the path, which may
+/// contain a receipt.
 fn observe(
     method: &Method,
     route: Option<MatchedPath>,
@@ -397,8 +411,8 @@ fn observe(
     let user = ctx.user.get().map_or("-", String::as_str);
     let duration_us = elapsed.as_micros();
     let request_id = ctx.request_id.as_str();
-    // Probes, scrapes and successful requests for messages are logged for debugging only: metrics count them, and
-    // a line for each would cost more than the work.
+    // Probes, scrapes and successful message operations are logged only at debug level. Metrics
+    // already count them, and logging each one would cost more than serving it.
     let is_routine = ctx.is_message_operation() || route == "/metrics";
     if ctx.is_probe() || (status < 400 && is_routine) {
         tracing::debug!(method, route, status, user, address = %ctx.address, duration_us, request_id, "request");
@@ -407,7 +421,7 @@ fn observe(
     }
 }
 
-/// The method's name, as long as it is one of HTTP's: labels must not grow without bound.
+/// Returns the method's name, or `other` for an uncommon method, to keep label cardinality bounded.
 fn method_label(method: &Method) -> &'static str {
     match method.as_str() {
         "GET" => "GET",

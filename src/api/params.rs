@@ -1,5 +1,5 @@
-//! Parameters of the path, the query and the header. A wrong value is a 422 `validation` that
-//! names the parameter, never a framework's text.
+//! Extractors for path, query and header parameters. An invalid value results in a 422
+//! `validation-failed` problem that names the parameter, never in a framework error message.
 
 use super::context::RequestContext;
 use super::dto::browse::{MessageInclude, MessageState};
@@ -17,23 +17,22 @@ use poem_openapi::{ApiExtractor, ApiExtractorType, ExtractParamOptions};
 use tertulia_base::limits;
 use tertulia_base::names::{NAME_PATTERN, QueueName, SubscriptionName, TopicName, UserName};
 
-/// What opaque strings (ids, receipts, cursors, etags) look like.
+/// The pattern of opaque strings: ids, receipts, cursors and etags.
 pub const OPAQUE_PATTERN: &str = "^[A-Za-z0-9_-]+$";
-/// The header `If-Match`: `*`, or an etag, with or without what HTTP writes around it.
+/// The pattern of `If-Match`: `*`, or an etag with optional quotes and an optional `W/` prefix.
 const IF_MATCH_PATTERN: &str = "^(\\*|(W/)?([A-Za-z0-9_-]{1,128}|\"[A-Za-z0-9_-]{1,128}\"))$";
-/// Characters of an id or an etag, at most.
+/// The maximum length of an id or etag.
 const ID_CHARS_MAX: usize = 128;
-/// Characters of a cursor, at most.
 const CURSOR_CHARS_MAX: usize = 1_024;
 
-/// A text of `[A-Za-z0-9_-]`.
+/// Returns whether `text` consists of 1 to `chars_max` characters from `[A-Za-z0-9_-]`.
 #[must_use]
 pub fn is_opaque(text: &str, chars_max: usize) -> bool {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-');
     !text.is_empty() && text.len() <= chars_max && text.bytes().all(allowed)
 }
 
-/// The schema of a text with a pattern.
+/// Returns the schema of a string with a pattern and length bounds.
 fn string_schema(pattern: &str, min: usize, max: usize) -> MetaSchema {
     MetaSchema {
         pattern: Some(pattern.to_owned()),
@@ -43,14 +42,14 @@ fn string_schema(pattern: &str, min: usize, max: usize) -> MetaSchema {
     }
 }
 
-/// One segment of a path.
+/// A type that can be parsed from a path segment.
 pub trait Segment: Sized + Send {
-    /// Reads it.
+    /// Parses the segment.
     ///
     /// # Errors
-    /// A problem that names the segment.
+    /// Returns a problem that names the invalid parameter.
     fn read(text: &str) -> Result<Self, Problem>;
-    /// What the document says of it.
+    /// Returns the parameter's OpenAPI schema.
     fn schema() -> MetaSchema;
 }
 
@@ -76,7 +75,7 @@ impl<'a, T: Segment> ApiExtractor<'a> for Path<T> {
         _body: &mut RequestBody,
         options: ExtractParamOptions<()>,
     ) -> poem::Result<Self> {
-        // poem-openapi numbers the parameters of a path.
+        // poem-openapi names path parameters by index.
         let number = options.name.strip_prefix("param").and_then(|number| number.parse().ok());
         let found = RequestContext::from_extensions(request).operation.zip(number);
         let text =
@@ -115,44 +114,44 @@ fn check_id(field: &str, text: &str) -> Result<(), Problem> {
 }
 
 segments! {
-    /// A queue's name.
+    /// A queue name.
     QueueSegment,
         |text| QueueName::parse(text).map(drop).map_err(|e| name_error("path.queue", e)),
         string_schema(NAME_PATTERN, 1, 128);
-    /// A topic's name.
+    /// A topic name.
     TopicSegment,
         |text| TopicName::parse(text).map(drop).map_err(|e| name_error("path.topic", e)),
         string_schema(NAME_PATTERN, 1, 128);
-    /// A subscription's name.
+    /// A subscription name.
     SubscriptionSegment,
         |text| {
             let name = SubscriptionName::parse(text);
             name.map(drop).map_err(|e| name_error("path.subscription", e))
         },
         string_schema(NAME_PATTERN, 1, 128);
-    /// A user's name.
+    /// A username.
     UserSegment,
         |text| UserName::parse(text).map(drop).map_err(|e| name_error("path.username", e)),
         string_schema(NAME_PATTERN, 1, 128);
-    /// A user's name, or `*` for every user.
+    /// A username, or `*` for all users.
     GranteeSegment,
         |text| match text {
             "*" => Ok(()),
             name => UserName::parse(name).map(drop).map_err(|e| name_error("path.username", e)),
         },
         string_schema("^(\\*|[A-Za-z0-9][A-Za-z0-9._-]{0,127})$", 1, 128);
-    /// A session's id.
+    /// A session id.
     SessionSegment, |text| check_id("path.session_id", text), string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
-    /// An API key's id.
+    /// An API key id.
     ApiKeySegment, |text| check_id("path.api_key_id", text), string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
-    /// A message's id. What does not look like one names no message, whatever it is.
+    /// A message id. A malformed id is reported as `message-not-found`.
     MessageSegment,
         |text| match is_opaque(text, ID_CHARS_MAX) {
             true => Ok(()),
             false => Err(tertulia_broker::error::BrokerError::MessageNotFound.into()),
         },
         string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
-    /// A receipt. What does not look like one is an invalid receipt, whatever it is.
+    /// A receipt. A malformed receipt is reported as `invalid-receipt`.
     ReceiptSegment,
         |text| match is_opaque(text, limits::RECEIPT_CHARS_MAX) {
             true => Ok(()),
@@ -161,14 +160,13 @@ segments! {
         string_schema(OPAQUE_PATTERN, 1, limits::RECEIPT_CHARS_MAX);
 }
 
-/// Defines a whole number in the query, from 1.
+/// Defines integer query parameters that range from 1 to a maximum.
 macro_rules! numbers {
     ($($(#[$doc:meta])* $name:ident $max:expr;)*) => {$(
         $(#[$doc])*
         pub struct $name(i32);
 
         impl $name {
-            /// The number.
             #[must_use]
             pub fn get(&self) -> i32 {
                 self.0
@@ -195,22 +193,22 @@ macro_rules! numbers {
 }
 
 numbers! {
-    /// Seconds of a lease.
+    /// The lease duration in seconds.
     LeaseSeconds limits::LEASE_SECONDS_MAX;
-    /// Unsettled messages of an event stream.
+    /// The maximum number of unsettled messages on an event stream.
     InFlightMax limits::SSE_IN_FLIGHT_MAX;
 }
 
-/// The value of a query parameter.
+/// A type that can be parsed from a query parameter.
 pub trait QueryValue: Sized + Send {
-    /// Reads it.
+    /// Parses the value.
     ///
     /// # Errors
-    /// What is wrong, for people.
+    /// Returns a human-readable message if the value is invalid.
     fn read(text: &str) -> Result<Self, String>;
-    /// What the document says of it.
+    /// Returns the parameter's OpenAPI schema.
     fn schema() -> MetaSchemaRef;
-    /// Adds the schema to the document where it has a name.
+    /// Registers the schema in the OpenAPI document if it is a named one.
     fn register(_registry: &mut Registry) {}
 }
 
@@ -258,7 +256,7 @@ impl<'a, T: QueryValue> ApiExtractor<'a> for Query<T> {
     }
 }
 
-/// Whether a message that no subscription wants is refused.
+/// Whether to reject a message that matches no subscription.
 pub struct RequireRoute(bool);
 
 impl QueryValue for RequireRoute {
@@ -276,14 +274,14 @@ impl QueryValue for RequireRoute {
 }
 
 impl Query<RequireRoute> {
-    /// Whether, or the default.
+    /// Returns the value, or `false` if the parameter is absent.
     #[must_use]
     pub fn get(&self) -> bool {
         self.0.as_ref().is_some_and(|required| required.0)
     }
 }
 
-/// Items wanted on a page.
+/// The maximum number of items per page.
 pub struct Limit(i32);
 
 impl QueryValue for Limit {
@@ -304,7 +302,7 @@ impl QueryValue for Limit {
 }
 
 impl Query<Limit> {
-    /// The number, or the default.
+    /// Returns the limit, or the default page size if the parameter is absent.
     #[must_use]
     pub fn get(&self) -> i32 {
         self.0.as_ref().map_or(limits::PAGE_DEFAULT, |limit| limit.0)
@@ -328,7 +326,7 @@ macro_rules! text_values {
         }
 
         impl Query<$name> {
-            /// The text, if given.
+            /// Returns the value, or `None` if the parameter is absent.
             #[must_use]
             pub fn text(&self) -> Option<&str> {
                 self.0.as_ref().map(|value| value.0.as_str())
@@ -338,23 +336,23 @@ macro_rules! text_values {
 }
 
 text_values! {
-    /// Where the page before ended.
+    /// A pagination cursor that marks the end of the previous page.
     Cursor, |text| is_opaque(text, CURSOR_CHARS_MAX), "invalid cursor; use the `next_cursor` of the previous page",
         string_schema(OPAQUE_PATTERN, 1, CURSOR_CHARS_MAX);
-    /// What names begin with.
+    /// A name prefix.
     Prefix, |text| text.is_empty() || QueueName::parse(text).is_ok(), "must be the start of a valid name",
         string_schema("^([A-Za-z0-9][A-Za-z0-9._-]{0,127})?$", 0, 128);
-    /// A part of a name.
+    /// A substring to search for in names.
     Search, |text| text.len() <= 257 && text.bytes().all(|b| b.is_ascii_graphic() || b == b' '),
         "must be at most 257 printable ASCII characters", string_schema("^[ -~]*$", 0, 257);
-    /// A user's name, or `me`.
+    /// A username, or `me`.
     Owner, |text| QueueName::parse(text).is_ok(), "must be a username or `me`",
         string_schema(NAME_PATTERN, 1, 128);
-    /// A user's name.
+    /// A username.
     NewOwner, |text| UserName::parse(text).is_ok(), "must be a valid username", string_schema(NAME_PATTERN, 1, 128);
 }
 
-/// Makes an enum a query parameter.
+/// Implements `QueryValue` for enums.
 macro_rules! enum_values {
     ($($name:ty),*) => {$(
         impl QueryValue for $name {
@@ -386,24 +384,23 @@ enum_values!(
     TopicInclude
 );
 
-/// The header `If-Match`: the etag that the caller read, without quotes. `*` asks for nothing.
+/// The etag from the `If-Match` header, without quotes. `None` if the header is absent or `*`.
 pub struct IfMatch(pub Option<String>);
 
 impl IfMatch {
-    /// The etag, if given.
     #[must_use]
     pub fn etag(&self) -> Option<&str> {
         self.0.as_deref()
     }
 
-    /// The etag that a request names.
+    /// Parses the request's `If-Match` header.
     pub(super) fn from_headers(request: &Request) -> Result<Self, Problem> {
         let Some(header) = request.headers().get("if-match") else { return Ok(Self(None)) };
         Ok(Self(parse_if_match(header.to_str().unwrap_or("\u{fffd}"))?))
     }
 }
 
-/// The opaque part of an etag as HTTP writes it; `None` for `*`.
+/// Strips the quotes and the `W/` prefix from an etag. Returns `None` for `*`.
 fn parse_if_match(header: &str) -> Result<Option<String>, Problem> {
     let text = header.trim();
     if text == "*" {
@@ -444,22 +441,22 @@ impl<'a> ApiExtractor<'a> for IfMatch {
     }
 }
 
-/// The header `Idempotency-Key`: names a request, so that its repeat is known.
+/// The `Idempotency-Key` header, which identifies a request so that retries can be detected.
 pub struct IdempotencyKey(pub Option<String>);
 
 impl IdempotencyKey {
-    /// Whether a text may be a key.
+    /// Returns whether `key` is a valid idempotency key.
     pub(super) fn is_valid(key: &[u8]) -> bool {
         (1..=limits::KEY_CHARS_MAX).contains(&key.len()) && key.iter().all(u8::is_ascii_graphic)
     }
 
-    /// What a key has to be.
+    /// Returns the error message for an invalid key.
     pub(super) fn error_message() -> String {
         format!("must be a single key of 1 to {} visible ASCII characters", limits::KEY_CHARS_MAX)
     }
 }
 
-/// The key, if the header's values are one.
+/// Parses the header's values, of which there may be at most one.
 fn parse_key(values: &[&[u8]]) -> Result<Option<String>, Problem> {
     match values {
         [] => Ok(None),

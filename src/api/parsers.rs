@@ -1,12 +1,12 @@
-//! Where bodies and frames are parsed. A large one takes tenths of a second, so it must not occupy a thread
-//! of the runtime: every other request on that thread would wait.
+//! Runs the parsing of request bodies and frames. A large input takes hundreds of milliseconds,
+//! which would stall every other request on a runtime thread.
 
 use std::sync::Arc;
 use tertulia_base::env::{Spawn, blocking};
 use tertulia_base::limits::{INLINE_WORK_BYTES_MAX, LARGE_PARSE_CONCURRENCY};
 use tokio::sync::Semaphore;
 
-/// The threads that parse large inputs.
+/// Limits how many large inputs are parsed concurrently on blocking threads.
 pub struct ParserPool {
     spawn: Arc<dyn Spawn>,
     permits: Arc<Semaphore>,
@@ -21,7 +21,7 @@ impl ParserPool {
         }
     }
 
-    /// Runs `parse` over an input of so many bytes: a small one at once, a large one on another thread.
+    /// Runs `parse` inline if the input size `bytes` is small, and on a blocking thread otherwise.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -32,7 +32,7 @@ impl ParserPool {
         }
         let permit = self.permits.clone().acquire_owned().await;
         let work = move || {
-            // With the work, which goes on when its client leaves.
+            // The closure holds the permit, because parsing continues if the client disconnects.
             let _permit = permit;
             parse()
         };

@@ -1,5 +1,5 @@
-//! What went wrong, as RFC 9457 `application/problem+json`: the one translation of the broker's
-//! refusals and of everything the framework refuses. No internal detail leaves in a 500.
+//! Error responses in the RFC 9457 `application/problem+json` format. All broker and framework
+//! errors are translated here. A 500 response never exposes internal details.
 
 use super::codes::{self, Code};
 use crate::httpd::head_error::HeadError;
@@ -17,57 +17,58 @@ use tertulia_broker::error::{BrokerError, FieldViolation, Outcome};
 
 /// The content type of every problem.
 pub const CONTENT_TYPE: &str = "application/problem+json";
-/// What a problem's `type` begins with.
+/// The prefix of every problem's `type` URI.
 const TYPE_BASE: &str = "https://tertulia.dev/problems/";
-/// Seconds after which to come back where nothing better is known.
+/// The default value of `Retry-After`.
 const RETRY_AFTER_SECONDS: i32 = 1;
 
-/// RFC 9457 problem details: the body of every answer that is not a success.
+/// RFC 9457 problem details. This is the body of every error response.
 #[derive(Clone, Debug, PartialEq, Eq, Object, Serialize)]
 pub struct Problem {
-    /// Names the kind of problem; ends in `code`.
+    /// A URI that identifies the problem type. Its last segment is `code`.
     #[oai(rename = "type")]
     #[serde(rename = "type")]
     pub kind: String,
-    /// What the code means; the same at each occurrence.
+    /// A short summary of the problem type. It is the same for every occurrence.
     pub title: String,
-    /// The HTTP status.
+    /// The HTTP status code.
     pub status: i32,
-    /// What happened this time, for people.
+    /// A human-readable explanation of this occurrence.
     pub detail: String,
-    /// The word to branch on; more may come.
+    /// A machine-readable error code. New values may be added.
     pub code: String,
-    /// Names the request in the node's log.
+    /// The request's id in the node's log.
     pub request_id: String,
-    /// The node that answered.
+    /// The id of the node that responded.
     pub node: String,
     /// Whether the same request may succeed later.
     pub retryable: bool,
-    /// What became of a write: `not_stored` (it will never be seen) or `unknown` (it may or may
-    /// not have happened); more may come.
+    /// The outcome of a failed write: `not_stored` (it did not and will not take effect) or
+    /// `unknown` (it may or may not have taken effect). New values may be added.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<String>,
-    /// When to come back, in whole seconds; the same as the header `Retry-After`.
+    /// How many seconds to wait before retrying. Equal to the `Retry-After` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after_seconds: Option<i32>,
-    /// The fields, headers and parameters at fault, at least the first.
+    /// The fields, headers and parameters that caused the error. Contains at least the first one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub errors: Option<Vec<FieldError>>,
 }
 
-/// One fault of a request.
+/// An error in one field, header or parameter of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Object, Serialize)]
 pub struct FieldError {
-    /// Where: `messages[3].body`, `query.limit`, `header.If-Match`, `path.queue`.
+    /// The location of the error, such as `messages[3].body`, `query.limit`, `header.If-Match` or
+    /// `path.queue`.
     pub field: String,
-    /// What is wrong with it, for people.
+    /// A human-readable description of the error.
     pub message: String,
-    /// A word to branch on; more may come.
+    /// A machine-readable error code. New values may be added.
     pub code: String,
 }
 
 impl Problem {
-    /// A problem of a code. The request's id and the node are filled in as it leaves.
+    /// Creates a problem. The request id and node are filled in when the response is sent.
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self {
@@ -85,7 +86,7 @@ impl Problem {
         }
     }
 
-    /// A 422 `validation` for one field.
+    /// Creates a 422 `validation-failed` problem for one field.
     #[must_use]
     pub fn invalid(
         field: impl Into<String>,
@@ -99,10 +100,10 @@ impl Problem {
         }])
     }
 
-    /// A 422 `validation` for some fields.
+    /// Creates a 422 `validation-failed` problem for several fields.
     #[must_use]
     pub fn from_violations(mut violations: Vec<FieldViolation>) -> Self {
-        // What a client sent comes back in part only, however much it was.
+        // Limit how much client input is echoed back.
         for violation in &mut violations {
             violation.field = truncate(&violation.field, 200);
             violation.message = truncate(&violation.message, 300);
@@ -118,7 +119,7 @@ impl Problem {
         Self { errors: Some(errors), ..Self::new(codes::VALIDATION_FAILED, detail) }
     }
 
-    /// A 503 `not-enough-replicas`. Writes tell what became of them, reads have no outcome.
+    /// Creates a 503 `not-enough-replicas` problem. `outcome` is `None` for reads.
     #[must_use]
     pub fn not_enough_replicas(outcome: Option<Outcome>) -> Self {
         let detail = match outcome {
@@ -138,14 +139,14 @@ impl Problem {
         }
     }
 
-    /// Sets how long the client should wait, where that is not a second.
+    /// Overrides the default retry delay. The minimum is one second.
     #[must_use]
     pub fn retry_after(mut self, seconds: i32) -> Self {
         self.retry_after_seconds = Some(seconds.max(1));
         self
     }
 
-    /// The answer, with the headers that its status needs.
+    /// Builds the HTTP response, including the headers that its status requires.
     #[must_use]
     pub fn to_response(&self) -> Response {
         let body = serde_json::to_vec(self).expect("a problem always serializes");
@@ -162,7 +163,7 @@ impl Problem {
     }
 }
 
-/// The outcome's word.
+/// Returns the outcome's name in the API.
 fn outcome_str(outcome: Outcome) -> &'static str {
     match outcome {
         Outcome::NotStored => "not_stored",
@@ -203,7 +204,7 @@ impl IntoResponse for Problem {
     }
 }
 
-/// The spec takes problems from the table of operations, not from the handlers' types.
+/// Declares no responses, because the OpenAPI document takes its errors from the operations table.
 impl poem_openapi::ApiResponse for Problem {
     fn meta() -> poem_openapi::registry::MetaResponses {
         poem_openapi::registry::MetaResponses { responses: Vec::new() }
@@ -277,7 +278,7 @@ impl From<BrokerError> for Problem {
     }
 }
 
-/// Refusals that depend on what state things are in.
+/// Converts errors caused by the current state of a resource.
 fn from_state_error(error: BrokerError) -> Problem {
     match error {
         BrokerError::AlreadyExists { kind } => Problem::new(
@@ -349,7 +350,7 @@ fn from_state_error(error: BrokerError) -> Problem {
     }
 }
 
-/// Refusals for what was asked, or for how much of it.
+/// Converts errors caused by the content, size or rate of a request.
 fn from_request_error(error: BrokerError) -> Problem {
     match error {
         BrokerError::Invalid(violations) => Problem::from_violations(violations),
@@ -405,12 +406,12 @@ fn from_request_error(error: BrokerError) -> Problem {
         BrokerError::Overloaded { reason } => {
             Problem { outcome: None, ..Problem::new(codes::OVERLOADED, reason) }
         }
-        // Everything else was taken by the two functions before.
+        // All other variants except `Internal` are handled by the two functions above.
         _ => Problem::new(codes::INTERNAL, "internal error"),
     }
 }
 
-/// What the framework refused, or what a handler returned, as a problem.
+/// Converts an error from the framework or a handler to a problem.
 #[must_use]
 pub fn from_error(error: &poem::Error) -> Problem {
     if let Some(problem) = error.downcast_ref::<Problem>() {
@@ -440,7 +441,8 @@ pub fn from_error(error: &poem::Error) -> Problem {
     from_status(error.status(), &error.to_string())
 }
 
-/// A problem where only the status is known: what the HTTP layer refuses, and the framework's rest.
+/// Creates a problem from a status code, for errors from the HTTP layer and any remaining framework
+/// errors.
 #[must_use]
 pub fn from_status(status: StatusCode, detail: &str) -> Problem {
     let (code, default_detail) = match status.as_u16() {
@@ -458,15 +460,16 @@ pub fn from_status(status: StatusCode, detail: &str) -> Problem {
         503 => (codes::OVERLOADED, "the node is overloaded; retry later"),
         _ => return Problem::new(codes::INTERNAL, "internal error"),
     };
-    // Texts of our own HTTP layer say more than ours here; a framework's bare status says less.
+    // Prefer the HTTP layer's more specific message, unless it only repeats the status.
     let is_bare = detail.is_empty() || detail == status.to_string();
     Problem::new(code, if is_bare { default_detail } else { detail })
 }
 
-/// What became of a request whose head is refused.
+/// Converts an error in the request line or headers to a problem.
 pub(super) fn from_head_error(error: HeadError) -> Problem {
     match error {
-        // The one code with two statuses: this one tells that it was the head.
+        // `too-large` is the only code with two statuses: 431 for the request head, and 413
+        // otherwise.
         HeadError::TooLarge => Problem {
             status: i32::from(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE.as_u16()),
             ..Problem::new(
@@ -485,13 +488,13 @@ pub(super) fn from_head_error(error: HeadError) -> Problem {
     }
 }
 
-/// What a request without credentials is told.
+/// Returns the problem for a request that has no credentials.
 pub fn no_credentials() -> Problem {
     let detail = "authentication is required; use HTTP Basic, or send a session token or API key as a Bearer token";
     Problem::new(codes::UNAUTHENTICATED, detail)
 }
 
-/// At most the first characters of a text.
+/// Truncates `text` to `chars_max` characters, appending an ellipsis if it was longer.
 pub(super) fn truncate(text: &str, chars_max: usize) -> String {
     match text.char_indices().nth(chars_max) {
         Some((end, _)) => format!("{}…", &text[..end]),

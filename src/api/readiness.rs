@@ -1,20 +1,20 @@
-//! Whether the node takes requests: handed down by the node that serves the API.
+//! The readiness state that the node publishes to its API.
 
 use super::codes;
 use super::problem::Problem;
 
-/// Whether the node takes requests, and if not, why.
+/// Whether the node accepts requests. The strings give the reason why it does not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// It does.
+    /// The node accepts requests.
     Ready,
-    /// Not yet.
+    /// The node has not finished starting.
     Starting(String),
-    /// Not now.
+    /// The node temporarily cannot serve requests.
     NotReady(String),
-    /// Not as long as it is no member of the cluster.
+    /// The node cannot serve requests until it is a member of the cluster.
     NotAMember(String),
-    /// It still does, but is about to end: clients should turn to other nodes.
+    /// The node still serves requests but is about to stop. Clients should switch to other nodes.
     Stopping,
 }
 
@@ -25,7 +25,7 @@ impl Default for Readiness {
 }
 
 impl Readiness {
-    /// What is answered as long as it takes none.
+    /// Returns the problem that describes this state, or `None` if the node is ready.
     #[must_use]
     pub fn problem(&self) -> Option<Problem> {
         match self {

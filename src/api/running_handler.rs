@@ -1,5 +1,6 @@
-//! Writes run to their end: a client that goes away, or a deadline, must not leave half of one. A
-//! receive is different: it is dropped with its client, and what it leased is handed back.
+//! Runs writes to completion, so that a client disconnect or a deadline cannot leave one half done.
+//! Receives are the exception: they are canceled when the client disconnects, and their leases are
+//! released.
 
 use super::context::RequestContext;
 use super::dispatch::HandlerFuture;
@@ -10,15 +11,16 @@ use std::task::{Context, Poll};
 use tertulia_base::env::{Spawn, spawn_from_drop};
 use tertulia_base::memory::Reservation;
 
-/// The operations that end with their client.
+/// The write operations that are canceled when the client disconnects.
 const CANCEL_ON_DISCONNECT: [&str; 2] = ["receive_messages", "receive_subscription_messages"];
 
-/// A handler at work, in the task of its request. If it writes and is dropped before its end, it goes on in a task
-/// of its own: few do, so the others save that task.
+/// A handler that runs in its request's task. If a write is dropped before it completes, it
+/// continues in a new task. This is rare, so most requests avoid the cost of spawning.
 pub(super) struct RunningHandler<'a> {
-    /// With the request's slot and the charge of its body, which it keeps to its end.
+    /// The handler's future, with the request slot and body reservation that it holds until it
+    /// completes.
     work: Option<(HandlerFuture, SlotGuard, Option<Reservation>)>,
-    /// `None`: it ends with its client.
+    /// Spawns the handler if it is dropped early. `None` means that it is canceled instead.
     spawn_on_drop: Option<&'a dyn Spawn>,
 }
 
@@ -40,7 +42,7 @@ impl Future for RunningHandler<'_> {
     type Output = poem::Result<Response>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        // Taken out meanwhile: a handler that panics must not be polled again.
+        // Take the future out while polling, so that a handler that panics is never polled again.
         let Some(mut work) = self.work.take() else { return Poll::Pending };
         let poll = work.0.as_mut().poll(cx);
         self.work = poll.is_pending().then_some(work);

@@ -1,5 +1,5 @@
-//! Answers clients while the node is starting: that it is, and why it still is. Then it lets the API
-//! answer.
+//! Serves clients while the node is starting, and reports what startup is waiting for. Once the API
+//! is available, forwards all requests to it.
 
 use super::exposition::allows_anonymous;
 use super::middleware::{X_REQUEST_ID, request_id};
@@ -17,32 +17,32 @@ use tertulia_base::env::Rng;
 use tertulia_base::ids::NodeId;
 use tokio::sync::watch;
 
-/// Answers in the place of the API until there is one.
+/// An endpoint that stands in for the API during startup.
 pub struct StartupEndpoint {
-    /// This node, named in problems once its store has told the id.
+    /// This node's id, which is included in problems. Set once it has been read from the store.
     pub node: OnceLock<NodeId>,
-    /// Why it does not answer yet.
+    /// The readiness state, which explains why the node does not serve requests yet.
     pub ready: watch::Receiver<Readiness>,
-    /// Writes the metrics in Prometheus' text format.
+    /// Renders the metrics in the Prometheus text format.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
-    /// Which clients get them: no credentials can be checked yet.
+    /// Which clients can read the metrics. Credentials cannot be checked during startup.
     pub metrics_access: MetricsAccess,
-    /// Draws request ids.
+    /// Generates request ids.
     pub rng: Arc<dyn Rng>,
-    /// The API, once it is there.
+    /// The API endpoint, set by [`Self::serve`].
     pub api: OnceLock<App>,
 }
 
 impl StartupEndpoint {
-    /// What is served from the beginning on.
+    /// Returns this endpoint as an app for the HTTP server.
     #[must_use]
     pub fn app(self: &Arc<Self>) -> App {
         self.clone()
     }
 
-    /// Lets the API through from now on.
+    /// Forwards all further requests to `api`.
     pub fn serve(&self, api: App) {
-        // A second call changes nothing.
+        // A second call has no effect.
         let _ = self.api.set(api);
     }
 
@@ -62,7 +62,7 @@ impl StartupEndpoint {
         if let Ok(id) = HeaderValue::try_from(id) {
             headers.insert(X_REQUEST_ID, id);
         }
-        // No body was read.
+        // The request body was not read, so the connection cannot be reused.
         if request.version() == Version::HTTP_11 {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }

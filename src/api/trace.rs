@@ -1,10 +1,12 @@
-//! W3C Trace Context: the header `traceparent` of a send or a publish is kept with its messages.
+//! W3C Trace Context: the `traceparent` header of a send or publish request is stored with its
+//! messages.
 
 use super::dto::messages::OutgoingMessage;
 use poem::Request;
 use tertulia_broker as broker;
 
-/// The request's `traceparent`. One that is not of the standard's form is ignored, as the standard says.
+/// Returns the request's `traceparent` header. A malformed header is ignored, as the standard
+/// requires.
 pub(super) fn parse_traceparent(request: &Request) -> Option<String> {
     let text = request.headers().get("traceparent")?.to_str().ok()?;
     let is_hex = |part: &str| part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
@@ -12,7 +14,7 @@ pub(super) fn parse_traceparent(request: &Request) -> Option<String> {
     lengths.eq([2, 32, 16, 2]).then(|| text.to_owned())
 }
 
-/// Messages for the broker, each with the trace context of their request.
+/// Converts messages to the broker's type and attaches the request's trace context to each.
 pub(super) fn with_traceparent(
     messages: Vec<OutgoingMessage>,
     parent: Option<&String>,

@@ -1,8 +1,8 @@
-//! Time: the only place that reads it.
+//! Clocks. This is the only module that reads the system time.
 //!
-//! Three readings, never mixed up: *wall* time orders and is shown to people; *boottime* goes on
-//! while the machine sleeps and measures durations [R20]; the *service clock* is durable, behind
-//! grants, delay and retention [F11].
+//! There are three kinds of time, which must not be mixed. *Wall time* orders events and is shown
+//! to users. *Boottime* measures durations and keeps running while the machine is suspended [R20].
+//! The *service clock* is durable, and drives grants, delays and retention [F11].
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -11,11 +11,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The machine's clocks.
 pub trait Clock: Send + Sync {
-    /// Milliseconds since 1970, as the machine believes. May step.
+    /// Returns the milliseconds since the Unix epoch. The value may jump.
     fn wall_ms(&self) -> u64;
-    /// Milliseconds of `CLOCK_BOOTTIME`: since the kernel started, sleep included. Never steps.
+    /// Returns `CLOCK_BOOTTIME`: the milliseconds since the kernel started, including time
+    /// suspended. The value never jumps.
     fn boottime_ms(&self) -> u64;
-    /// Names one run of the kernel; `boottime_ms` is comparable only while it stays the same.
+    /// Returns an id for the current kernel boot. `boottime_ms` values are comparable only while
+    /// the id is unchanged.
     fn kernel_boot_id(&self) -> u64;
 }
 
@@ -37,8 +39,8 @@ impl Clock for SystemClock {
     }
 
     fn kernel_boot_id(&self) -> u64 {
-        // Where the kernel does not tell (not Linux, or /proc hidden) the wall time of the kernel's
-        // start, in minutes, stands in: wrong only by judging two runs different, which is safe.
+        // If the boot id is unavailable (not Linux, or /proc is hidden), use the wall time at which
+        // the kernel started, in minutes. At worst one boot is mistaken for two, which is safe.
         match std::fs::read_to_string("/proc/sys/kernel/random/boot_id") {
             Ok(text) => text.bytes().fold(0xcbf2_9ce4_8422_2325, |h, b| {
                 (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)
@@ -48,30 +50,28 @@ impl Clock for SystemClock {
     }
 }
 
-/// What is persisted of the service clock, with every batch and every 10 s.
+/// The state of the service clock, persisted with every batch and every 10 s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStamp {
-    /// The service clock's reading, in ms.
     pub service_ms: u64,
-    /// `CLOCK_BOOTTIME` at that reading, in ms.
+    /// `CLOCK_BOOTTIME` when `service_ms` was read.
     pub boottime_ms: u64,
-    /// The kernel run in which it was taken.
     pub kernel_boot_id: u64,
 }
 
-/// A durable clock: runs on over restarts of the process; after a restart of the machine it
-/// resumes from the last persisted value. It may lag true elapsed time, it never leads it [F11].
+/// A durable clock that keeps running across process restarts. After a reboot it resumes from the
+/// last persisted value, so it may lag behind real elapsed time but never runs ahead of it [F11].
 pub struct ServiceClock {
     clock: Arc<dyn Clock>,
     kernel_boot_id: u64,
     /// `service = boottime + offset`, wrapping.
     offset: u64,
-    /// Never runs backwards, whatever the kernel says.
+    /// The highest value returned so far. Keeps the clock monotonic even if boottime is not.
     floor_ms: AtomicU64,
 }
 
 impl ServiceClock {
-    /// Resumes from what was persisted last (`None` on an empty disk: starts at 0).
+    /// Resumes from the last persisted stamp, or starts at 0 if there is none.
     #[must_use]
     pub fn resume(clock: Arc<dyn Clock>, last: Option<ServiceStamp>) -> Self {
         let (boottime_ms, kernel_boot_id) = (clock.boottime_ms(), clock.kernel_boot_id());
@@ -86,14 +86,14 @@ impl ServiceClock {
         Self { clock, kernel_boot_id, offset, floor_ms: AtomicU64::new(service_ms) }
     }
 
-    /// The reading, in ms.
+    /// Returns the current service time.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         let now = self.clock.boottime_ms().wrapping_add(self.offset);
         now.max(self.floor_ms.fetch_max(now, Ordering::Relaxed))
     }
 
-    /// The reading to persist.
+    /// Returns the state to persist.
     #[must_use]
     pub fn stamp(&self) -> ServiceStamp {
         let boottime_ms = self.clock.boottime_ms();

@@ -1,7 +1,7 @@
-//! The wall time of the cluster: the median of its members' wall clocks.
+//! The cluster clock: the median of the members' wall clocks.
 //!
-//! Sessions and API keys end at a wall time, and messages are ordered by one. If each node went by its own
-//! clock, one that is hours off would end all sessions, or accept some that are over [F24].
+//! Sessions and API keys expire by wall time, and messages are ordered by it. If each node used its
+//! own clock, a node that is hours off would expire all sessions or accept expired ones [F24].
 
 use super::clock::Clock;
 use super::ids::NodeId;
@@ -10,31 +10,32 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// By how many seconds a clock has to be off to count as wrong: far more than two clocks differ that a time
-/// service keeps.
+/// The smallest offset that is reported as skew. Clocks synchronized by NTP differ by far less.
 const SKEW_SECONDS_MIN: u64 = 5;
-/// The beginning of 2026, in ms: a clock that shows an earlier time was never set, and has no vote.
+/// The start of 2026. A clock that shows an earlier time was never set, and is left out of the
+/// median.
 const VALID_WALL_MS_MIN: u64 = 1_767_225_600_000;
 
-/// The machine's clocks, but with the wall time of the cluster.
+/// A [`Clock`] that replaces the local wall time with the cluster's.
 ///
-/// All times of others are kept less this machine's boottime, which never steps: so a step of the own wall
-/// clock moves nothing but that clock's vote.
+/// Peer clocks are stored as offsets from the local boottime, which never jumps. A jump of the
+/// local wall clock therefore affects only one input of the median.
 pub struct ClusterClock {
     local: Arc<dyn Clock>,
-    /// The other members' wall clocks, in ms less this machine's boottime.
+    /// The wall clock of each other member minus the local boottime, in ms.
     peer_offsets: Mutex<BTreeMap<NodeId, i64>>,
-    /// The median is this machine's wall clock, unless that is below `low` or above `high`.
+    /// The median is the local wall clock's offset, clamped to `low..=high`.
     low: AtomicI64,
     high: AtomicI64,
-    /// The median of the others' clocks alone, for a machine whose own has no vote.
+    /// The median of the peer offsets, used when the local clock is left out. `i64::MAX` if there
+    /// are none.
     peer_median: AtomicI64,
-    /// Whether the other members count this machine's clock.
+    /// Whether the other members include the local clock in their median.
     is_member: AtomicBool,
 }
 
 impl ClusterClock {
-    /// Goes by the machine's own wall clock until others are heard.
+    /// Creates a clock that follows the local wall clock until a peer's clock is observed.
     #[must_use]
     pub fn new(local: Arc<dyn Clock>) -> Arc<Self> {
         let (low, high) = (AtomicI64::new(i64::MIN), AtomicI64::new(i64::MAX));
@@ -42,16 +43,17 @@ impl ClusterClock {
         Arc::new(Self { local, peer_offsets: Mutex::default(), low, high, peer_median, is_member })
     }
 
-    /// What the machine's own wall clock shows, in ms: what other members are told.
+    /// Returns the local wall time, which is the value reported to other members.
     #[must_use]
     pub fn local_wall_ms(&self) -> u64 {
         self.local.wall_ms()
     }
 
-    /// A member has read its wall clock while this machine's boottime was in that range (in ms).
+    /// Records a member's wall time, which was read at some local boottime within `read_at` (in
+    /// ms).
     ///
-    /// What is known of the member's clock changes only as far as the reading contradicts it: a slow
-    /// answer says little.
+    /// The estimate of the member's clock moves only as far as needed to agree with the reading,
+    /// because a slow response is imprecise.
     pub fn observe(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
         let (earliest, latest) = offset_bounds(wall_ms, read_at);
         self.update(|offsets| {
@@ -64,8 +66,9 @@ impl ClusterClock {
         });
     }
 
-    /// Another member tells what the clock of this one shows, which it cannot reach. That counts until the
-    /// member answers itself: else this node would go by fewer clocks than the others do.
+    /// Records the wall time of an unreachable member as relayed by another member. The value is
+    /// used until the member responds itself. Otherwise this node would take the median of fewer
+    /// clocks than its peers do.
     pub fn observe_indirect(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
         let (earliest, latest) = offset_bounds(wall_ms, read_at);
         if wall_ms >= VALID_WALL_MS_MIN {
@@ -73,7 +76,7 @@ impl ClusterClock {
         }
     }
 
-    /// What the clocks of these members show now, as far as that is known, in ms.
+    /// Returns the estimated current wall time, in ms, of each known member that matches `filter`.
     pub fn peer_times(&self, filter: impl Fn(NodeId) -> bool) -> Vec<(NodeId, u64)> {
         let boottime_ms = self.boottime_ms();
         let peer_offsets = self.peer_offsets.lock().unwrap_or_else(PoisonError::into_inner);
@@ -83,26 +86,29 @@ impl ClusterClock {
             .collect()
     }
 
-    /// From now on the median is taken of these members' clocks and this machine's.
+    /// Forgets the clocks of all nodes that are not in `members`.
     pub fn retain_members(&self, members: &BTreeSet<NodeId>) {
         self.update(|offsets| offsets.retain(|member, _| members.contains(member)));
     }
 
-    /// Sets whether this node is a member, or about to be one. If not, its own clock has no vote: the members
-    /// do not count it, and would find the sessions that begin here expired.
+    /// Sets whether this node is a member or about to become one. A non-member leaves its own clock
+    /// out of the median, as the members do. Otherwise they could consider the sessions that it
+    /// creates expired.
     pub fn set_member(&self, is_member: bool) {
         self.is_member.store(is_member, Ordering::Relaxed);
     }
 
-    /// How far this machine's wall clock is ahead of the cluster's, in seconds; 0 if it is less than five.
+    /// Returns how far the local wall clock is ahead of the cluster clock, or 0 if they differ by
+    /// less than five seconds.
     #[must_use]
     pub fn offset_seconds(&self) -> i64 {
         let offset = diff_ms(self.local_wall_ms(), self.wall_ms()) / 1_000;
         if offset.unsigned_abs() < SKEW_SECONDS_MIN { 0 } else { offset }
     }
 
-    /// Changes what is known of the other clocks, and takes the median anew. Of an even number of clocks
-    /// the earlier one in the middle counts: with two members, one that is a day ahead ends no session.
+    /// Applies `update` to the peer offsets and recomputes the median. With an even number of
+    /// clocks the lower median is used, so in a two-member cluster a clock that is a day ahead
+    /// expires no sessions.
     fn update(&self, update: impl FnOnce(&mut BTreeMap<NodeId, i64>)) {
         let mut peer_offsets = self.peer_offsets.lock().unwrap_or_else(PoisonError::into_inner);
         update(&mut peer_offsets);
@@ -117,13 +123,13 @@ impl ClusterClock {
     }
 }
 
-/// By how much a clock is ahead of this machine's boottime, at least and at most.
+/// Returns the minimum and maximum possible offset of a wall clock from the local boottime.
 fn offset_bounds(wall_ms: u64, read_at: &RangeInclusive<u64>) -> (i64, i64) {
     let earliest = diff_ms(wall_ms, *read_at.end());
     (earliest, diff_ms(wall_ms, *read_at.start()).max(earliest))
 }
 
-/// The difference of two times in ms.
+/// Returns `a - b` as a signed value.
 fn diff_ms(a: u64, b: u64) -> i64 {
     a.cast_signed().saturating_sub(b.cast_signed())
 }
@@ -138,7 +144,8 @@ impl Clock for ClusterClock {
             };
         }
         let local_offset = diff_ms(local_ms, boottime_ms);
-        // Another thread may have stored only one of the two: not `clamp`, which needs them in order.
+        // `clamp` would panic if the bounds were out of order, which can happen while another
+        // thread is updating them.
         let low = local_offset.max(self.low.load(Ordering::Relaxed));
         boottime_ms.saturating_add_signed(low.min(self.high.load(Ordering::Relaxed)))
     }
@@ -160,7 +167,7 @@ mod tests {
     const NOW: u64 = 1_780_000_000_000;
     const DAY: u64 = 86_400_000;
 
-    /// A wall clock that the test sets; its machine has run for a second.
+    /// A wall clock that the test sets. Its boottime is fixed at one second.
     struct ManualClock(AtomicU64);
     impl Clock for ManualClock {
         fn wall_ms(&self) -> u64 {
@@ -174,8 +181,8 @@ mod tests {
         }
     }
 
-    /// The cluster's time at a member whose own clock shows the first of these times, and that has heard
-    /// the others.
+    /// Returns the cluster time on a member whose clock shows `walls[0]` and that has observed the
+    /// remaining values on its peers.
     fn median(walls: &[u64]) -> u64 {
         let clock = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(walls[0]))));
         for (index, wall_ms) in walls.iter().enumerate().skip(1) {
@@ -193,7 +200,7 @@ mod tests {
             (vec![NOW + 1, NOW, NOW + DAY], NOW + 1),
             (vec![NOW, NOW + 1, NOW - DAY, NOW + DAY], NOW),
             (vec![NOW, NOW + 2, NOW + 1, NOW - DAY, NOW - 2 * DAY], NOW),
-            // A clock that was never set has no vote, and goes by the others.
+            // A clock that was never set is ignored, and its node follows the other clocks.
             (vec![0], 0),
             (vec![0, NOW + DAY], NOW + DAY),
             (vec![0, NOW, NOW + DAY], NOW),
@@ -247,8 +254,8 @@ mod tests {
         assert_eq!(clock.wall_ms(), NOW + 4_000, "the estimate follows a clock jump");
     }
 
-    /// Else a node that was started while a member is away would go by its own clock, which is a day behind,
-    /// and refuse whatever the third one stamps.
+    /// Otherwise a node that starts while a member is offline would follow its own clock, which is
+    /// a day behind, and reject every timestamp from the third member.
     #[test]
     fn f24_offline_member_clock_is_learned_from_peers() {
         let (correct, behind) = (NOW, NOW - DAY);

@@ -1,6 +1,6 @@
-//! The open connections of a listener, by address. An address gets its share by the rule of
-//! [`super::shares`]; beyond it, the connection that has been idle longest makes room for the new one. The
-//! memory for their buffers is shared in the same way.
+//! Tracks the open connections of a listener by address. Each address gets a fair share as defined
+//! in [`super::shares`]. Beyond that share, a new connection evicts the one that has been idle
+//! longest. Buffer memory is shared in the same way.
 
 use super::memory::{Account, MemoryFull, Reservation};
 use super::shares::{is_fair, network_of};
@@ -11,28 +11,29 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The connections of one listener. Clones are the same table.
+/// The connections of one listener. Clones share the same table.
 #[derive(Clone)]
 pub struct Connections(Arc<Mutex<ConnectionTable>>);
 
 struct ConnectionTable {
     capacity: usize,
-    /// How many connections `by_network` holds.
+    /// The total number of connections in `by_network`.
     count: usize,
-    /// The number of the latest connection.
     last_id: u64,
     by_network: BTreeMap<IpAddr, BTreeMap<u64, ConnectionEntry>>,
 }
 
 struct ConnectionEntry {
     activity: Arc<Activity>,
-    /// Kept here and not with the connection, so that an eviction makes room at once.
+    /// Owned by the table rather than the connection, so that an eviction frees the memory
+    /// immediately.
     buffers: Option<Reservation>,
 }
 
 struct Activity {
     evicted: CancellationToken,
-    /// The requests in progress, and when the last one ended or the connection began.
+    /// The number of requests in progress, and when the last request finished or the connection was
+    /// opened.
     state: Mutex<(usize, Instant)>,
 }
 
@@ -47,7 +48,8 @@ impl Activity {
     }
 }
 
-/// A connection's place in the table, until it is dropped or evicted.
+/// Holds a connection's entry in the table until the permit is dropped or the connection is
+/// evicted.
 pub struct ConnectionPermit {
     table: Connections,
     network: IpAddr,
@@ -55,11 +57,11 @@ pub struct ConnectionPermit {
     activity: Arc<Activity>,
 }
 
-/// A request in progress: its connection is not idle until this is dropped.
+/// Marks a connection as busy with a request until the guard is dropped.
 pub struct RequestGuard(Arc<Activity>);
 
 impl Connections {
-    /// A table for so many connections.
+    /// Creates a table for up to `capacity` connections.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
         let table = ConnectionTable { capacity, count: 0, last_id: 0, by_network: BTreeMap::new() };
@@ -70,14 +72,16 @@ impl Connections {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives a new connection a place. `is_proxy`: the address stands for many clients, so it may take
-    /// whatever is free. `None`: there is no room, and no connection can make any.
+    /// Admits a new connection, evicting an idle one if necessary. A proxy represents many clients,
+    /// so it may use all free capacity. Returns `None` if the limit is reached and no connection
+    /// can be evicted.
     #[must_use]
     pub fn admit(&self, address: IpAddr, is_proxy: bool) -> Option<ConnectionPermit> {
         let (network, mut table) = (network_of(address), self.lock());
         let network_count = table.by_network.get(&network).map_or(0, BTreeMap::len);
         if !is_fair(table.capacity, table.count, if is_proxy { 0 } else { network_count }, 1) {
-            // An address makes room for itself. One that has nothing finds room at the largest.
+            // Evict from the same address or, if it has no connections, from the address with the
+            // most.
             let largest =
                 || table.by_network.iter().max_by_key(|(_, connections)| connections.len());
             let victim = if network_count > 0 { network } else { *largest()?.0 };
@@ -94,7 +98,8 @@ impl Connections {
 }
 
 impl ConnectionTable {
-    /// Ends the connection of a network that has been idle longest, but not `except`; `None`: all others are busy.
+    /// Evicts the longest-idle connection of `network` other than `except`. Returns `None` if all
+    /// candidates are busy.
     fn evict_from(&mut self, network: IpAddr, except: Option<u64>) -> Option<()> {
         let connections = self.by_network.get(&network)?.iter();
         let candidates = connections.filter(|(id, _)| Some(**id) != except);
@@ -117,16 +122,17 @@ impl ConnectionTable {
 }
 
 impl ConnectionPermit {
-    /// Returns when the connection has to end, because its place was given to another one.
+    /// Waits until the connection has been evicted and must be closed.
     pub async fn evicted(&self) {
         self.activity.evicted.cancelled().await;
     }
 
-    /// Charges the connection's buffers with so many bytes, instead of what they were charged before. Idle
-    /// connections of the same address make room.
+    /// Sets the memory charged for the connection's buffers to `bytes`, evicting idle connections
+    /// of the same address if necessary.
     ///
     /// # Errors
-    /// [`MemoryFull`]: the others are all busy, or this one is evicted. It has to end.
+    /// Returns [`MemoryFull`] if all other connections are busy or this one was evicted. The caller
+    /// must close the connection.
     pub fn charge(&self, account: &Account, bytes: usize) -> Result<(), MemoryFull> {
         let mut table = self.table.lock();
         loop {
@@ -143,14 +149,14 @@ impl ConnectionPermit {
         }
     }
 
-    /// Notes that a request begins.
+    /// Marks the connection as busy until the returned guard is dropped.
     #[must_use]
     pub fn start_request(&self) -> RequestGuard {
         self.activity.state().0 += 1;
         RequestGuard(self.activity.clone())
     }
 
-    /// Returns when the connection has had no request in progress for so long.
+    /// Waits until the connection has been idle for `duration`.
     pub async fn idle_for(&self, duration: Duration) {
         loop {
             let deadline = self.activity.idle_since().unwrap_or_else(Instant::now) + duration;

@@ -1,9 +1,9 @@
-//! The memory limit of the container or service that the process runs in, from Linux's control groups.
+//! Reads the memory limit of the process's container or service from Linux cgroups.
 
 use std::path::{Path, PathBuf};
 
-/// The lowest memory limit of the process's control group and the groups above it, in bytes. `None`: there is no
-/// limit, or it cannot be read.
+/// Returns the lowest memory limit of the process's cgroup and its ancestors, in bytes. Returns
+/// `None` if there is no limit or it cannot be read.
 #[must_use]
 pub fn memory_limit() -> Option<usize> {
     lowest_limit(&|path| std::fs::read_to_string(path).ok())
@@ -12,15 +12,15 @@ pub fn memory_limit() -> Option<usize> {
 fn lowest_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
     let groups = read(Path::new("/proc/self/cgroup"))?;
     let files = groups.lines().flat_map(|line| limit_files(line).unwrap_or_default());
-    // Version 2 writes `max` for no limit, version 1 a number near 2^63.
+    // For "no limit", cgroup v2 reports `max` and v1 reports a number near 2^63.
     files
         .filter_map(|file| read(&file)?.trim().parse().ok())
         .filter(|bytes| (*bytes as u64) < 1 << 60)
         .min()
 }
 
-/// The files that may hold a limit, for a line of `/proc/self/cgroup`. A container may see its own group at the root
-/// of the mount, whatever the line says.
+/// Returns the files that may contain a limit for a line of `/proc/self/cgroup`. A container may
+/// see its own cgroup at the root of the mount, regardless of the path in the line.
 fn limit_files(line: &str) -> Option<Vec<PathBuf>> {
     let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
     let (mount, file) = match controllers {

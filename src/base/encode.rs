@@ -1,20 +1,22 @@
-//! Values as bytes, for whatever lies on a disk or goes over the wire thousands of times a second.
+//! Fast serialization for values that are written to disk or the network thousands of times per
+//! second.
 
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 
-/// A value in postcard, written into a buffer with `capacity` bytes reserved: a buffer that has to grow for
-/// each message costs more than the encoding. `capacity` may be a guess.
+/// Serializes `value` with postcard into a buffer preallocated to `capacity` bytes, which may be an
+/// estimate. Growing the buffer for each message would cost more than the encoding itself.
 ///
 /// # Panics
-/// When the value has a part that postcard refuses: a sequence of unknown length.
+/// Panics if the value contains a sequence of unknown length, which postcard does not support.
 #[must_use]
 pub fn encode<T: Serialize + ?Sized>(value: &T, capacity: usize) -> Vec<u8> {
     postcard::serialize_with_flavor(value, EncodedBytes(Vec::with_capacity(capacity)))
         .expect("all sequences have a known length")
 }
 
-/// The buffer of [`encode`]. That of `postcard::to_extend` takes a payload byte by byte.
+/// The output buffer of [`encode`]. Unlike `postcard::to_extend`, it does not copy payloads byte by
+/// byte.
 struct EncodedBytes(Vec<u8>);
 
 impl Flavor for EncodedBytes {

@@ -1,5 +1,6 @@
-//! The seams between a node and the world: network, disk, clock, entropy, tasks. Production hands
-//! in the operating system; a simulation hands in its own. `node::Parts` bundles them.
+//! The traits through which a node accesses its environment: network, disk, clock, entropy and
+//! tasks. Production uses the operating system, and a simulation provides its own implementations.
+//! `node::NodeDeps` bundles them.
 
 pub use super::clock::Clock;
 pub use super::rng::Rng;
@@ -11,35 +12,35 @@ use std::ops::Range;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// A byte stream between two ends.
+/// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// Accepts byte streams.
 pub trait Listener: Send + Sync {
-    /// The next stream and its far end's address.
+    /// Accepts the next connection and returns it with the remote address.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>>;
-    /// Where it listens.
+    /// Returns the address that the listener is bound to.
     fn local_addr(&self) -> SocketAddr;
 }
 
 /// Sends and receives datagrams.
 pub trait DatagramSocket: Send + Sync {
-    /// Sends one; it may be lost without notice.
+    /// Sends a datagram, which may be lost silently.
     fn send<'a>(&'a self, bytes: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<()>>;
-    /// Waits for the next one and puts it into the buffer; answers its length and its sender.
-    /// Nothing is lost when the wait is given up.
+    /// Receives the next datagram into `buffer` and returns its length and sender. This method is
+    /// cancel safe.
     fn receive<'a>(
         &'a self,
         buffer: &'a mut [u8],
     ) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>>;
-    /// Where it receives.
+    /// Returns the address that the socket is bound to.
     fn local_addr(&self) -> SocketAddr;
 }
 
-/// The network: connects and listens. TLS goes on top.
+/// Network access. TLS is layered on top.
 pub trait Net: Send + Sync {
-    /// The addresses of a host and port. A network without names knows addresses only.
+    /// Resolves `host:port`. The default implementation accepts only IP addresses.
     fn resolve<'a>(&'a self, host_port: &'a str) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
         let unsupported = || {
             io::Error::new(io::ErrorKind::NotFound, "this network does not support name resolution")
@@ -49,113 +50,117 @@ pub trait Net: Send + Sync {
             Ok(vec![address])
         })
     }
-    /// Opens a socket for datagrams. Not every network has them.
+    /// Binds a datagram socket. The default implementation returns `Unsupported`.
     fn bind_datagrams(
         &self,
         _address: SocketAddr,
     ) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
-    /// The address of this machine from which it reaches another one. Sends nothing. Not every network can
-    /// tell.
+    /// Returns the local IP address that routes to the given address, without sending anything.
+    /// Returns `None` if it cannot be determined.
     fn local_ip_for(&self, _remote: SocketAddr) -> Option<IpAddr> {
         None
     }
-    /// Opens a byte stream to an address.
+    /// Opens a connection to an address.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn ByteStream>>>;
-    /// Listens at an address.
+    /// Binds a listener to an address.
     fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 }
 
-/// The files under a store. The tables and the journal are one thing: neither is of use without the other.
+/// The files of a store. The tables and the journal belong together, and neither is usable without
+/// the other.
 pub trait Disk: Send + Sync + std::fmt::Debug {
-    /// The file of the tables.
+    /// Returns the file that holds the tables.
     fn tables(&self) -> Arc<dyn BlockFile>;
-    /// The file of the journal.
+    /// Returns the journal file.
     fn journal(&self) -> Arc<dyn BlockFile>;
-    /// The file that keeps room for the other two.
+    /// Returns the file that reserves disk space for the other two.
     fn ballast(&self) -> Arc<dyn BallastFile>;
 }
 
-/// A file without contents that occupies room on a disk, so that other programs cannot.
+/// A file that only reserves disk space, so that other programs cannot use it.
 pub trait BallastFile: Send + Sync + std::fmt::Debug {
-    /// Bytes that it occupies.
+    /// Returns the number of bytes reserved.
     ///
     /// # Errors
-    /// As the disk says.
+    /// Returns any I/O error.
     fn bytes(&self) -> io::Result<u64>;
-    /// Takes room from the disk, or gives room back, until it occupies so many bytes.
+    /// Grows or shrinks the reservation to `bytes`.
     ///
     /// # Errors
-    /// As the disk says; not every file system can do it. It may have taken a part then.
+    /// Returns any I/O error, including lack of file system support. Part of the space may have
+    /// been reserved.
     fn resize(&self, bytes: u64) -> io::Result<()>;
 }
 
-/// A file of bytes that loses what was not synced when the power goes.
+/// A random-access file. Writes that have not been synced are lost on power failure.
 pub trait BlockFile: Send + Sync + std::fmt::Debug {
-    /// Its length in bytes.
+    /// Returns the length in bytes.
     ///
     /// # Errors
-    /// As the disk says.
+    /// Returns any I/O error.
     fn len(&self) -> io::Result<u64>;
-    /// Whether it is empty.
+    /// Returns whether the file is empty.
     ///
     /// # Errors
-    /// As the disk says.
+    /// Returns any I/O error.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Fills the buffer from an offset.
+    /// Fills `out` with the bytes at `offset`.
     ///
     /// # Errors
-    /// As the disk says; reading past the end is `UnexpectedEof`.
+    /// Returns any I/O error. Reading past the end fails with `UnexpectedEof`.
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
-    /// Writes at an offset.
+    /// Writes `bytes` at `offset`.
     ///
     /// # Errors
-    /// As the disk says.
+    /// Returns any I/O error.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Grows (with zeros) or cuts.
+    /// Truncates the file, or extends it with zeros.
     ///
     /// # Errors
-    /// As the disk says.
+    /// Returns any I/O error.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Gives the blocks of a range back to the disk; they read as zeros then, and the file keeps its length.
+    /// Deallocates a range, which then reads as zeros. The file keeps its length.
     ///
     /// # Errors
-    /// As the disk says; not every file system can do it.
+    /// Returns any I/O error, including lack of file system support.
     fn discard(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Returns when all that was written is durable.
+    /// Blocks until all writes are durable.
     ///
     /// # Errors
-    /// As the disk says. After one, nothing written since the last success may be believed [R7].
+    /// Returns any I/O error. After an error, nothing written since the last successful sync can be
+    /// trusted [R7].
     fn sync(&self) -> io::Result<()>;
-    /// Makes the next reads of a synced range come from the disk itself, and not from the operating system's cache.
+    /// Drops a synced range from the operating system's page cache, so that the next read comes
+    /// from the disk.
     ///
     /// # Errors
-    /// As the disk says.
+    /// Returns any I/O error.
     fn drop_cache(&self, range: Range<u64>) -> io::Result<()>;
-    /// Bytes that can still be written to the disk it lies on.
+    /// Returns the free space on the disk that holds the file.
     ///
     /// # Errors
-    /// As the disk says.
+    /// Returns any I/O error.
     fn free_bytes(&self) -> io::Result<u64>;
 }
 
-/// Runs work beside the caller.
+/// Spawns tasks and threads.
 pub trait Spawn: Send + Sync {
-    /// Runs a task until it ends.
+    /// Spawns an asynchronous task.
     fn task(&self, task: BoxFuture<'static, ()>);
-    /// Runs work that may block on a disk or burn a core, on a thread made for such.
+    /// Runs disk-bound or CPU-bound work on the blocking thread pool.
     fn blocking(&self, work: Box<dyn FnOnce() + Send>);
-    /// Runs a task on a thread of its own: it may block there as it likes.
+    /// Runs a task on its own thread, where it is free to block.
     fn dedicated(&self, name: &'static str, task: BoxFuture<'static, ()>);
 }
 
-/// Runs `work` where it may block, and waits for what it returns.
+/// Runs `work` on the blocking thread pool and returns its result.
 ///
 /// # Panics
-/// When the work panicked.
+/// Panics if `work` panics.
 pub async fn blocking<T: Send + 'static>(
     spawn: &dyn Spawn,
     work: impl FnOnce() -> T + Send + 'static,
@@ -167,15 +172,17 @@ pub async fn blocking<T: Send + 'static>(
     result.await.expect("blocking task panicked or was dropped")
 }
 
-/// Starts a task from a destructor, which may run after the runtime has ended: the task is dropped then.
+/// Spawns a task from a destructor. If the runtime has already shut down, the task is dropped
+/// instead.
 pub fn spawn_from_drop(spawn: &dyn Spawn, task: BoxFuture<'static, ()>) {
     if tokio::runtime::Handle::try_current().is_ok() {
         spawn.task(task);
     }
 }
 
-/// Runs `work` over so many bytes. If they are many, another thread takes over the runtime's other tasks
-/// meanwhile. A runtime of one thread, such as a simulation's, just runs it.
+/// Runs `work`, which processes `bytes` bytes. For a large input, the runtime first moves this
+/// thread's other tasks to another thread. A single-threaded runtime, such as a simulation's,
+/// always runs the work inline.
 pub fn run_cpu_bound<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     let is_multi_thread = |runtime: Handle| runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
@@ -187,7 +194,7 @@ pub fn run_cpu_bound<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// The operating system's TCP.
+/// The operating system's network stack.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemNet;
 
@@ -201,8 +208,9 @@ impl Listener for SystemListener {
         Box::pin(async {
             let (tcp, remote) = self.inner.accept().await?;
             tcp.set_nodelay(true)?;
-            // A client whose machine is gone would else seem to take bytes for a quarter of an hour, and the
-            // leases of its event stream would be renewed for as long.
+            // Without this timeout, writes to a client whose machine is down would appear to
+            // succeed for 15 minutes, and the leases of its event stream would be renewed for that
+            // long.
             let unacknowledged_ms = super::limits::BODY_TIMEOUT.as_millis() as u32;
             rustix::net::sockopt::set_tcp_user_timeout(&tcp, unacknowledged_ms)?;
             Ok((Box::new(tcp) as Box<dyn ByteStream>, remote))
@@ -274,7 +282,7 @@ impl Net for SystemNet {
     }
 }
 
-/// Tokio's tasks and the operating system's threads.
+/// Spawns tokio tasks and operating system threads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemSpawn;
 

@@ -1,7 +1,8 @@
-//! Hybrid logical clock: wall time that does not run backwards on one node, unless that node's clock
-//! was far ahead and is set right. It orders; safety never depends on it.
+//! Hybrid logical clock: wall time that never runs backwards on a node, unless the node's clock was
+//! far ahead and is then corrected. It is used for ordering only, and safety never depends on it.
 //!
-//! A node without peers stamps the messages of groups with [`HlcClock::monotonic`], which never runs backwards.
+//! A single node timestamps grouped messages with [`HlcClock::monotonic`], which never runs
+//! backwards.
 
 use super::clock::Clock;
 use super::ids::NodeId;
@@ -9,42 +10,42 @@ use super::limits;
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A stamp: unique, because it names its node.
+/// A timestamp. It is unique across the cluster because it includes the node id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Hlc {
-    /// Wall time in ms.
     pub wall_ms: u64,
-    /// Counts stamps within one millisecond.
+    /// Orders timestamps within one millisecond.
     pub logical: u32,
-    /// The node that drew it.
+    /// The node that generated the timestamp.
     pub node: NodeId,
 }
 
-/// A stamp lies too far ahead to be merged [R44, F24].
+/// A timestamp is too far ahead of the local clock to be merged [R44, F24].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("timestamp is {ahead_ms} ms ahead of this node's clock")]
 pub struct TooFarAhead {
-    /// By how much, in ms.
     pub ahead_ms: u64,
 }
 
-/// Draws stamps for one node.
+/// Generates the timestamps of one node.
 pub struct HlcClock {
     clock: Arc<dyn Clock>,
     node: NodeId,
     state: Mutex<State>,
 }
 
-/// Stamps as (wall, logical).
+/// Timestamps as `(wall_ms, logical)`.
 struct State {
-    /// The highest one drawn or merged since the wall clock was last set back.
+    /// The highest timestamp generated or merged since the wall clock was last set back.
     last: (u64, u32),
-    /// The highest monotonic one, or the stored one, which may have been monotonic.
+    /// The highest monotonic timestamp. Initialized from the stored timestamp, which may have been
+    /// monotonic.
     floor: (u64, u32),
 }
 
 impl HlcClock {
-    /// Starts from a stored stamp. If that lies more than 500 ms ahead, only [`Self::monotonic`] goes by it [F24].
+    /// Resumes from a stored timestamp. If it is more than 500 ms ahead, only [`Self::monotonic`]
+    /// takes it into account [F24].
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>, node: NodeId, stored: Option<Hlc>) -> Self {
         let floor = stored.map_or((0, 0), |it| (it.wall_ms, it.logical));
@@ -67,9 +68,10 @@ impl HlcClock {
         Hlc { wall_ms, logical, node: self.node }
     }
 
-    /// The next stamp, above all earlier ones; but after the wall clock was set back by more than
-    /// others merge, they would refuse every message of this node until its old time came again:
-    /// then order suffers, service does not [F24].
+    /// Returns a timestamp greater than all earlier ones, unless the wall clock was set back by
+    /// more than the skew that peers accept. In that case the clock resets and gives up ordering to
+    /// stay available: peers would otherwise reject this node's messages until the wall clock
+    /// caught up [F24].
     pub fn now(&self) -> Hlc {
         let wall = self.clock.wall_ms();
         let last = &mut self.state().last;
@@ -83,34 +85,34 @@ impl HlcClock {
         self.stamp(*last)
     }
 
-    /// The next stamp, above all earlier monotonic ones whatever the wall clock does, also across restarts [G23].
-    /// It may lie far ahead, so other nodes may reject it.
+    /// Returns a timestamp greater than all earlier monotonic ones, regardless of clock jumps and
+    /// restarts [G23]. It may be far ahead of the wall clock, so other nodes may reject it.
     pub fn monotonic(&self) -> Hlc {
         let now = self.now();
         let floor = &mut self.state().floor;
-        // The counter keeps rising until the wall clock has caught up, which may take years.
+        // The counter keeps increasing until the wall clock catches up, which may take years.
         let next = floor.1.checked_add(1).map_or((floor.0 + 1, 0), |logical| (floor.0, logical));
         *floor = next.max((now.wall_ms, now.logical));
         self.stamp(*floor)
     }
 
-    /// Wall time of the machine, in ms.
+    /// Returns the wall time of the underlying clock.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         self.clock.wall_ms()
     }
 
-    /// The highest stamp drawn or merged: what is persisted.
+    /// Returns the highest timestamp generated or merged, which is the one to persist.
     #[must_use]
     pub fn last(&self) -> Hlc {
         let state = self.state();
         self.stamp(state.last.max(state.floor))
     }
 
-    /// Merges a stamp seen elsewhere.
+    /// Merges a received timestamp.
     ///
     /// # Errors
-    /// [`TooFarAhead`] when it is more than 500 ms ahead; nothing is merged then.
+    /// Returns [`TooFarAhead`], and merges nothing, if the timestamp is more than 500 ms ahead.
     pub fn observe(&self, remote: Hlc) -> Result<(), TooFarAhead> {
         let ahead_ms = remote.wall_ms.saturating_sub(self.clock.wall_ms());
         if ahead_ms > limits::HLC_SKEW_MS_MAX {
@@ -119,7 +121,8 @@ impl HlcClock {
         let mut state = self.state();
         state.last = state.last.max((remote.wall_ms, remote.logical));
         if remote.node != self.node {
-            // A member of a cluster draws no monotonic stamps, and would persist a wrong time forever.
+            // A node with peers generates no monotonic timestamps. Clear the floor, or a wrong time
+            // would be persisted forever.
             state.floor = (0, 0);
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Identifiers as types, so that one kind is never passed for another.
+//! Newtypes for identifiers, so that one kind cannot be passed in place of another.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -7,12 +7,13 @@ use std::fmt;
 
 use super::rng::Rng;
 
-/// A data directory's identity: 64 random bits minted with it. An empty disk is a new node [R1].
+/// Identifies a node: 64 random bits generated when its data directory is created. A node with an
+/// empty disk is a new node [R1].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// Parses what `Display` writes.
+    /// Parses the `Display` format: 16 lowercase hex digits.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let is_digit = |c: u8| matches!(c, b'0'..=b'9' | b'a'..=b'f');
@@ -33,9 +34,9 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// A start of a data directory, fsynced before the node does anything else: greater than that of every start
-/// before, also of those that a directory put back from a copy has forgotten. The time in seconds since 1970,
-/// where the clock is right.
+/// Identifies one run of a node, and is fsynced before the node does anything else. It is greater
+/// than every earlier incarnation, even if the data directory was restored from an older copy. If
+/// the clock is correct, it equals the Unix time in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
@@ -46,13 +47,13 @@ macro_rules! random_id {
         pub struct $name(pub [u8; 16]);
 
         impl $name {
-            /// Draws a fresh id of 128 random bits.
+            /// Generates an id of 128 random bits.
             #[must_use]
             pub fn random(rng: &dyn Rng) -> Self {
                 Self(rng.bytes())
             }
 
-            /// Parses the 22 characters of base64url that `Display` writes.
+            /// Parses the `Display` format: 22 characters of base64url.
             #[must_use]
             pub fn parse(text: &str) -> Option<Self> {
                 URL_SAFE_NO_PAD.decode(text).ok()?.try_into().ok().map(Self)
@@ -74,57 +75,64 @@ macro_rules! random_id {
 }
 
 random_id!(
-    /// One creation of a name; all data is keyed by it, never by the name [R39].
+    /// Identifies one creation of a named object. All data is keyed by generation, never by
+    /// name [R39].
     Generation
 );
 random_id!(
-    /// A user. A re-created user of the same name has another id and inherits nothing [H55].
+    /// Identifies a user. A user that is recreated under the same name gets a new id and inherits
+    /// nothing [H55].
     UserId
 );
 random_id!(
-    /// A session, as its owner sees it in lists. No credential.
+    /// The public id of a session, as shown in lists. It is not a credential.
     SessionId
 );
 random_id!(
-    /// An API key, as its owner sees it in lists. No credential.
+    /// The public id of an API key, as shown in lists. It is not a credential.
     ApiKeyId
 );
 random_id!(
-    /// One receive request; only its own extends, confirmations and retries reuse it [F9].
+    /// Identifies a receive request. Only that request's extensions, confirmations and retries
+    /// reuse the id [F9].
     RequesterId
 );
 random_id!(
-    /// A reader of a stream: the generation of a subscription's record, or [`Self::QUEUE`].
+    /// Identifies a reader of a stream: the generation of a subscription's record, or
+    /// [`Self::QUEUE`].
     SubscriptionId
 );
 random_id!(
-    /// A link: the one-way connection between two streams along which the broker copies messages.
+    /// Identifies a link, a one-way connection over which the broker copies messages between two
+    /// streams.
     LinkId
 );
 
 impl LinkId {
     const DEAD_LETTERS: [u8; 4] = *b"dead";
 
-    /// The id of a link to a dead-letter queue, from a hash of its two ends.
+    /// Builds the id of a link to a dead-letter queue from a hash of its source and target.
     #[must_use]
     pub fn for_dead_letters(mut hash: [u8; 16]) -> Self {
         hash[..Self::DEAD_LETTERS.len()].copy_from_slice(&Self::DEAD_LETTERS);
         Self(hash)
     }
 
-    /// Whether this may be a link to a dead-letter queue. One other link in 2^32 looks like one.
+    /// Returns whether this may be a link to a dead-letter queue. The false positive rate is 1 in
+    /// 2^32.
     #[must_use]
     pub fn may_carry_dead_letters(self) -> bool {
         self.0.starts_with(&Self::DEAD_LETTERS)
     }
 }
 
-/// Bytes of a [`RequesterId`] that differ between the tries of one request.
+/// The number of leading bytes of a [`RequesterId`] that differ between attempts of one request.
 const ATTEMPT_BYTES: usize = 4;
 
 impl RequesterId {
-    /// Another try of this request, which may come through another node: no two tries draw one ballot,
-    /// as each replica remembers only what it granted itself [F26, R24].
+    /// Returns the id for another attempt of this request, which may go through a different node.
+    /// Two attempts must not share a ballot, because each replica remembers only its own
+    /// grants [F26, R24].
     #[must_use]
     pub fn new_attempt(self, rng: &dyn Rng) -> Self {
         let Self(mut bytes) = Self::random(rng);
@@ -132,7 +140,7 @@ impl RequesterId {
         Self(bytes)
     }
 
-    /// Whether both are tries of one request.
+    /// Returns whether both ids belong to attempts of the same request.
     #[must_use]
     pub fn is_attempt_of(self, request: Self) -> bool {
         self.0[ATTEMPT_BYTES..] == request.0[ATTEMPT_BYTES..]
@@ -140,10 +148,10 @@ impl RequesterId {
 }
 
 impl SubscriptionId {
-    /// The one reader of a queue.
+    /// The only reader of a queue.
     pub const QUEUE: Self = Self([0; 16]);
 
-    /// The reader that a subscription's record names.
+    /// Returns the reader id of the subscription with this generation.
     #[must_use]
     pub fn from_generation(subscription: Generation) -> Self {
         Self(subscription.0)

@@ -1,7 +1,7 @@
-//! Assertions of the protocol's rules. They stay on in release builds: a broken rule must stop
-//! the work at hand before a wrong answer leaves the node.
+//! Assertions for protocol rules. They stay enabled in release builds, because a violation must
+//! abort the operation before the node sends a wrong response.
 
-/// Panics with the rule's mark (for example `"R12"`) when `$cond` does not hold.
+/// Panics with the rule id (for example `"R12"`) if `$cond` is false.
 #[macro_export]
 macro_rules! invariant {
     ($cond:expr, $rule:literal, $($message:tt)+) => {

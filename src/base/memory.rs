@@ -1,6 +1,6 @@
-//! The memory that clients make a node hold: the buffers of connections, requests, their bodies, frames, messages
-//! on their way out, and answers that are not read yet. Every byte is charged to an [`Account`], by the rule of
-//! [`super::shares`].
+//! Accounts for the memory that a node uses on behalf of clients: connection buffers, requests,
+//! bodies, frames, outgoing messages and unread responses. Every byte is charged to an [`Account`],
+//! whose limit is defined in [`super::shares`].
 
 use super::ids::UserId;
 use super::limits::{
@@ -12,35 +12,36 @@ use bytes::Bytes;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The account has its share of the node's memory. Nothing was done.
+/// The account has used up its share of the node's memory. Nothing was reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", Self::MESSAGE)]
 pub struct MemoryFull;
 
 impl MemoryFull {
-    /// What the client is told.
+    /// The error message returned to the client.
     pub const MESSAGE: &str =
         "your pending requests and unread responses exceed your share of this node's memory";
 }
 
-/// Bytes that a node takes beside the pools for clients: the program, its caches, hashes of passwords, and the rows
-/// of the journal.
+/// Memory that a node needs outside the client pools: the binary, caches, password hashing and
+/// journal rows.
 const BASELINE_BYTES: usize = 192 << 20;
 
-/// The sizes of the pools in bytes, and what else depends on the memory that a node may use.
+/// The pool sizes in bytes, and other parameters that depend on the node's memory limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryPlan {
     users: usize,
     anonymous: usize,
     errors: usize,
     connections: usize,
-    /// Passwords that are hashed at once.
+    /// Maximum concurrent password hashes.
     pub hash_concurrency: usize,
 }
 
 impl MemoryPlan {
-    /// The plan for a process that is killed above `limit` bytes. Limits below 256 MiB are planned like 256 MiB; from
-    /// 2,240 MiB on, and without a limit, each pool has its full size.
+    /// Returns the plan for a process with a memory limit of `limit` bytes. Limits below 256 MiB
+    /// are treated as 256 MiB. With 2,240 MiB or more, or without a limit, every pool has its full
+    /// size.
     #[must_use]
     pub fn for_limit(limit: Option<usize>) -> Self {
         let available = limit.unwrap_or(usize::MAX).saturating_sub(BASELINE_BYTES).max(64 << 20);
@@ -53,21 +54,22 @@ impl MemoryPlan {
         }
     }
 
-    /// Bytes of the largest body that fits into one user's share. A larger one could only ever be answered
-    /// `overloaded`, which tells the client to try again.
+    /// Returns the largest body size that fits in one user's share. A larger body would always be
+    /// rejected as `overloaded`, which wrongly invites the client to retry.
     #[must_use]
     pub fn body_bytes_max(&self) -> usize {
         self.users / 2 / (BODY_COST_FACTOR + 1)
     }
 }
 
-/// The memory of one node. Clones are the same memory.
+/// The memory pools of one node. Clones share the same pools.
 #[derive(Clone)]
 pub struct Memory(Arc<Mutex<Pools>>);
 
 struct Pools {
     users: Ledger<UserId>,
-    /// The same bytes by address, so that many users at one address leave room for other addresses.
+    /// The bytes of `users`, counted by address, so that many users at one address cannot starve
+    /// other addresses.
     addresses: Ledger<IpAddr>,
     anonymous: Ledger<IpAddr>,
     errors: Ledger<IpAddr>,
@@ -75,7 +77,7 @@ struct Pools {
     plan: MemoryPlan,
 }
 
-/// The pool from which an account is served.
+/// The pool that an account is charged to.
 #[derive(Clone, Copy, Debug)]
 enum PoolKind {
     User(UserId),
@@ -84,7 +86,7 @@ enum PoolKind {
     Connection { is_proxy: bool },
 }
 
-/// A client's claim on the memory.
+/// A client's handle for reserving memory.
 #[derive(Clone)]
 pub struct Account {
     memory: Memory,
@@ -92,7 +94,7 @@ pub struct Account {
     network: IpAddr,
 }
 
-/// Bytes that are charged to an account until this is dropped.
+/// Bytes that stay charged to an account until the reservation is dropped.
 pub struct Reservation {
     account: Account,
     bytes: usize,
@@ -105,19 +107,20 @@ impl Default for Memory {
 }
 
 impl Memory {
-    /// A memory with so many bytes for all users, and so many for all clients that are not known.
+    /// Creates pools with the given sizes, in bytes, for users and anonymous clients.
     #[cfg(any(test, feature = "checks"))]
     #[must_use]
     pub fn new(users: usize, anonymous: usize) -> Self {
         Self::with_plan(MemoryPlan { users, anonymous, ..MemoryPlan::for_limit(None) })
     }
 
-    /// A memory with the pools of a plan.
+    /// Creates pools with the sizes in `plan`.
     #[must_use]
     pub fn with_plan(plan: MemoryPlan) -> Self {
         Self(Arc::new(Mutex::new(Pools {
             users: Ledger::new(plan.users),
-            // An address gets more than a user: one greedy user must not stop others behind the same proxy.
+            // An address gets more than a user, so that one greedy user cannot block others behind
+            // the same proxy.
             addresses: Ledger::new(plan.users / 2 * 3),
             anonymous: Ledger::new(plan.anonymous),
             errors: Ledger::new(plan.errors),
@@ -126,38 +129,39 @@ impl Memory {
         })))
     }
 
-    /// The account of a user at an address.
+    /// Returns the account of a user at an address.
     #[must_use]
     pub fn user_account(&self, user: UserId, address: IpAddr) -> Account {
         self.account(PoolKind::User(user), address)
     }
 
-    /// The account of a client that has not shown valid credentials.
+    /// Returns the account of a client without valid credentials.
     #[must_use]
     pub fn anonymous_account(&self, address: IpAddr) -> Account {
         self.account(PoolKind::Anonymous, address)
     }
 
-    /// The account for answers that tell a client why it is refused: its own account may be used up.
+    /// Returns the account for error responses to a client, whose own account may be exhausted.
     #[must_use]
     pub fn error_account(&self, address: IpAddr) -> Account {
         self.account(PoolKind::ErrorResponse, address)
     }
 
-    /// The account for the buffers of an address's connections: a connection belongs to no user. `is_proxy`: the
-    /// address stands for many clients, and may take all but an eighth of the pool.
+    /// Returns the account for an address's connection buffers, which belong to no user. A proxy
+    /// represents many clients, so it may use up to seven eighths of the pool.
     #[must_use]
     pub fn connection_account(&self, address: IpAddr, is_proxy: bool) -> Account {
         self.account(PoolKind::Connection { is_proxy }, address)
     }
 
-    /// Bytes of messages at which a receive or a look stops reading, so that its answer fits into the user's share.
+    /// Returns the message bytes at which a receive or browse stops reading, so that its response
+    /// fits in the user's share.
     #[must_use]
     pub fn page_bytes_max(&self) -> usize {
         RECEIVE_BYTES_MAX.min(self.lock().plan.users / 16)
     }
 
-    /// Bytes that all accounts hold together.
+    /// Returns the total bytes charged to all accounts.
     #[must_use]
     pub fn used_bytes(&self) -> usize {
         let pools = self.lock();
@@ -204,7 +208,7 @@ impl Pools {
 }
 
 impl Account {
-    /// The user; `None`: a stranger.
+    /// Returns the user, or `None` if this is not a user's account.
     #[must_use]
     pub fn user(&self) -> Option<UserId> {
         match self.pool {
@@ -213,16 +217,16 @@ impl Account {
         }
     }
 
-    /// A reservation of nothing, which can grow.
+    /// Returns an empty reservation that can grow later.
     #[must_use]
     pub fn empty(&self) -> Reservation {
         Reservation { account: self.clone(), bytes: 0 }
     }
 
-    /// Reserves so many bytes.
+    /// Reserves `bytes`.
     ///
     /// # Errors
-    /// [`MemoryFull`].
+    /// Returns [`MemoryFull`] if that would exceed the account's share.
     pub fn reserve(&self, bytes: usize) -> Result<Reservation, MemoryFull> {
         let mut reservation = self.empty();
         reservation.grow_to(bytes).map(|()| reservation)
@@ -230,10 +234,11 @@ impl Account {
 }
 
 impl Reservation {
-    /// Holds at least so many bytes.
+    /// Grows the reservation to at least `bytes`.
     ///
     /// # Errors
-    /// [`MemoryFull`]; the reservation keeps its size then.
+    /// Returns [`MemoryFull`] if that would exceed the account's share. The reservation is then
+    /// unchanged.
     pub fn grow_to(&mut self, bytes: usize) -> Result<(), MemoryFull> {
         if bytes <= self.bytes {
             return Ok(());
@@ -247,7 +252,8 @@ impl Reservation {
         Ok(())
     }
 
-    /// Holds exactly so many bytes, even beyond the account's share: for memory that is in use already.
+    /// Resizes the reservation even if that exceeds the account's share. Use it for memory that is
+    /// already allocated.
     pub fn set(&mut self, bytes: usize) {
         if bytes != self.bytes {
             self.account.memory.lock().resize(&self.account, self.bytes, bytes);
@@ -268,7 +274,8 @@ impl std::fmt::Debug for Reservation {
     }
 }
 
-/// The same bytes, which keep a reservation until the last of them is written or dropped.
+/// Ties `reservation` to `bytes`, so that it is released when the last slice of them is written or
+/// dropped.
 pub fn attach_reservation(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
     struct Owner<R> {
         bytes: Bytes,

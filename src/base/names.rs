@@ -1,28 +1,24 @@
-//! Validated names: parsed once, where they come in; all later code takes the type.
+//! Validated names. They are parsed once at the boundary, and all other code takes the typed value.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
-/// The pattern of every name, as the API document prints it.
+/// The pattern that every name must match, as published in the OpenAPI document.
 pub const NAME_PATTERN: &str = "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$";
 
-/// Why a text is no name.
+/// The reason a name is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Not 1 to 128 characters.
     #[error("name must be 1 to 128 characters long")]
     Length,
-    /// Not a zone's 1 to 32 characters.
     #[error("zone must be 1 to 32 characters long")]
     ZoneLength,
-    /// Does not begin with a letter or digit.
     #[error("name must start with a letter or a digit")]
     FirstCharacter,
-    /// Has a character outside `A–Z a–z 0–9 . _ -`.
+    /// The name contains a character outside `A–Z a–z 0–9 . _ -`.
     #[error("name may contain only letters, digits, '.', '_' and '-'")]
     Character,
-    /// `me` always means the caller.
     #[error("user name 'me' is reserved because it refers to the caller")]
     Reserved,
 }
@@ -48,10 +44,10 @@ macro_rules! name {
         pub struct $name(String);
 
         impl $name {
-            /// Checks the text against the rule of names.
+            /// Parses and validates a name.
             ///
             /// # Errors
-            /// [`NameError`] names the part of the rule that the text breaks.
+            /// Returns a [`NameError`] that identifies the violated constraint.
             pub fn parse(text: &str) -> Result<Self, NameError> {
                 validate(text)?;
                 if $reserved.contains(&text) {
@@ -60,7 +56,6 @@ macro_rules! name {
                 Ok(Self(text.to_owned()))
             }
 
-            /// The name as text.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -96,22 +91,21 @@ name!(
     [""; 0]
 );
 
-/// The longest zone, in bytes.
 const ZONE_BYTES_MAX: usize = 32;
 
-/// Where a machine stands: a rack, a building. Follows the rule of names, with at most 32 characters, and is
-/// kept in place, so that a seat of the layout is copied like a number.
+/// The failure domain of a machine, such as a rack or a building. A zone is a valid name of at most
+/// 32 characters. It is stored inline so that a layout member can be `Copy`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Zone {
-    /// Filled up with zeros, which no name has.
+    /// Padded with zeros, which cannot occur in a name.
     bytes: [u8; ZONE_BYTES_MAX],
 }
 
 impl Zone {
-    /// Checks the text against the rule of names.
+    /// Parses and validates a zone.
     ///
     /// # Errors
-    /// [`NameError`] names the part of the rule that the text breaks.
+    /// Returns a [`NameError`] that identifies the violated constraint.
     pub fn parse(text: &str) -> Result<Self, NameError> {
         if text.is_empty() || text.len() > ZONE_BYTES_MAX {
             return Err(NameError::ZoneLength);
@@ -122,7 +116,6 @@ impl Zone {
         Ok(Self { bytes })
     }
 
-    /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         let end = self.bytes.iter().position(|byte| *byte == 0).unwrap_or(ZONE_BYTES_MAX);

@@ -1,17 +1,17 @@
-//! Entropy: the only place that asks the operating system for random bytes, so that a
-//! simulation can hand every node a seeded source instead.
+//! Randomness. This is the only module that gets random bytes from the operating system, so a
+//! simulation can give every node a seeded source instead.
 
 use std::cell::RefCell;
 use zeroize::Zeroize as _;
 
-/// A source of random bytes, fit for keys and ids.
+/// A source of random bytes that is suitable for keys and ids.
 pub trait Rng: Send + Sync {
-    /// Fills the buffer.
+    /// Fills `buffer` with random bytes.
     fn fill(&self, buffer: &mut [u8]);
 }
 
 impl dyn Rng + '_ {
-    /// An array of random bytes.
+    /// Returns an array of random bytes.
     #[must_use]
     pub fn bytes<const N: usize>(&self) -> [u8; N] {
         let mut out = [0; N];
@@ -19,23 +19,24 @@ impl dyn Rng + '_ {
         out
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     #[must_use]
     pub fn u64(&self) -> u64 {
         u64::from_le_bytes(self.bytes())
     }
 
-    /// A number below a bound that is not 0, for jitter: as good as even while the bound is small.
+    /// Returns a number below `bound`, or 0 if `bound` is 0. Intended for jitter: the modulo bias
+    /// is negligible for small bounds.
     #[must_use]
     pub fn below(&self, bound: u64) -> u64 {
         self.u64() % bound.max(1)
     }
 }
 
-/// How much is asked of the operating system at once, in bytes: a message takes 28 of them.
+/// Bytes fetched from the operating system per call. One message uses 28.
 const BLOCK_BYTES: usize = 512;
 
-/// What was drawn and not given out yet.
+/// Random bytes fetched from the operating system. The first `remaining` bytes are unused.
 struct EntropyBlock {
     bytes: [u8; BLOCK_BYTES],
     remaining: usize,
@@ -45,11 +46,11 @@ thread_local! {
     static BLOCK: RefCell<EntropyBlock> = const { RefCell::new(EntropyBlock { bytes: [0; BLOCK_BYTES], remaining: 0 }) };
 }
 
-/// The operating system's entropy, drawn in blocks: each byte is given out once, and kept no longer.
+/// The operating system's entropy, fetched in blocks. Each byte is returned once and then zeroed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemRng;
 
-/// Without entropy there are no keys: nothing sensible can go on.
+/// Panics on failure, because a node cannot generate keys without entropy.
 #[expect(clippy::disallowed_methods, reason = "wraps the system's entropy source")]
 fn fill_from_os(buffer: &mut [u8]) {
     getrandom::fill(buffer).expect("failed to get random bytes from the operating system");

@@ -1,13 +1,15 @@
-//! The protocol's rules that a test can switch off, to check that a failure schedule then finds the fault.
-//! Only the feature `checks`, which tests turn on, has switches: without it [`rule_on`] is the constant
-//! `true`, and `without` does not exist.
+//! Protocol rules that a test can disable, to verify that a failure schedule detects the resulting
+//! bug.
+//!
+//! Rules can only be disabled with the `checks` feature, which tests enable. Without it,
+//! [`rule_on`] is always `true` and `without` does not exist.
 
-/// Writes the enum, the mark of each rule, and the lists.
+/// Generates the `Rule` enum, the id of each rule and the lists of rules.
 macro_rules! rules {
     ($($(#[$list_doc:meta])+ $list:ident: $count:literal = {
         $($(#[$doc:meta])+ $name:ident = $id:literal,)+
     })+) => {
-        /// A rule that a test can take out. `docs/protocol.md` has an entry for each mark.
+        /// A rule that a test can disable. `docs/protocol.md` has an entry for each rule id.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Rule {
             $($($(#[$doc])+ $name,)+)+
@@ -16,7 +18,7 @@ macro_rules! rules {
         impl Rule {
             $($(#[$list_doc])+ pub const $list: [Self; $count] = [$(Self::$name),+];)+
 
-            /// The rule's mark in comments, in the names of tests, and in `docs/protocol.md`.
+            /// Returns the id that comments, test names and `docs/protocol.md` use for this rule.
             #[must_use]
             pub const fn id(self) -> &'static str {
                 match self {
@@ -28,147 +30,159 @@ macro_rules! rules {
 }
 
 rules! {
-    /// Rules that replicas decide by. A schedule over their decisions runs without one of them.
+    /// Rules that replicas enforce. Tests run a schedule of replica decisions with one of them
+    /// disabled.
     REPLICA: 29 = {
-        /// Numbers of messages are drawn under the boot number of the running process.
+        /// Sequence numbers are allocated under the incarnation of the running process.
         DotsIncludeIncarnation = "R10",
-        /// A vote is about a content, not about a name alone.
+        /// A vote covers the content of a message as well as its id.
         VotesCoverContent = "R11",
-        /// A context grows only in the commit that stores the message, or with evidence that it is done
-        /// with.
+        /// A context grows only in the commit that stores the message, or with evidence that the
+        /// message is settled.
         ContextRequiresPayload = "R12",
-        /// A replica that cannot tell what it lacks gives no evidence.
+        /// A replica that cannot determine which messages it is missing gives no evidence of
+        /// settlement.
         CorruptReplicasGiveNoEvidence = "R13",
-        /// A store request from an earlier boot of a node is refused.
+        /// A store request from an earlier incarnation of a node is rejected.
         RejectOldIncarnations = "R17",
-        /// Replicas count a lease a little longer than its holder.
+        /// A lease lasts slightly longer on the replicas than for its holder.
         ReplicasAddLeaseMargin = "R22",
         /// A renewal by the broker never shortens a lease.
         RenewalsNeverShorten = "R21",
-        /// A time to live ends with the death of its message.
+        /// A message's TTL no longer applies once the message is dead-lettered.
         DeadLetteringClearsTtl = "R35",
-        /// A dispatcher never draws a fence twice, even if its own replica granted nothing under it.
+        /// A dispatcher never reuses a fencing token, even if its own replica granted nothing under
+        /// it.
         FencingTokensAreUnique = "R23",
-        /// Fences only rise.
+        /// Fencing tokens only increase.
         FencingTokensIncrease = "R24",
-        /// A replica grants only what it has stored.
+        /// A replica grants leases only for messages that it has stored.
         GrantsRequirePayload = "R27",
         /// Only leases that a majority granted count as deliveries.
         OnlyQuorumLeasesCount = "R28",
-        /// A replica records a lease as given back only if its holder gave it back.
+        /// A replica records a lease as released only if its holder released it.
         OnlyHoldersRelease = "R29",
-        /// "Not stored" needs the refusal of every replica.
+        /// A write is reported as not stored only if every replica rejected it.
         RejectedMeansNotStored = "R30",
-        /// The name of a keyed message identifies one send, so a reused key makes a new name.
+        /// The id of a keyed message identifies one send, so reusing a key produces a new id.
         KeyedIdsAreUniquePerSend = "R31",
-        /// A purge settles exactly what a majority had seen when it began, also where a replica lacks a
-        /// message.
+        /// A purge settles exactly the messages that a majority had seen when it started, even on a
+        /// replica that is missing some of them.
         PurgeCoversMissingMessages = "R32",
-        /// A replica remembers that a message was moved, and rejects the acknowledgement of an earlier lease.
+        /// A replica remembers that a message was moved, and rejects an ack under an earlier lease.
         MovesInvalidateOldLeases = "R58",
-        /// A home that promised a ballot accepts nothing lower.
+        /// An acceptor that promised a ballot accepts no lower ballot.
         AcceptorsHonorPromises = "R37",
-        /// A key is forgotten only when every replica has settled its message.
+        /// A key is removed only after every replica has settled its message.
         KeyGcRequiresAllReplicas = "F1",
-        /// A known key with another content is refused.
+        /// A send with a known key and different content is rejected.
         RejectKeyConflicts = "F2",
-        /// A replica with a later lease, or another one running, refuses the acknowledgement and does not
-        /// store it.
+        /// A replica that has granted a later lease, or has another active lease, rejects the ack
+        /// and does not store it.
         AckRequiresCurrentLease = "F4",
-        /// A sealed queue takes no sends.
+        /// A sealed queue rejects sends.
         SealedQueuesRejectSends = "F5",
-        /// A receive request is not granted a message that it already has under lease.
+        /// A receive request is not granted a message that it has already leased.
         NoDuplicateGrants = "F9",
-        /// A replica that does not have a grant promises to refuse its fence, before the grant is dropped.
+        /// Before a grant is dropped, the replicas that do not have it promise to reject its
+        /// fencing token.
         RejectAbandonedBallots = "F10",
-        /// A message is due when a majority of the replicas finds it due.
+        /// A message is due when a majority of the replicas consider it due.
         DeadlinesRequireMajority = "F11",
-        /// The broker leases a message before it drops it or moves it to the dead letters.
+        /// The broker leases a message before it drops or dead-letters it.
         MaintenanceRequiresLease = "F18",
-        /// A lease that ends without an answer counts as a failure.
+        /// A lease that expires counts as a failure.
         ExpiredLeasesCountAsFailures = "F19",
-        /// Of a group, the oldest message that is not done with comes first.
+        /// The oldest unsettled message of a group is delivered first.
         OldestInGroupFirst = "F25",
-        /// A node that replaces a damaged store never votes for a new cluster.
+        /// A node that replaces a corrupt store never votes to bootstrap a new cluster.
         ReplacementsDoNotBootstrap = "R59",
     }
-    /// Rules that coordinators keep. A test starts a process with complete replicas without one of them.
+    /// Rules that coordinators enforce. Tests start a process with complete replicas and one of
+    /// them disabled.
     COORDINATION: 16 = {
-        /// A vote counts only from the node that was asked.
+        /// A vote counts only if it comes from the node that the request was sent to.
         OnlyReplicasVote = "R1",
-        /// A replica whose copy of a stream is damaged does not vote on it until it has copied it anew.
+        /// A replica with a corrupt copy of a stream does not vote on the stream until it has
+        /// copied it again.
         CorruptReplicasDoNotVote = "R8",
-        /// A number that its node has never drawn does not count as known.
+        /// A sequence number that its node never allocated does not count as known.
         IgnoreUnallocatedSequences = "R14",
-        /// A node that was no replica for a while begins with an empty copy.
+        /// A node that becomes a replica again starts with an empty copy.
         FormerReplicasStartEmpty = "R15",
-        /// A lease that ran out on its way to the client is not handed out.
+        /// A lease that expired before it reached the client is not delivered.
         ExpiredLeasesAreNotDelivered = "R20",
-        /// Leases that never reached their client are given back at once.
+        /// Leases that never reached their client are released immediately.
         ReleaseUndeliveredLeases = "R25",
-        /// "Empty" is answered only after a majority has been asked.
+        /// A queue is reported as empty only after a majority has been queried.
         EmptyRequiresMajority = "R26",
-        /// A keyed publish is evaluated on the latest set of readers.
+        /// A keyed publish is evaluated against the latest set of readers.
         KeyedPublishSeesAllReaders = "R36",
         /// A node that does not replicate a stream gives no evidence about it.
         OnlyReplicasGiveEvidence = "F15",
         /// A replica that never had a keyed message cannot record its acknowledgement.
         KeyedAckRequiresMessage = "F23",
-        /// A keyed receive that is repeated gets the messages that the first one won.
+        /// A retried keyed receive returns the messages that the first attempt leased.
         KeyedReceiveIsIdempotent = "F26",
-        /// With `auto_ack`, a message is handed out only after a majority has settled it.
+        /// With `auto_ack`, a message is delivered only after a majority has settled it.
         AutoAckRequiresMajority = "F12",
-        /// Numbers are closed as unused only if no replica has ever seen them.
+        /// Sequence numbers are closed as unused only if no replica has ever seen them.
         ClosingGapsRequiresAllReplicas = "F16",
-        /// The name of a linked copy follows from the original and the link.
+        /// The id of a linked copy is derived from the original message and the link.
         CopyIdsDeriveFromSource = "F17",
-        /// A replica whose record is older than the one that a request names does not act on the request.
+        /// A replica does not act on a request that specifies a newer version of the record than
+        /// its own.
         StaleRecordsAreNotUsed = "F20",
-        /// A stream that no record knows is not kept.
+        /// A stream that no record refers to is not stored.
         DropUnknownStreams = "R40",
     }
-    /// Rules of names, rights and credentials. A test starts a complete node without one of them.
+    /// Rules for names, permissions and credentials. Tests start a complete node with one of them
+    /// disabled.
     METADATA: 8 = {
-        /// Ending a right waits for every node that may still believe in it.
+        /// Revoking a permission waits for every node that may still have it cached.
         RevocationsReachAllNodes = "F3",
-        /// Versions of a name never start again, also when the name is made anew.
+        /// The versions of a name never restart, even when the name is deleted and created again.
         VersionsNeverRestart = "F8",
-        /// That nothing is known of a name is no proof that it ended.
+        /// A missing record is not proof that its name was deleted.
         UnknownIsNotDeleted = "F28",
-        /// A password that was found right is remembered together with the version of the user.
+        /// A verified password is cached together with the version of its user.
         PasswordCacheIsVersioned = "F21",
         /// All data is stored under the generation, never under the name.
         DataIsKeyedByGeneration = "R39",
-        /// A node that has not heard from the homes of a record for five seconds does not believe its copy.
+        /// A node stops trusting its copy of a record after five seconds without contact with the
+        /// record's acceptors.
         CachedRecordsExpire = "R42",
-        /// A change of a record builds on the version that it replaces.
+        /// A change to a record is based on the version that it replaces.
         UpdatesUseLatestVersion = "R43",
-        /// The caller's rights are checked again when a message comes.
+        /// A long poll is authorized again before it returns a message.
         LongPollsAreReauthorized = "R45",
     }
-    /// Rules of look-ups. A test keeps a change from the node that is asked, with the rule and without.
+    /// Rules for lookups. Tests hide a change from the queried node, with the rule enabled and
+    /// disabled.
     LOOKUPS: 2 = {
-        /// "Not there" is answered only after the homes of the record were asked.
+        /// A name is reported as not found only after the acceptors of its record have been
+        /// queried.
         NotFoundRequiresQuorum = "R41",
-        /// The lease that a manager ends is looked up at a majority of the replicas.
+        /// A force release looks up the lease on a majority of the replicas.
         ForceReleaseRequiresMajority = "R57",
     }
-    /// Rules of the store. A test opens a store without one of them.
+    /// Rules that the store enforces. Tests open a store with one of them disabled.
     STORAGE: 1 = {
-        /// A start reads the disk, and not what a failed fsync has left in the page cache.
+        /// At startup the store reads from the disk, not from pages that a failed fsync left in the
+        /// page cache.
         StartupDropsPageCache = "R56",
     }
 }
 
-/// Whether a rule holds: always, except on a thread of a test that took it out.
+/// Returns whether a rule is enabled, which is always the case without the `checks` feature.
 #[cfg(not(feature = "checks"))]
 #[must_use]
 pub const fn rule_on(_: Rule) -> bool {
     true
 }
 
-/// Whether a rule holds: always, except on a thread of a test, or in a process of one, that took it
-/// out.
+/// Returns whether a rule is enabled. A test can disable a rule for one thread or for a whole
+/// process.
 #[cfg(feature = "checks")]
 #[must_use]
 pub fn rule_on(rule: Rule) -> bool {
@@ -181,7 +195,7 @@ mod switches {
     use std::cell::Cell;
     use std::sync::LazyLock;
 
-    /// Names the rule that a process of a test does without.
+    /// The environment variable that holds the id of the rule to disable in a test process.
     pub const DISABLED_RULE_VAR: &str = "TERTULIA_TEST_WITHOUT";
 
     pub(super) static DISABLED_IN_PROCESS: LazyLock<Option<Rule>> = LazyLock::new(|| {
@@ -194,7 +208,7 @@ mod switches {
         pub(super) static DISABLED_IN_THREAD: Cell<Option<Rule>> = const { Cell::new(None) };
     }
 
-    /// Puts the rule back, also when the schedule panics.
+    /// Re-enables the rule on drop, even if the test panics.
     struct ResetGuard;
 
     impl Drop for ResetGuard {
@@ -203,8 +217,8 @@ mod switches {
         }
     }
 
-    /// Does something without a rule, for tests. On this thread only, so that tests beside it keep
-    /// the rule: decisions that other threads make keep it too.
+    /// Runs `run` with `rule` disabled. Only the current thread is affected, so concurrent tests
+    /// and any work on other threads keep the rule.
     pub fn without<T>(rule: Rule, run: impl FnOnce() -> T) -> T {
         DISABLED_IN_THREAD.set(Some(rule));
         let _guard = ResetGuard;

@@ -1,15 +1,16 @@
-//! Pools that many clients share, and the one rule by which none of them takes it all.
+//! Fair sharing of a pool, so that no client can exhaust it.
 //!
-//! The first half of a pool goes to whichever holder asks. Beyond that, a holder gets more only while it
-//! holds at most a quarter of what is free. So one holder gets half at most, each further greedy one a
-//! fifth of the rest, and a modest one still finds room. Switches share their buffers in this way (dynamic
-//! thresholds, Choudhury and Hahne, 1998).
+//! The first half of a pool is first come, first served. Beyond that, a holder may grow only to a
+//! quarter of the free capacity. One holder therefore gets at most half, each further greedy holder
+//! gets a fifth of the rest, and small requests still succeed. Network switches share their buffers
+//! in the same way (dynamic thresholds, Choudhury and Hahne, 1998).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Whether a holder that has `held` of a pool gets `additional`, when `total` of its `capacity` is taken.
+/// Returns whether a holder with `allocated` units may get `additional` units when `total` of
+/// `capacity` is in use.
 #[must_use]
 pub fn is_fair(capacity: usize, total: usize, allocated: usize, additional: usize) -> bool {
     let free = capacity.saturating_sub(total);
@@ -17,7 +18,8 @@ pub fn is_fair(capacity: usize, total: usize, allocated: usize, additional: usiz
         || allocated.saturating_add(additional) <= free.div_ceil(4)
 }
 
-/// The address by which a client's share is counted. An IPv6 client has a whole /64, which counts as one.
+/// Returns the address under which a client's share is counted. An IPv6 client controls a whole
+/// /64, which counts as one address.
 #[must_use]
 pub fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -26,30 +28,30 @@ pub fn network_of(address: IpAddr) -> IpAddr {
     }
 }
 
-/// How much of a pool each holder has.
+/// Tracks how much of a pool each holder uses.
 #[derive(Debug)]
 pub struct Ledger<K> {
     capacity: usize,
-    /// The sum of `held`.
+    /// The sum of `allocated`.
     total: usize,
-    /// Holders that have nothing are left out.
+    /// Holders with no allocation have no entry.
     allocated: BTreeMap<K, usize>,
 }
 
 impl<K: Ord + Copy> Ledger<K> {
-    /// A pool of which nothing is taken.
+    /// Creates a ledger for an unused pool.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
         Self { capacity, total: 0, allocated: BTreeMap::new() }
     }
 
-    /// What all holders have together.
+    /// Returns the amount allocated to all holders.
     #[must_use]
     pub fn total(&self) -> usize {
         self.total
     }
 
-    /// Whether a holder may take so much more.
+    /// Returns whether `holder` may allocate `additional` units.
     #[must_use]
     pub fn allows(&self, holder: K, additional: usize) -> bool {
         is_fair(
@@ -60,7 +62,8 @@ impl<K: Ord + Copy> Ledger<K> {
         )
     }
 
-    /// Notes that a part of what a holder has changes its size, whether or not that is fair.
+    /// Records that one of the holder's allocations changed size. Does not check the holder's
+    /// share.
     pub fn resize(&mut self, holder: K, before: usize, after: usize) {
         let allocated = self.allocated.entry(holder).or_default();
         *allocated = *allocated + after - before;
@@ -71,11 +74,11 @@ impl<K: Ord + Copy> Ledger<K> {
     }
 }
 
-/// A pool of places. Clones are the same pool.
+/// A fairly shared pool of permits. Clones share the same pool.
 #[derive(Clone, Debug)]
 pub struct FairPool<K>(Arc<Mutex<Ledger<K>>>);
 
-/// One place of a pool, until it is dropped.
+/// A permit that returns to its pool when dropped.
 #[derive(Debug)]
 pub struct FairPermit<K: Ord + Copy> {
     pool: FairPool<K>,
@@ -83,7 +86,7 @@ pub struct FairPermit<K: Ord + Copy> {
 }
 
 impl<K: Ord + Copy> FairPool<K> {
-    /// A pool of so many places.
+    /// Creates a pool of `capacity` permits.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
         Self(Arc::new(Mutex::new(Ledger::new(capacity))))
@@ -93,7 +96,7 @@ impl<K: Ord + Copy> FairPool<K> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a place; `None`: the holder has its share.
+    /// Acquires a permit, or returns `None` if the holder has used up its share.
     #[must_use]
     pub fn try_acquire(&self, holder: K) -> Option<FairPermit<K>> {
         let mut ledger = self.lock();

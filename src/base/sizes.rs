@@ -1,8 +1,8 @@
-//! Pinned sizes of what lies on disks and goes over the wire: so that growth is seen when it is made, and
-//! not when a cluster has a hundred thousand of it.
+//! Size checks for stored and wire formats, so that growth is noticed in the change that causes it
+//! rather than in a large cluster.
 
-/// Fails when something takes over a tenth more than it did when this was written, or over a tenth less:
-/// then the number is to be changed, and the change has a reason.
+/// Panics if `bytes` differs from `expected` by more than 10 %. If the change is intended, update
+/// the expected size.
 #[track_caller]
 pub fn assert_size(label: &str, bytes: usize, expected: usize) {
     let tolerance = expected / 10;

@@ -1,46 +1,46 @@
-//! The workers of a node: what it does by itself, without being asked, and how that goes.
+//! A registry of a node's background tasks and their status.
 
 use crate::env::Clock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The state of a worker.
+/// The status of a background task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TaskState {
-    /// It works just now.
+    /// Whether a run is in progress.
     pub is_busy: bool,
-    /// Its last round met an obstacle.
+    /// Whether the last run failed.
     pub is_failing: bool,
-    /// The length of its backlog; the unit depends on the worker.
+    /// The amount of pending work. The unit depends on the task.
     pub backlog: u64,
-    /// When it ended its last round (wall clock, ms); `None`: not yet.
+    /// The wall time at which the last run finished, or `None` if no run has finished yet.
     pub last_run_ms: Option<u64>,
-    /// The last obstacle since the node started, overcome or not.
+    /// The most recent error since the node started, even if the task has recovered.
     pub last_error: Option<String>,
 }
 
-/// All workers of a node, by name.
+/// All background tasks of a node, by name.
 pub struct TaskRegistry {
     clock: Arc<dyn Clock>,
     tasks: Mutex<BTreeMap<String, Arc<Mutex<TaskState>>>>,
 }
 
 impl TaskRegistry {
-    /// A roster without workers.
+    /// Creates an empty registry.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self { clock, tasks: Mutex::default() })
     }
 
-    /// Adds a worker, which reports its state from now on. There are as many as the node has loops: names
-    /// are no input.
+    /// Registers a task and returns its handle. Names never come from user input, so the number of
+    /// entries is bounded by the node's background loops.
     pub fn register(&self, name: impl Into<String>) -> Task {
         let state: Arc<Mutex<TaskState>> = Arc::default();
         lock(&self.tasks).insert(name.into(), state.clone());
         Task { clock: self.clock.clone(), state }
     }
 
-    /// The state of each worker, by name.
+    /// Returns the state of each task, sorted by name.
     #[must_use]
     pub fn states(&self) -> Vec<(String, TaskState)> {
         let tasks = lock(&self.tasks);
@@ -48,19 +48,19 @@ impl TaskRegistry {
     }
 }
 
-/// A worker reports its state by this.
+/// The handle through which a background task reports its state.
 pub struct Task {
     clock: Arc<dyn Clock>,
     state: Arc<Mutex<TaskState>>,
 }
 
 impl Task {
-    /// A round begins.
+    /// Records the start of a run.
     pub fn start_run(&self) {
         lock(&self.state).is_busy = true;
     }
 
-    /// A round is over: the backlog that is left, and the obstacle that it met, if any.
+    /// Records the end of a run, with the remaining backlog and the error, if any.
     pub fn finish_run(&self, backlog: usize, error: Option<String>) {
         let now_ms = self.clock.wall_ms();
         let mut state = lock(&self.state);

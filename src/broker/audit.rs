@@ -1,33 +1,33 @@
-//! The audit log: a line for each login attempt and each change of users, rights, objects or the layout.
+//! The audit log: one line for each login attempt and each change to users, permissions, resources
+//! or the layout.
 //!
-//! All lines have the target `audit` and the same fields, so that a filter sends them elsewhere and
-//! a machine reads them. None holds a secret, a hash or a message.
+//! All lines have the target `audit` and the same fields, so they are easy to route and to parse.
+//! They never contain secrets, hashes or messages.
 
 use super::{BrokerError, Caller, RequestOrigin};
 use tertulia_base::names::UserName;
 
-/// Done as asked.
+/// The outcome of a successful operation.
 pub(super) const OK: &str = "ok";
 
-/// Logged in place of an invalid user name, which may be a password in the wrong field.
+/// Logged in place of an invalid username, which may be a password typed into the wrong field.
 pub(super) const INVALID_NAME: &str = "(no name)";
 
 /// One line of the audit log.
 pub(super) struct AuditEntry<'a> {
-    /// What was done.
     pub(super) event: &'static str,
-    /// The user that did it, or the name that a failed attempt claimed.
+    /// The acting user, or the username that a failed attempt claimed.
     pub(super) actor: &'a str,
     /// The kind and the name of the object.
     pub(super) object: (&'static str, &'a str),
-    /// `OK`, or the reason of a refusal.
+    /// `OK`, or the reason for the rejection.
     pub(super) outcome: &'static str,
-    /// What else there is to know; may be empty.
+    /// Additional information. May be empty.
     pub(super) detail: &'a str,
 }
 
 impl AuditEntry<'_> {
-    /// Writes the line.
+    /// Writes the entry to the audit log.
     pub(super) fn log(&self, origin: &RequestOrigin) {
         let Self { event, actor, object: (kind, name), outcome, detail } = *self;
         let (address, request_id) = (origin.address.to_canonical(), &*origin.request_id);
@@ -39,14 +39,14 @@ impl AuditEntry<'_> {
 }
 
 impl Caller {
-    /// Notes what this caller has done.
+    /// Writes an audit entry for a successful operation by this caller.
     pub(super) fn audit(&self, event: &'static str, object: (&'static str, &str), detail: &str) {
         let actor = self.name.as_str();
         AuditEntry { event, actor, object, outcome: OK, detail }.log(&self.origin);
     }
 }
 
-/// Logs a refused attempt to register, to log in or to change a password.
+/// Logs a rejected registration, login or password change.
 pub(super) fn log_rejection(
     event: &'static str,
     name: &str,
@@ -58,7 +58,7 @@ pub(super) fn log_rejection(
     AuditEntry { event, actor, object, outcome: outcome_code(error), detail: "" }.log(origin);
 }
 
-/// A refusal as a short code, for the audit log and metrics.
+/// Returns a short code for the error, for use in the audit log and metrics.
 pub(super) fn outcome_code(error: &BrokerError) -> &'static str {
     match error {
         BrokerError::BadCredentials => "bad_credentials",

@@ -1,4 +1,4 @@
-//! A single node whose wall clock is set back.
+//! Tests for a single node whose wall clock steps backward.
 #![allow(clippy::unwrap_used)]
 
 use super::testing::{broker_and_clock, user};

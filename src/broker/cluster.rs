@@ -1,4 +1,4 @@
-//! The members of the cluster and their problems, as far as this node can see.
+//! Reports the cluster's members and their problems, as seen from this node.
 
 pub(super) mod exclusion;
 pub mod layout;
@@ -24,88 +24,84 @@ use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::repair::Repairer;
 use tokio::sync::watch;
 
-/// What a broker knows of its cluster.
+/// This node's identity and its sources of cluster information.
 #[derive(Clone)]
 pub struct ClusterDeps {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// The host and port where clients connect to it.
+    /// The host and port on which this node serves clients.
     pub address: String,
-    /// The zone of its machine, if configured.
+    /// This node's zone, if configured.
     pub zone: Option<Zone>,
-    /// The cluster's first layout, which the cluster's id comes from.
+    /// The initial layout, from which the cluster id is derived.
     pub initial_layout: InitialLayout,
-    /// The nodes that gossip knows of, and whether they seem alive.
+    /// The nodes known through gossip, and whether they appear alive.
     pub members: watch::Receiver<Members>,
 }
 
-/// The cluster as one node sees it.
+/// The state of the cluster as seen from one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterState {
-    /// The cluster's id, which no other cluster has.
+    /// The cluster's unique id.
     pub cluster_id: String,
-    /// The node whose view this is.
+    /// The node that reported this state.
     pub node: NodeId,
-    /// The version of the layout.
     pub layout_version: u64,
-    /// The problems, in words; empty if there are none.
+    /// Human-readable descriptions of the current problems.
     pub problems: Vec<String>,
-    /// The nodes, by id.
+    /// The nodes, ordered by id.
     pub members: Vec<NodeState>,
 }
 
-/// A node as another sees it.
+/// The state of a node as seen from the reporting node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeState {
-    /// Its id.
     pub node: NodeId,
-    /// The host and port where clients connect; empty: not known.
+    /// The host and port on which the node serves clients. Empty if unknown.
     pub address: String,
-    /// The zone of its machine; for a member, the zone in the layout. `None`: not known.
+    /// The node's zone, or `None` if unknown. For a member, this is the zone in the layout.
     pub zone: Option<Zone>,
-    /// Whether it seems alive.
     pub liveness: NodeLiveness,
-    /// Its role in the layout.
     pub role: NodeRole,
-    /// Its release; empty: not known.
+    /// The node's software version. Empty if unknown.
     pub version: String,
-    /// Queues and topics that it keeps copies of.
+    /// The number of queues and topics that the node replicates.
     pub replica_count: u64,
-    /// What it may lack of these queues and topics.
+    /// How far the node may be behind on those queues and topics.
     pub lag: NodeLag,
-    /// What is wrong with its disk and its clock.
+    /// The node's disk and clock health.
     pub health: Health,
-    /// The member whose damaged store it has set aside.
+    /// The member that this node replaces, after setting aside that member's corrupt store.
     pub replaces: Option<NodeId>,
 }
 
 /// A node's role in the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeRole {
-    /// It keeps replicas, and votes.
+    /// Stores replicas and votes.
     Member,
     /// A member that leaves once other members have copied its data.
     Draining,
-    /// It becomes an additional member once it has copied its share of the data.
+    /// Becomes an additional member once it has copied its share of the data.
     Joining,
-    /// It replaces a member once it has copied that member's data.
+    /// Replaces a member once it has copied that member's data.
     Learner,
-    /// It is no member, and keeps no replicas.
+    /// Is not part of the layout and stores no replicas.
     NonMember,
 }
 
-/// Whether a node seems alive. A hint, never the truth.
+/// Whether a node appears to be alive. This is only a hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeLiveness {
-    /// It answers.
+    /// The node is responding.
     Alive,
-    /// Either gossip or calls say that it is gone, not both.
+    /// Either gossip or RPC reports the node as down, but not both.
     Suspect,
-    /// Neither gossip nor calls reach it.
+    /// Neither gossip nor RPC reaches the node.
     Dead,
 }
 
-/// Reports on the cluster's members, and orders and carries out changes of the layout.
+/// Reports on the cluster's members, and requests and executes layout changes.
 pub struct ClusterControl {
     access: Arc<Access>,
     catalog: Arc<Catalog>,
@@ -133,7 +129,7 @@ impl ClusterControl {
         }
     }
 
-    /// The workers of this node, by name, for administrators.
+    /// Lists this node's background tasks by name. Requires an administrator.
     ///
     /// # Errors
     /// `Forbidden`.
@@ -142,28 +138,28 @@ impl ClusterControl {
         Ok(Page { items: self.tasks.states(), next: None })
     }
 
-    /// The problems of this node that do not keep it from serving requests.
+    /// Returns this node's problems that do not prevent it from serving requests.
     #[must_use]
     pub fn local_problems(&self) -> Vec<String> {
         health_problems(self.coordinator.health())
     }
 
-    /// The other members that do not answer.
+    /// Returns the other members that are not responding.
     #[must_use]
     pub fn offline_peers(&self) -> Vec<NodeId> {
         let peers = self.coordinator.layouts().peers().into_iter();
         peers.filter(|node| !self.coordinator.is_up(*node)).collect()
     }
 
-    /// The cluster as this node sees it.
+    /// Returns the state of the cluster as seen from this node.
     ///
-    /// Any user may read it, as it names no users, queues or topics.
+    /// Any user may read it, because it names no users, queues or topics.
     pub async fn state(&self) -> ClusterState {
         let deps = &self.cluster;
         let replica_counts = self.operations.streams_by_member().await;
         let mut gossip = deps.members.borrow().clone();
-        // A cluster that was recovered from this one, or that this one was recovered from, may have nodes at
-        // the same addresses. Clients must not be sent to them.
+        // After a recovery, nodes of both the original and the recovered cluster may run at the
+        // same addresses. Clients must not be directed to the other cluster.
         let initial_id = deps.initial_layout.id();
         gossip.retain(|_, member| member.layout.is_none_or(|id| id == initial_id));
         let active = self.coordinator.layouts().current();
@@ -172,7 +168,7 @@ impl ClusterControl {
         let members: Vec<NodeState> = nodes
             .into_iter()
             .map(|node| self.node_state(node, &active.layout, &gossip, &replica_counts))
-            // A node that is no member and does not answer is left out.
+            // Omit unreachable non-members.
             .filter(|node| node.role != NodeRole::NonMember || node.liveness != NodeLiveness::Dead)
             .collect();
         let mut problems: Vec<String> = members.iter().filter_map(node_problem).collect();
@@ -209,7 +205,7 @@ impl ClusterControl {
         let deps = &self.cluster;
         let is_local = node == deps.node;
         let gossiped: Option<&Member> = gossip.get(&node);
-        // A seat is named after the node that had it first.
+        // A placement id is the id of the node that held it first.
         let has_own_placement_id =
             layout.target_members().get(&node).is_some_and(|member| member.node == node);
         let role = match (layout.is_member(node), layout.is_target_member(node)) {
@@ -222,7 +218,7 @@ impl ClusterControl {
         let is_member = role != NodeRole::NonMember;
         let is_rpc_up = is_local || self.coordinator.is_up(node);
         let is_gossip_up = is_local || gossiped.is_some_and(|member| member.is_alive);
-        // Only members are called: whether another node is alive is known from gossip alone.
+        // Only members receive RPCs, so a non-member's liveness comes from gossip alone.
         let liveness = match (is_gossip_up, is_rpc_up || !is_member) {
             (true, true) => NodeLiveness::Alive,
             (false, true) if !is_member => NodeLiveness::Dead,
@@ -256,7 +252,7 @@ impl ClusterControl {
     }
 }
 
-/// The problems with its disk and its clock that a node reports, in words.
+/// Returns human-readable descriptions of the disk and clock problems that a node reports.
 #[must_use]
 pub fn health_problems(health: Health) -> Vec<String> {
     let Health { is_disk_full, corrupt_streams: streams, corrupt_messages, .. } = health;
@@ -307,7 +303,7 @@ fn node_label(node: NodeId, address: &str) -> String {
     if address.is_empty() { node.to_string() } else { format!("{node} ({address})") }
 }
 
-/// What is wrong with a node, if anything is.
+/// Describes a node's membership, liveness or lag problem, if it has one.
 fn node_problem(state: &NodeState) -> Option<String> {
     let node = node_label(state.node, &state.address);
     let lag = match state.lag.streams {

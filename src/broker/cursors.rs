@@ -1,5 +1,5 @@
-//! Cursors: where the next page of a list begins. Each has a MAC, and is valid only for the list and the
-//! filters that it was made for.
+//! Pagination cursors. A cursor carries a MAC and is valid only for the list and filters that it
+//! was issued for.
 
 use super::{BrokerError, BrokerResult, Page};
 use base64::Engine as _;
@@ -9,18 +9,19 @@ use tertulia_base::limits::PAGE_MAX;
 use tertulia_security::Keys;
 
 const MAC_BYTES: usize = 16;
-/// Characters of a cursor, at most: a MAC and the longest name take fewer. Longer ones are refused unread.
+/// The maximum cursor length, which exceeds a MAC plus the longest name. Longer cursors are
+/// rejected without being decoded.
 const CURSOR_CHARS_MAX: usize = 512;
 
-/// A list with its filters.
+/// Issues and verifies cursors for one list and its filters.
 #[derive(Clone, Copy)]
 pub struct Paginator<'a> {
-    /// The list's name, then each filter.
+    /// The list's name, followed by each filter.
     parts: &'a [&'a [u8]],
 }
 
 impl<'a> Paginator<'a> {
-    /// The list of these parts: its name, then each filter.
+    /// Creates a paginator from the list's name, followed by each filter.
     #[must_use]
     pub fn new(parts: &'a [&'a [u8]]) -> Self {
         Self { parts }
@@ -32,16 +33,16 @@ impl<'a> Paginator<'a> {
         keys.mac_cursor(&parts)
     }
 
-    /// The cursor for the page that follows the item named `last`.
+    /// Returns the cursor for the page that follows the item named `last`.
     #[must_use]
     pub fn encode_cursor(&self, keys: &Keys, last: &[u8]) -> String {
         URL_SAFE_NO_PAD.encode([&self.mac(keys, last), last].concat())
     }
 
-    /// The name of the last item before the page; `None` on the first.
+    /// Returns the name of the last item on the previous page, or `None` for the first page.
     ///
     /// # Errors
-    /// `Invalid` when the cursor was not made for this list.
+    /// Returns `Invalid` if the cursor was not issued for this list.
     pub fn decode_cursor(
         &self,
         keys: &Keys,
@@ -66,7 +67,8 @@ impl<'a> Paginator<'a> {
         bool::from(mac.ct_eq(&self.mac(keys, last))).then(|| last.to_vec())
     }
 
-    /// A page of up to `limit` items. One more item in `items` tells that another page follows.
+    /// Builds a page of up to `limit` items. An extra item in `items` indicates that another page
+    /// follows.
     pub(crate) fn page<T>(
         &self,
         keys: &Keys,
@@ -82,7 +84,7 @@ impl<'a> Paginator<'a> {
     }
 }
 
-/// Checks how many items a page shall have.
+/// Validates the requested page size.
 pub(crate) fn page_limit(limit: i32) -> BrokerResult<usize> {
     match usize::try_from(limit) {
         Ok(count) if (1..=PAGE_MAX).contains(&limit) => Ok(count),

@@ -1,11 +1,12 @@
-//! The product's rules: users, sessions, API keys, permissions and quotas; queues, topics and subscriptions; and
-//! what it means to send, publish, receive and acknowledge.
+//! The broker's business logic: users, sessions, API keys, permissions and quotas; queues, topics
+//! and subscriptions; and the semantics of send, publish, receive and acknowledge.
 //!
-//! It must not know about HTTP, JSON, disks or sockets, or how a record becomes durable.
+//! This crate must not know about HTTP, JSON, disks or sockets, or how a record becomes durable.
 //!
-//! The API crate authenticates a request into a [`Caller`] and calls a method of the [`Broker`]. The method checks
-//! permissions and settings against the local catalog. It then changes metadata by compare-and-swap, or passes
-//! messages to the replication crate. Security-relevant events go to the log target `audit`.
+//! The API crate authenticates a request as a [`Caller`] and calls a method of the [`Broker`]. The
+//! method checks permissions and settings against the local catalog. It then changes metadata by
+//! compare-and-swap, or passes messages to the replication crate. Security-relevant events go to
+//! the log target `audit`.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -75,63 +76,59 @@ use tertulia_replication::Replication;
 use tertulia_security::{Keys, Passwords, ReceiptCipher};
 use tokio_util::sync::CancellationToken;
 
-/// What an operation of the broker answers.
+/// The result of a broker operation.
 pub type BrokerResult<T> = Result<T, BrokerError>;
 
-/// Who may register.
+/// Controls which clients may register users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegistrationPolicy {
-    /// Clients on the node's own machine, while the listener is a loopback address.
+    /// Only local clients may register, and only if the node listens on a loopback address.
     Auto,
-    /// Every client.
+    /// Any client may register.
     Open,
-    /// No client; administrators create users.
+    /// Only administrators may create users.
     Closed,
 }
 
-/// Settings that the rules depend on.
+/// The node settings that affect the broker.
 #[derive(Clone, Debug)]
 pub struct BrokerSettings {
-    /// Which clients may register a user; administrators always may.
+    /// Administrators may register users regardless of this policy.
     pub registration: RegistrationPolicy,
-    /// `auth.admin_username` names an administrator, so the first user does not become one.
+    /// Whether `auth.admin_username` is set. If so, the first user does not become an
+    /// administrator.
     pub has_configured_admin: bool,
 }
 
-/// What a broker is made of.
+/// The dependencies of a [`Broker`].
 pub struct BrokerDeps {
-    /// The registers, with the catalog of decided records.
+    /// The registers, including the catalog of decided records.
     pub registers: Arc<Registers>,
-    /// The cluster's keys.
+    /// The keys derived from the cluster secret.
     pub keys: Arc<Keys>,
-    /// Hashes passwords, at the configured cost.
+    /// Hashes passwords at the configured cost.
     pub passwords: Arc<Passwords>,
-    /// The machine's clocks.
     pub clock: Arc<dyn Clock>,
-    /// Entropy.
     pub rng: Arc<dyn Rng>,
-    /// The node's part in the replication of streams.
     pub replication: Replication,
-    /// Seals receipts.
+    /// Encrypts and decrypts receipts.
     pub receipts: Arc<ReceiptCipher>,
-    /// Cancelled when the node stops: waits end early.
+    /// Canceled on shutdown, so that waiting requests return early.
     pub stopping: CancellationToken,
-    /// This node's identity, and its view of the cluster.
+    /// This node's identity and its view of the cluster.
     pub cluster: ClusterDeps,
-    /// The node's background workers and their states.
     pub tasks: Arc<TaskRegistry>,
-    /// The memory that clients make this node hold.
+    /// The budget for memory allocated on behalf of clients.
     pub memory: Memory,
-    /// Settings.
     pub settings: BrokerSettings,
 }
 
-/// The product's rules, in parts. Each part uses only those before it.
+/// The broker's components. Each component depends only on those listed before it.
 pub struct Broker {
-    /// Tests arrange records that no request would leave.
+    /// Lets tests set up records that no request could produce.
     #[cfg(any(test, feature = "checks"))]
     records: Arc<Records>,
-    /// Users, credentials and rights.
+    /// Users, credentials and permissions.
     pub access: Arc<Access>,
     /// Queues, topics and subscriptions.
     pub objects: Arc<Objects>,
@@ -139,14 +136,14 @@ pub struct Broker {
     pub messages: Arc<Messaging>,
     /// Members and the layout.
     pub cluster: Arc<ClusterControl>,
-    /// What waits where, now and over the last hour.
+    /// Queue and topic stats, both current and over the last hour.
     pub stats: Arc<StatsCollector>,
-    /// The memory that clients make this node hold.
+    /// The budget for memory allocated on behalf of clients.
     pub memory: Memory,
 }
 
 impl Broker {
-    /// Builds each part on those before it.
+    /// Creates the components in dependency order.
     #[must_use]
     pub fn new(deps: &BrokerDeps) -> Self {
         let records = Arc::new(Records::new(deps));
@@ -175,7 +172,7 @@ impl From<MemoryFull> for BrokerError {
     }
 }
 
-/// What a failed change of a record means to a client.
+/// Converts a failed record change to the error that the client receives.
 fn map_change_error(error: &ChangeError) -> BrokerError {
     match error {
         ChangeError::Conflict(_) => BrokerError::PreconditionFailed,
@@ -187,23 +184,20 @@ fn map_change_error(error: &ChangeError) -> BrokerError {
     }
 }
 
-/// The authenticated user that a request comes from.
+/// The authenticated user behind a request.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// The user's id.
     pub user: UserId,
-    /// The user's name.
     pub name: UserName,
-    /// Whether it was an administrator when it was authenticated.
+    /// Whether the caller was an administrator at the time of authentication.
     pub is_admin: bool,
-    /// How it was authenticated.
     pub credential: Credential,
-    /// Where its request comes from.
     pub origin: RequestOrigin,
 }
 
 impl Caller {
-    /// The rights that the caller's API key is limited to; `None`: there is no limit.
+    /// Returns the scopes of the caller's API key, or `None` if the caller is not restricted by
+    /// scopes.
     #[must_use]
     pub fn scopes(&self) -> Option<&BTreeSet<Permission>> {
         match &self.credential {
@@ -213,44 +207,43 @@ impl Caller {
     }
 }
 
-/// Where a request comes from: for limits and for the audit.
+/// The origin of a request, used for rate limits and the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestOrigin {
-    /// The client's address.
     pub address: IpAddr,
-    /// The request's id, as responses and the log show it.
+    /// The request id that appears in responses and in the log.
     pub request_id: Arc<str>,
-    /// The request was made on this machine, and no other machine can reach the node.
+    /// Whether the request came from this machine and no other machine can reach the node.
     pub is_local: bool,
 }
 
 impl From<IpAddr> for RequestOrigin {
-    /// The origin of a call that belongs to no client request: it is made in this process.
+    /// Creates the origin of an in-process call that is not part of a client request.
     fn from(address: IpAddr) -> Self {
         Self { address, request_id: "-".into(), is_local: true }
     }
 }
 
-/// What a caller was authenticated by.
+/// The credential that authenticated a caller.
 #[derive(Clone, Debug)]
 pub enum Credential {
-    /// A session's token.
+    /// A session token.
     Session {
-        /// Its public id.
+        /// The session's public id.
         id: SessionId,
-        /// Its record.
+        /// The key of the session's record.
         key: RecordKey,
     },
-    /// An API key.
     ApiKey {
-        /// Its public id.
+        /// The API key's public id.
         id: ApiKeyId,
-        /// The only rights that it gives; `None`: all rights of its user.
+        /// The permissions that the key is restricted to. `None` means all permissions of its user.
         scopes: Option<BTreeSet<Permission>>,
     },
-    /// User name and password.
+    /// A username and password.
     Password {
-        /// The version of the password that matched: a new password ends waits and connections.
+        /// The version of the password that matched. A password change terminates long polls and
+        /// connections.
         version: u64,
     },
 }
@@ -258,25 +251,22 @@ pub enum Credential {
 /// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T> {
-    /// Its items, in order.
     pub items: Vec<T>,
-    /// Where the next page begins; absent on the last.
+    /// The cursor for the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
-/// A named thing and the version of its record.
+/// A named resource and its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<T> {
-    /// Its name.
     pub name: String,
-    /// Its record, for the etag.
+    /// The record, from which the etag is computed.
     pub record: Arc<Record>,
-    /// What it is.
     pub value: T,
 }
 
-/// A record's etag: 22 characters of `[A-Za-z0-9_-]` that change with every version, and with
-/// every creation of the name. A hash, so that it tells nothing else.
+/// Returns a record's etag: 22 characters of `[A-Za-z0-9_-]` that change with every version and
+/// generation. The etag is a hash, so it reveals nothing else.
 #[must_use]
 pub fn etag(record: &Record) -> String {
     let hash = Sha256::new()
@@ -286,7 +276,7 @@ pub fn etag(record: &Record) -> String {
     URL_SAFE_NO_PAD.encode(&hash[..16])
 }
 
-/// Checks `If-Match` (without its quotes; `*` fits all).
+/// Checks an unquoted `If-Match` value against the record's etag. `*` matches any etag.
 pub(crate) fn check_if_match(if_match: Option<&str>, record: &Record) -> BrokerResult<()> {
     match if_match {
         Some(expected) if expected != "*" && expected != etag(record) => {

@@ -1,4 +1,5 @@
-//! Streams that are unloaded from memory while they are used: in tests only two stay loaded.
+//! Tests for streams that are evicted from memory while in use. The test broker keeps only two
+//! streams loaded.
 #![allow(clippy::unwrap_used)]
 
 use super::messages::send::Due;
@@ -179,7 +180,7 @@ async fn r6_evicted_stream_is_persisted_before_reload() {
     let record = broker.records.catalog.queue(&QueueName::parse(&queue_name(0)).unwrap()).unwrap();
     let stream = broker.objects.live_stream(&record).unwrap();
     let replica = broker.messages.coordinator.replica().clone();
-    // Keeps the disk busy for a while.
+    // Keep the disk busy for a while.
     let row = |n: u8| RowOp::Put {
         table: Table::Messages,
         key: vec![n],
@@ -200,11 +201,11 @@ async fn r6_evicted_stream_is_persisted_before_reload() {
         failures: Vec::new(),
     };
     let cell = replica.cell(stream.generation).await.unwrap();
-    // The request was given up, so nothing waits for the commit of its lease.
+    // Simulate a canceled request, so that nothing waits for the lease to commit.
     let (ticket, votes) = replica.lease(&cell, &mut op).unwrap();
     drop((ticket, cell));
     assert!(matches!(votes[0], LeaseVote::Granted { .. }));
-    // Each call takes a slot in memory at once, even if the load of its stream is then given up.
+    // Each call claims a cache slot immediately, even if loading the stream is then canceled.
     for _ in 0..4 {
         for other in &generations[1..] {
             let load = Box::pin(replica.cell(*other));

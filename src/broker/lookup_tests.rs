@@ -1,4 +1,4 @@
-//! A node that has not heard of the latest records asks their homes before it refuses a request.
+//! Tests that a node with stale records queries their acceptors before it rejects a request.
 #![allow(clippy::unwrap_used)]
 use super::error::CHANGED_CONCURRENTLY;
 use super::{Address, BrokerError, Outcome};
@@ -43,14 +43,15 @@ async fn r41_queue_created_on_another_node_is_not_reported_missing() {
     );
 }
 
-/// From now on this node learns of nothing that is decided elsewhere.
+/// Stops this node from receiving changes decided on other nodes. Returns the other node's record
+/// for `key`.
 fn block_updates(nodes: &TestCluster, other: &Arc<Registers>, key: &RecordKey) -> Arc<Record> {
     nodes.block_sync(MEMBERS[0]);
     other.catalog().get(key).unwrap()
 }
 
-/// A node judged by its outdated record that nothing was to be changed, and a subscription stayed among
-/// the readers for ever.
+/// Regression test: a node concluded from a stale record that no change was needed, so a
+/// subscription stayed in the reader set forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_no_op_update_is_confirmed_with_acceptors() {
     let nodes = TestCluster::default();
@@ -81,7 +82,7 @@ async fn r41_no_op_update_is_confirmed_with_acceptors() {
     assert!(!other.catalog().get(&key).unwrap().queue().unwrap().config.paused);
 }
 
-/// The node dropped the grant of a user that it did not know yet.
+/// Regression test: a node dropped the grant of a user whose record it had not received yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r40_grant_update_preserves_grants_of_unknown_users() {
     let nodes = TestCluster::default();
@@ -110,7 +111,8 @@ async fn r40_grant_update_preserves_grants_of_unknown_users() {
     assert!(grants.len() == 2 && grants.contains_key(&unknown_user), "{grants:?}");
 }
 
-/// Otherwise a queue that was just created through another node would be left without an owner.
+/// Deleting the user would leave a queue that was just created through another node without an
+/// owner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f21_user_deletion_fails_if_ownership_cannot_be_verified() {
     let nodes = TestCluster::default();
@@ -131,8 +133,8 @@ async fn f21_user_deletion_fails_if_ownership_cannot_be_verified() {
     assert!(other.catalog().live(&eva_key).is_some());
 }
 
-/// Found by the simulation: subscribing to a new topic was answered with "not found", as two of its
-/// replicas did not know it yet.
+/// Found by the simulation: subscribing to a new topic returned "not found" because two of its
+/// replicas did not have its record yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_acceptors_not_replicas_decide_that_topic_is_deleted() {
     let nodes = TestCluster::default();
@@ -151,8 +153,9 @@ async fn r41_acceptors_not_replicas_decide_that_topic_is_deleted() {
     assert_eq!(map_error().await, Err(BrokerError::TopicNotFound));
 }
 
-/// Names the requests that a node refuses although another node has just made what they need. The node votes
-/// and hears no news, so each request finds its records missing or outdated.
+/// Returns the names of the requests that a node rejects even though another node has just created
+/// the records they need. The node votes but receives no changes, so each request finds its records
+/// missing or stale.
 async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
     let nodes = TestCluster::default();
     let (node, peer) = (broker_in_cluster(&nodes), broker_at(&nodes, MEMBERS[1]));
@@ -232,13 +235,13 @@ async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
     results.into_iter().filter(|(_, is_ok)| !is_ok).map(|(name, _)| name).collect()
 }
 
-/// How many requests `requests_rejected_by_stale_node` makes.
+/// The number of requests that `requests_rejected_by_stale_node` sends.
 const REQUESTS: usize = 15;
 
-/// Also the mutant of the rule: without it every one of the requests is refused.
+/// Also tests the rule's mutant: with the rule disabled, every request is rejected.
 #[test]
 fn r41_every_lookup_queries_acceptors_before_rejecting() {
-    // One thread, as a rule is taken out by thread.
+    // Use a single thread, because rules are disabled per thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let rejected = || runtime.block_on(Box::pin(requests_rejected_by_stale_node()));
     assert_eq!(rejected(), [""; 0]);

@@ -1,4 +1,5 @@
-//! What queues and topics have in common: a name, an owner, grants, and messages under a key.
+//! The properties shared by queues and topics: a name, an owner, grants and a data key for
+//! messages.
 
 use super::{BrokerError, BrokerResult};
 use std::collections::BTreeMap;
@@ -12,48 +13,49 @@ use tertulia_protocol::record::{
 
 /// A queue or a topic.
 pub trait Object: Clone + Send + Sync {
-    /// The kind of its record.
+    /// The record kind.
     const KIND: Kind;
-    /// The kind as a word: `queue` or `topic`.
+    /// The kind's name: `queue` or `topic`.
     const KIND_NAME: &'static str;
-    /// All rights on it: what its owner holds, and what a grant may give.
+    /// All permissions that apply to this kind. The owner has all of them, and a grant may include
+    /// any of them.
     const PERMISSIONS: &'static [Permission];
-    /// [`Self::PERMISSIONS`] in words, for refusals.
+    /// [`Self::PERMISSIONS`] as text for error messages.
     const ANY_PERMISSION: &'static str;
-    /// The refusal when no object has that name.
+    /// The error returned when no object has the requested name.
     const NOT_FOUND: BrokerError;
 
-    /// The object that a value describes, whatever its record's state.
+    /// Returns the object in a record value, regardless of the record's state.
     fn from_value(value: &Value) -> Option<&Self>;
-    /// The value that describes it.
+    /// Converts the object into a record value.
     fn into_value(self) -> Value;
-    /// The key of its record, from a name in the path.
+    /// Returns the record key for a name from the request path.
     ///
     /// # Errors
-    /// `Invalid`: it is no name.
+    /// Returns `Invalid` if the name is malformed.
     fn key(name: &str) -> BrokerResult<RecordKey>;
-    /// The record keys and records of a user's live queues or topics, in the order of names.
+    /// Returns the keys and records of a user's live queues or topics, sorted by name.
     fn owned_by(catalog: &Catalog, user: UserId) -> Vec<(RecordKey, Arc<Record>)>;
 
-    /// The user that owns it, and may delete it.
+    /// Returns the user who owns the object and may delete it.
     fn owner(&self) -> UserId;
-    /// The rights of other users.
+    /// Returns the permissions granted to other users.
     fn grants(&self) -> &BTreeMap<Grantee, Grant>;
-    /// The rights of other users, to be changed.
+    /// Returns the grants for modification.
     fn grants_mut(&mut self) -> &mut BTreeMap<Grantee, Grant>;
-    /// Whether it is being deleted, and how.
+    /// Returns whether and how the object is being deleted.
     fn deletion(&self) -> DeletionState;
-    /// The key that its messages are encrypted with, wrapped.
+    /// Returns the wrapped key that encrypts the object's messages.
     fn data_key(&self) -> &[u8];
-    /// How many replicas it shall have.
+    /// Returns the configured number of replicas.
     fn replicas(&self) -> i32;
-    /// This object with another owner.
+    /// Returns the object with a new owner.
     #[must_use]
     fn with_owner(self, owner: UserId) -> Self;
-    /// This object with another ending.
+    /// Returns the object with a new deletion state.
     #[must_use]
     fn with_deletion(self, deletion: DeletionState) -> Self;
-    /// This object, marked as changed at that wall time in ms.
+    /// Returns the object with its modification time set to `now_ms` (wall clock).
     #[must_use]
     fn with_updated_ms(self, now_ms: u64) -> Self;
 }

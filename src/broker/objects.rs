@@ -1,4 +1,4 @@
-//! Queues, topics and subscriptions: made, listed, changed, granted, deleted.
+//! Creates, lists, updates and deletes queues, topics and subscriptions, and manages their grants.
 
 pub mod deletions;
 pub mod grants;
@@ -29,7 +29,7 @@ use tertulia_security::Keys;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// The object of a live record.
+/// Returns the record and its object, or a not-found error if the record is not live.
 pub(super) fn require_live<T: Object>(
     latest: Option<&Arc<Record>>,
 ) -> BrokerResult<(&Arc<Record>, &T)> {
@@ -37,23 +37,23 @@ pub(super) fn require_live<T: Object>(
     Ok((latest, T::from_value(&latest.value).ok_or(T::NOT_FOUND)?))
 }
 
-/// A live object with its name.
+/// Builds the named entry for a live object.
 pub(super) fn to_entry<T: Object>(key: &RecordKey, record: Arc<Record>) -> BrokerResult<Entry<T>> {
     let value = require_live::<T>(Some(&record))?.1.clone();
     Ok(Entry { name: record_name(key), record, value })
 }
 
-/// The name in a record's key.
+/// Returns the name part of a record key.
 pub(super) fn record_name(key: &RecordKey) -> String {
     String::from_utf8_lossy(&key.name).into_owned()
 }
 
-/// The key of the queue that a setting names; the empty name stands for none.
+/// Returns the record key of the queue named in a setting. An empty name means no queue.
 fn optional_queue_key(name: Option<&str>) -> Option<RecordKey> {
     name.filter(|name| !name.is_empty()).map(|name| RecordKey::new(Kind::Queue, name))
 }
 
-/// Creates, changes and deletes queues, topics and subscriptions.
+/// Creates, updates and deletes queues, topics and subscriptions.
 pub struct Objects {
     records: Arc<Records>,
     access: Arc<Access>,
@@ -66,9 +66,9 @@ pub struct Objects {
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
     stopping: CancellationToken,
-    /// Wakes the deletion worker when there is something to delete.
+    /// Wakes the deletion task when it has work.
     pub(super) deletion_signal: Notify,
-    /// Deleted streams whose rows are still to be dropped from this node's disk.
+    /// Deleted streams whose rows have yet to be removed from this node's disk.
     pending_drops: Mutex<BTreeSet<Generation>>,
 }
 
@@ -91,7 +91,8 @@ impl Objects {
         }
     }
 
-    /// The live object of that name in the path, if `authorize` lets the request pass.
+    /// Looks up a live object by its name in the request path, and checks the request with
+    /// `authorize`.
     pub(super) async fn find_object<T: Object>(
         &self,
         name: &str,
@@ -106,15 +107,16 @@ impl Objects {
         Ok((key, record))
     }
 
-    /// A queue or a topic, for callers with any right on it.
+    /// Returns a queue or topic if the caller has any permission on it.
     async fn get_object<T: Object>(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<T>> {
         let authorize = |_: &Record, object: &T| self.access.require_any(caller, object);
         let (key, record) = self.find_object(name, authorize).await?;
         to_entry(&key, record)
     }
 
-    /// Creates an object as `draft` makes it; or, if it exists and the caller may manage it, has `compare`
-    /// check its settings. `draft` may read the records under `related`. Returns whether it was created.
+    /// Creates an object from `draft`, which may read the records in `related`. If the object
+    /// exists and the caller may manage it, checks its settings with `compare` instead. Returns
+    /// whether the object was created.
     async fn put_object<T: Object>(
         &self,
         caller: &Caller,
@@ -129,7 +131,7 @@ impl Objects {
             if is_created {
                 return draft(latest).map(Step::Write);
             }
-            // The name of an object that is being deleted stays taken until its record is free.
+            // An object that is being deleted keeps its name until its record is freed.
             let managed = require_live::<T>(latest)
                 .ok()
                 .filter(|it| self.access.require(caller, it.1, Permission::Manage).is_ok());
@@ -142,7 +144,7 @@ impl Objects {
         };
         let record = self.records.update_with(key, related, rule).await?;
         if is_created && self.catalog.user_by_id(caller.user).is_none() {
-            // The owner was deleted meanwhile, and that deletion did not see the new object.
+            // The owner was deleted concurrently, and that deletion missed the new object.
             self.delete_owned::<T>(key, &record).await?;
             return Err(BrokerError::Unauthenticated);
         }
@@ -153,7 +155,7 @@ impl Objects {
         Ok((is_created, to_entry(key, record)?))
     }
 
-    /// The stream of a queue or a topic, as operations see it.
+    /// Returns the stream reference used for operations on a queue or topic.
     pub(super) fn stream_ref<T: Object>(
         &self,
         record: &Record,
@@ -168,7 +170,7 @@ impl Objects {
         })
     }
 
-    /// The stream of a live queue or topic.
+    /// Returns the stream of a live queue or topic.
     pub(super) fn live_stream(&self, record: &Record) -> Option<StreamRef> {
         if record.state != RecordState::Live {
             return None;
@@ -181,13 +183,14 @@ impl Objects {
         stream.ok()
     }
 
-    /// The next version of a live object.
+    /// Drafts the next version of a live object and sets its modification time.
     pub(super) fn update_draft<T: Object>(&self, latest: &Record, next: T) -> Draft {
         let value = next.with_updated_ms(self.clock.wall_ms()).into_value();
         Draft { generation: latest.generation, state: RecordState::Live, value }
     }
 
-    /// Transfers an object to another owner. Does nothing if it is gone, or `from` no longer owns it.
+    /// Transfers an object to another owner. Does nothing if the object was deleted or `from` no
+    /// longer owns it.
     pub(super) async fn transfer<T: Object>(
         &self,
         key: &RecordKey,
@@ -207,8 +210,8 @@ impl Objects {
         }
     }
 
-    /// The objects that the caller has a right on, in the order of names; only those of one owner (a name or
-    /// `me`) if given. An unknown owner has none.
+    /// Lists the objects on which the caller has any permission, sorted by name. `owner` (a
+    /// username or `me`) restricts the list to one owner; an unknown owner yields an empty list.
     pub(super) fn list_objects<T: Object>(
         &self,
         caller: &Caller,
@@ -222,7 +225,8 @@ impl Objects {
             Some(owner) => Some(self.resolve_owner(caller, owner)?),
             None => None,
         };
-        // A cursor is bound to the owner's id, as `me` differs by caller, and to whether an owner was given.
+        // The cursor is bound to whether an owner was given, and to the owner's id because `me`
+        // depends on the caller.
         let filter = owner_id.flatten().map_or([0; 16], |id| id.0);
         let list_name = format!("{}s", T::KIND_NAME);
         let parts: [&[u8]; 4] =

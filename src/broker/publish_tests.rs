@@ -1,5 +1,5 @@
-//! Topics end to end: publish, filter, receive, links, dead letters; and forwarding that is repeated, as
-//! after a crash.
+//! End-to-end tests of topics: publish, filters, receive, links, dead letters, and repeated
+//! forwarding as after a crash.
 #![allow(clippy::unwrap_used)]
 
 use super::messages::stats::TopicStats;
@@ -297,7 +297,7 @@ async fn link_moves_batch_larger_than_memory_limit_in_order() {
     assert_eq!(prefixes, names);
 }
 
-/// Releases all messages of a queue as poison, and moves them to the queue for its dead letters.
+/// Releases all messages of a queue as poison and moves them to its dead-letter queue.
 async fn dead_letter_all(broker: &Arc<Broker>, caller: &Caller, queue: &str) {
     let request = ReceiveRequest { max_messages: 100, ..ReceiveRequest::default() };
     let received =
@@ -334,7 +334,7 @@ async fn f17_stuck_messages_do_not_block_later_ones() {
         let messages = vec![OutgoingMessage::from_body(Body::Text(text.into())); count];
         broker.messages.send(&ana, queue, messages, Durability::Quorum, None).await.unwrap();
     };
-    // A hundred messages that have made as many hops as a message may make.
+    // Create 100 messages that have reached the hop limit.
     send(&names[0], "far", 100).await;
     for name in &names[..=last] {
         dead_letter_all(&broker, &ana, name).await;
@@ -346,7 +346,7 @@ async fn f17_stuck_messages_do_not_block_later_ones() {
     assert_eq!(texts(&receive(&broker, &ana, Source::Queue("dlq")).await), ["behind"]);
 }
 
-/// If only all or nothing could move, the link would be blocked while the messages do not fit together.
+/// If a batch moved atomically, the link would be blocked whenever the whole batch does not fit.
 #[tokio::test]
 async fn link_moves_partial_batch_into_full_queue_in_order() {
     let broker = broker();
@@ -364,7 +364,7 @@ async fn link_moves_partial_batch_into_full_queue_in_order() {
     let record = record.unwrap();
     let mut bodies = Vec::new();
     for _ in 0..10 {
-        // The result may be an error, as some messages are left.
+        // The call may fail, because some messages do not fit.
         let _ = broker.messages.forward_pending(&record, record.topic().unwrap()).await;
         for message in receive(&broker, &ana, Source::Queue("inbox")).await {
             bodies.extend(texts(std::slice::from_ref(&message)));
@@ -443,7 +443,7 @@ async fn r45_link_pauses_until_permission_is_restored() {
         .put_grant(&ana, "inbox", "eva", [tertulia_protocol::record::Permission::Send])
         .await
         .unwrap();
-    // As the worker does: queues first, then topics.
+    // Scan like the maintenance task: queues first, then topics.
     let topics = broker.messages.scan_heads(None).await;
     broker.messages.scan_heads(topics).await;
     for stream in broker.messages.coordinator.replica().maintenance_queue().take() {

@@ -1,11 +1,12 @@
-//! How the broker reads and changes records.
+//! Reads and updates records on behalf of the broker.
 //!
-//! A request is judged by this node's copies, which may lack a change made through another node a moment ago.
-//! So a refusal stands only after the homes of the records were asked [R41]. They are asked before any answer
-//! while this node has not heard from them for so long that it may have missed a revocation [R42, F3].
+//! Requests are checked against this node's copies of the records, which may lack a change that was
+//! just made through another node. A request is therefore rejected only after the records'
+//! acceptors have been queried [R41]. If this node has been out of contact with them long enough to
+//! have missed a revocation, it queries them before any response [R42, F3].
 //!
-//! A change applies a rule to the latest version, writes the result by compare-and-swap, and starts again
-//! after a conflict. So without `If-Match` the last writer wins, per field.
+//! An update applies a rule to the latest version, writes the result by compare-and-swap, and
+//! retries after a conflict. Without `If-Match`, the last writer therefore wins, per field.
 
 use super::{BrokerDeps, BrokerError, BrokerResult, map_change_error};
 use futures_util::future::{FutureExt as _, join_all};
@@ -16,24 +17,25 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::{Catalog, ChangeError, Draft, KeyLocks, Registers};
 use tertulia_protocol::record::{Record, RecordKey, RecordState, Value};
 
-/// How many attempts a change has before the client is told to try again later.
+/// The maximum number of attempts per update. After that, the client must retry.
 const ATTEMPTS_MAX: usize = 16;
 
 const CONTENDED: BrokerError = BrokerError::Overloaded {
     reason: "too many concurrent updates to the same resource; retry the request",
 };
 
-/// What a rule makes of a record's latest version.
+/// The result of applying a rule to a record's latest version.
 // A step is short-lived and never stored, so boxing the large variant would save nothing.
 #[allow(clippy::large_enum_variant)]
 pub(crate) enum Step {
-    /// Nothing is to be changed.
+    /// Leaves the record unchanged.
     Keep(Arc<Record>),
-    /// This is to be the next version.
+    /// Writes this draft as the next version.
     Write(Draft),
 }
 
-/// Decides what becomes of a record's latest version. It may be called several times for one change.
+/// Computes the next step from a record's latest version. A rule may be called several times for
+/// one update.
 pub(crate) trait ChangeRule:
     FnMut(Option<&Arc<Record>>) -> BrokerResult<Step> + Send
 {
@@ -41,12 +43,12 @@ pub(crate) trait ChangeRule:
 
 impl<F: FnMut(Option<&Arc<Record>>) -> BrokerResult<Step> + Send> ChangeRule for F {}
 
-/// Reads and changes records for the other parts of the broker.
+/// Reads and updates records for the other broker components.
 pub struct Records {
     pub(super) catalog: Arc<Catalog>,
     pub(super) registers: Arc<Registers>,
-    /// Changes that have met a conflict go on one after the other. Otherwise only one of this node's changes
-    /// would win each attempt, and the others would run out of attempts.
+    /// Serializes updates that have hit a conflict. Otherwise only one of this node's updates would
+    /// win each round, and the rest would run out of attempts.
     conflict_locks: KeyLocks,
 }
 
@@ -56,11 +58,12 @@ impl Records {
         Self { catalog, registers, conflict_locks: KeyLocks::default() }
     }
 
-    /// Judges a request by this node's copies of the records under `keys`. If `check` refuses, the copies are
-    /// brought up to date and it judges once more.
+    /// Runs `check` against this node's copies of the records under `keys`. If it fails, brings the
+    /// copies up to date and runs it once more.
     ///
     /// # Errors
-    /// The second refusal; `NotEnoughReplicas` when the homes have to be asked and no majority answers.
+    /// Returns the error of the second run, or `NotEnoughReplicas` if the acceptors must be queried
+    /// and no majority responds.
     pub(crate) async fn look_up<T>(
         &self,
         keys: &[RecordKey],
@@ -74,7 +77,7 @@ impl Records {
         check()
     }
 
-    /// The live record under a key; the refusal `not_found` if its homes have none either.
+    /// Returns the live record under `key`, or `not_found` if its acceptors have none either.
     pub(crate) async fn find(
         &self,
         key: &RecordKey,
@@ -84,13 +87,14 @@ impl Records {
             .await
     }
 
-    /// Brings this node's copy of a record up to the latest decided version.
+    /// Updates this node's copy of a record to the latest decided version.
     pub(crate) async fn confirm(&self, key: &RecordKey) -> BrokerResult<()> {
-        // Boxed: few requests get here, and all would carry the size of this future.
+        // Boxed because few requests get here, but every request's future would include the size of
+        // this one.
         self.registers.confirm(key).boxed().await.map_err(|error| map_change_error(&error))
     }
 
-    /// Brings this node's copies of several records up to their latest decided versions.
+    /// Updates this node's copies of several records to their latest decided versions.
     pub(crate) async fn confirm_all(&self, keys: &[RecordKey]) -> BrokerResult<()> {
         for key in keys {
             self.confirm(key).await?;
@@ -98,7 +102,8 @@ impl Records {
         Ok(())
     }
 
-    /// Asks for those records of which this node may have missed a revocation; usually for none.
+    /// Fetches the records for which this node may have missed a revocation. Usually there are
+    /// none.
     pub(crate) async fn refresh(&self, keys: &[RecordKey]) -> BrokerResult<()> {
         for key in keys {
             self.registers.ensure_fresh(key).await.map_err(|error| map_change_error(&error))?;
@@ -106,9 +111,10 @@ impl Records {
         Ok(())
     }
 
-    /// Changes a record by a rule, which gets the latest version, or `None` if there never was one. A refusal
-    /// of the rule and `Step::Keep` stand only after the record's homes have confirmed the version. If an
-    /// earlier attempt may have succeeded, a refusal becomes an unknown outcome.
+    /// Updates a record by applying `rule` to its latest version, or to `None` if the record never
+    /// existed. An error or `Step::Keep` from the rule is final only after the record's acceptors
+    /// have confirmed the version. If an earlier attempt may have succeeded, an error is reported
+    /// as an unknown outcome.
     pub(crate) async fn update(
         &self,
         key: &RecordKey,
@@ -117,7 +123,7 @@ impl Records {
         self.update_with(key, &[], rule).await
     }
 
-    /// [`Self::update`] for a rule that also reads the records under `related`.
+    /// Works like [`Self::update`], for a rule that also reads the records under `related`.
     pub(crate) async fn update_with(
         &self,
         key: &RecordKey,
@@ -128,7 +134,7 @@ impl Records {
         if is_live(self.catalog.get(key).as_ref()) {
             self.refresh(from_ref(key)).await?;
         }
-        // Behind `dyn`, the loop is compiled once and not for each rule.
+        // With `dyn`, the retry loop is compiled once instead of once per rule.
         self.apply(key, related, &mut rule).boxed().await
     }
 
@@ -142,12 +148,13 @@ impl Records {
         let initial = self.catalog.get(key);
         let (mut is_confirmed, mut guard) = (false, None);
         for _ in 0..ATTEMPTS_MAX {
-            // After an attempt that may have succeeded, no failure means that nothing was stored.
+            // Once an attempt may have succeeded, no later error may claim that nothing was stored.
             let unknown_outcome = superseded.as_ref().map(|(error, _)| map_change_error(error));
             let latest = self.catalog.get(key);
             let base = if rule_on(Rule::UpdatesUseLatestVersion) { &latest } else { &initial };
             let next = match (rule(base.as_ref()), &superseded) {
-                // An earlier attempt may have succeeded, and this record be of a later creation of the name.
+                // An earlier attempt may have succeeded, and the name may have been recreated
+                // since.
                 (Ok(Step::Keep(record)), Some((error, generation)))
                     if record.generation != *generation =>
                 {
@@ -163,7 +170,8 @@ impl Records {
                     continue;
                 }
                 (Ok(Step::Keep(record)), _) => return Ok(record),
-                // It may have been created before, and deleted since: it is not created again.
+                // An earlier attempt may have created the record, which was then deleted. Do not
+                // recreate it.
                 (Ok(Step::Write(_)), Some((error, _))) if !is_live(latest.as_ref()) => {
                     return Err(map_change_error(error));
                 }
@@ -179,7 +187,8 @@ impl Records {
                     (is_confirmed, guard) = (true, Some(self.conflict_locks.lock(key).await));
                 }
                 Err(ChangeError::Conflict(_)) => {}
-                // If this attempt did succeed, the rule has nothing to change next time.
+                // If this attempt did succeed, the rule will find nothing to change in the next
+                // one.
                 Err(error @ ChangeError::Superseded) => superseded = Some((error, generation)),
                 Err(error) => {
                     return Err(unknown_outcome.unwrap_or_else(|| map_change_error(&error)));
@@ -189,10 +198,11 @@ impl Records {
         Err(superseded.map_or(CONTENDED, |(error, _)| map_change_error(&error)))
     }
 
-    /// Frees a record, whatever its version. Answers whether it was in use until now.
+    /// Frees a record regardless of its version. Returns whether the record was in use.
     pub(crate) async fn free(&self, key: &RecordKey) -> BrokerResult<bool> {
         for _ in 0..ATTEMPTS_MAX {
-            // `None` means free, too: freed sessions and API keys are forgotten.
+            // A missing record is also free, because freed sessions and API keys are
+            // garbage-collected.
             let latest = self.catalog.get(key).filter(|record| record.state != RecordState::Free);
             let Some(latest) = latest else { return Ok(false) };
             if self.compare_and_swap(key, latest.version, free_draft(&latest)).await?.is_some() {
@@ -202,8 +212,8 @@ impl Records {
         Err(CONTENDED)
     }
 
-    /// Frees the record of a credential. If it is free already, waits until no node accepts the credential
-    /// any more: the request that freed it may still be waiting for that [R42].
+    /// Frees a credential's record. If the record is already free, waits until no node accepts the
+    /// credential, because the request that freed it may still be waiting for that [R42].
     pub(crate) async fn revoke(&self, key: &RecordKey) -> BrokerResult<()> {
         match self.free(key).await? {
             true => Ok(()),
@@ -211,12 +221,12 @@ impl Records {
         }
     }
 
-    /// Waits until no other node can still act on an older version of a record than this node's.
+    /// Waits until no other node can act on a version of the record that is older than this node's.
     pub(crate) async fn wait_until_propagated(&self, key: &RecordKey) -> BrokerResult<()> {
         self.registers.wait_until_propagated(key).await.map_err(|error| map_change_error(&error))
     }
 
-    /// One compare-and-swap; `None` after a conflict with another change.
+    /// Attempts one compare-and-swap. Returns `None` on a conflict with another update.
     async fn compare_and_swap(
         &self,
         key: &RecordKey,
@@ -230,8 +240,8 @@ impl Records {
         }
     }
 
-    /// Frees many records at once, so that they share commits. Answers how many were in use; the
-    /// first refusal when there was one, but only after all were tried.
+    /// Frees records concurrently so that they share commits. Returns how many were in use, or the
+    /// first error after all have been attempted.
     pub(crate) async fn free_all(&self, keys: Vec<RecordKey>) -> BrokerResult<usize> {
         let freed = join_all(keys.iter().map(|key| self.free(key))).await;
         let freed: Vec<bool> = freed.into_iter().collect::<BrokerResult<_>>()?;
@@ -243,7 +253,7 @@ fn is_live(latest: Option<&Arc<Record>>) -> bool {
     latest.is_some_and(|record| record.state == RecordState::Live)
 }
 
-/// The draft that frees a record's name.
+/// Returns a draft that frees a record's name.
 pub(crate) fn free_draft(record: &Record) -> Draft {
     Draft { generation: record.generation, state: RecordState::Free, value: Value::Empty }
 }

@@ -1,4 +1,4 @@
-//! What the settings of a queue may be, and what each of them does to its messages.
+//! Tests of queue settings: their valid values and their effect on messages.
 #![allow(clippy::unwrap_used)]
 use super::testing::*;
 use super::*;
@@ -8,7 +8,8 @@ fn empty_change() -> QueueChange {
     QueueChange::default()
 }
 
-/// All settings at their minimum, and at their maximum.
+/// Returns two changes: one with every setting at its minimum, and one with every setting at its
+/// maximum.
 fn extremes() -> [QueueChange; 2] {
     let min = QueueChange {
         lease_seconds: Some(1),
@@ -118,7 +119,7 @@ async fn settings_round_trip() {
         let entry = broker.objects.get_queue(&ana, "q").await.unwrap();
         assert_eq!(change.differences(&entry.value.config), []);
         assert_eq!(change.create().unwrap(), entry.value.config);
-        // A client may put back the settings that a response shows.
+        // A client can PUT the settings from a response unchanged.
         assert_eq!(broker.objects.put_queue(&ana, "q", change).await.unwrap(), (false, entry));
     }
     assert_eq!(empty_change().create().unwrap(), QueueConfig::default());
@@ -210,7 +211,7 @@ async fn conflicting_settings_are_rejected_after_merging() {
         assert_eq!(invalid_field(&error), field);
     }
     assert_eq!(broker.objects.get_queue(&ana, "q").await.unwrap(), before);
-    // Each value is accepted with a matching counterpart, and may equal it.
+    // Each value is valid if its counterpart is raised to match. Equal values are allowed.
     update(&broker, &ana, QueueChange { retention_seconds: Some(1_001), ..delay }).await;
     update(&broker, &ana, QueueChange { backoff_max_seconds: Some(51), ..min }).await;
     // For a new queue the values are checked against the defaults.
@@ -244,7 +245,7 @@ async fn only_ordering_and_replicas_are_immutable() {
     let mutable = QueueChange { ordering: Some(Ordering::BestEffort), replicas: Some(3), ..max };
     let entry = broker.objects.update_queue(&ana, "q", mutable.clone(), None).await.unwrap();
     assert_eq!(entry.value.config, mutable.create().unwrap());
-    // Settings that a change leaves out stay.
+    // Settings omitted from a change keep their values.
     update(&broker, &ana, QueueChange { paused: Some(false), ..empty_change() }).await;
     let config = broker.objects.get_queue(&ana, "q").await.unwrap().value.config;
     assert_eq!(config, QueueConfig { paused: false, ..entry.value.config });
@@ -281,7 +282,7 @@ async fn paused_queue_accepts_sends_but_delivers_nothing() {
     let received = receive(&broker, &ana).await;
     assert_eq!(texts(&received), ["in"]);
     update(&broker, &ana, QueueChange { paused: Some(true), ..empty_change() }).await;
-    // Messages that are leased already may be settled.
+    // Messages that are already leased can still be settled.
     settle(&broker, &ana, &received[0], Action::Ack).await;
 }
 
@@ -351,7 +352,7 @@ async fn failures_cause_backoff_then_dead_lettering() {
     let received = receive(&broker, &ana).await;
     settle(&broker, &ana, &received[0], FAILED).await;
     assert!(receive(&broker, &ana).await.is_empty(), "the message should be in backoff");
-    // With jitter the pause may be shorter, and is never longer than twice its length.
+    // Jitter may shorten the backoff, but never more than doubles it.
     clock.advance_ms(200_000);
     let redelivered = receive(&broker, &ana).await;
     assert_eq!(redelivered[0].failure_count, 1);

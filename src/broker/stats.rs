@@ -1,7 +1,9 @@
-//! What waits where, now and over the last hour, for people to look at. No decision depends on it.
+//! Current statistics and a one-hour history for queues and subscriptions. They are for monitoring
+//! only; no broker decision depends on them.
 //!
-//! Every node asks all members for their counts (`replication::operations::cluster_stats`) and keeps the answers in memory. So
-//! any node sorts all queues by depth without asking anybody, and tells how old the counts are.
+//! Every node polls all members for their stats (`replication::operations::cluster_stats`) and
+//! caches the responses in memory. Any node can therefore sort all queues by depth without a remote
+//! call, and report how old the stats are.
 
 mod history;
 mod listing;
@@ -31,24 +33,25 @@ use tokio::sync::{OnceCell, Semaphore, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-/// Seconds from one sample of a curve to the next. The members are asked at least so often.
+/// The interval between history samples, in seconds. Members are polled at least this often.
 pub const STEP_SECONDS: u64 = 10;
 const STEP_MS: u64 = STEP_SECONDS * 1_000;
-/// How often the members are asked while somebody looks, in ms. It divides a step.
+/// The polling interval while clients are reading stats, in ms. It must divide a step evenly.
 const ROUND_MS: u64 = 2_000;
-/// Streams of counts that may be open at a node; users share them by the rule of `base::shares`.
+/// The maximum number of open stats streams per node, shared fairly among users (see
+/// `base::shares`).
 const WATCHERS_MAX: usize = 256;
 
-/// What some queues and subscriptions held at a time, and how fast that changed.
+/// The depth and message rates of a set of queues and subscriptions at one point in time.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sample {
-    /// Wall time in ms.
+    /// The wall-clock time of the sample, in ms.
     pub at_ms: u64,
-    /// What they held.
+    /// The message counts and total size.
     pub level: Level,
-    /// Messages that were stored, per second.
+    /// Messages stored per second.
     pub in_per_second: f64,
-    /// Messages that were settled, expired, moved or purged, per second.
+    /// Messages settled, expired, moved or purged per second.
     pub out_per_second: f64,
 }
 
@@ -59,7 +62,7 @@ impl Sample {
         Self { at_ms, level: sum.level, in_per_second, out_per_second }
     }
 
-    /// Seconds since the oldest message was sent that is ready or leased; 0: there is none.
+    /// Returns the age of the oldest ready or leased message in seconds, or 0 if there is none.
     #[must_use]
     pub fn oldest_age_seconds(&self) -> u64 {
         match self.level.oldest_sent_ms {
@@ -69,34 +72,35 @@ impl Sample {
     }
 }
 
-/// The queues and subscriptions that a curve adds up.
+/// Selects the queues and subscriptions that a history aggregates.
 #[derive(Clone, Copy, Debug)]
 pub enum StatsScope<'a> {
-    /// All that the caller may see.
+    /// All queues and subscriptions visible to the caller.
     All,
     /// One queue or subscription.
     Single(Source<'a>),
-    /// The subscriptions of a topic that the caller may see.
+    /// The topic's subscriptions that are visible to the caller.
     Topic(&'a str),
 }
 
-/// What the members have told this node.
+/// The stats that this node has collected from all members, including itself.
 #[derive(Default)]
 struct PeerStats {
     history: StatsHistory,
-    /// When the last round was due, in ms since the node started.
+    /// The scheduled time of the last polling round, in ms since the node started.
     round_ms: u64,
-    /// The rows of the last request for a page, if they were made since that round.
+    /// The rows built for the last list request. Each round clears this cache.
     table: Option<Arc<listing::StatsTable>>,
 }
 
 impl PeerStats {
-    /// The step of the last round. A round at the very end of a step belongs to that step.
+    /// Returns the step of the last round. A round at the exact end of a step belongs to that step.
     fn step(&self) -> u64 {
         self.round_ms.div_ceil(STEP_MS)
     }
 
-    /// The series of these queues and subscriptions; of all, the deleted ones too, if none are named.
+    /// Returns the series of the given queues and subscriptions. `None` selects all series,
+    /// including those of deleted objects.
     fn series(&self, generations: Option<&[Generation]>) -> impl Iterator<Item = &Series> {
         let series = &self.history.series;
         let all_series = generations.is_none().then(|| series.values()).into_iter().flatten();
@@ -108,7 +112,8 @@ impl PeerStats {
         )
     }
 
-    /// The present sum of some series, with their rates over the last 10 to 20 seconds.
+    /// Returns the current total of the given series, with rates averaged over the last 10 to 20
+    /// seconds.
     fn current_sample<'a>(&self, series: impl Iterator<Item = &'a Series>, now_ms: u64) -> Sample {
         let mut sum = Sum::default();
         series.for_each(|series| sum.add(&series.recent(self.step())));
@@ -116,7 +121,7 @@ impl PeerStats {
     }
 }
 
-/// Collects the counts of all members, and answers questions about them.
+/// Collects stats from all members and serves queries on them.
 pub struct StatsCollector {
     access: Arc<Access>,
     objects: Arc<Objects>,
@@ -129,13 +134,15 @@ pub struct StatsCollector {
     stopping: CancellationToken,
     started: Instant,
     peer_stats: Mutex<PeerStats>,
-    /// Somebody has looked since the last round.
+    /// Whether a client has queried the stats since the last round.
     has_demand: AtomicBool,
-    /// Changes with each round. The first watcher of a round looks at the cluster for all.
+    /// Holds a new cell for each round. The first watcher to need the cluster state fills the cell
+    /// for all watchers.
     rounds: watch::Sender<Arc<OnceCell<ClusterState>>>,
-    /// An answer may walk over all queues. One is made at a time, so that looking takes one core at most.
+    /// Limits queries to one at a time, and so to one core, because a query may scan all queues.
     query_semaphore: Arc<Semaphore>,
-    /// A user waits for `turn` with one request at a time, so that other users do not wait for all of its requests.
+    /// Allows each user one request in the queue for `query_semaphore`, so that one user cannot
+    /// starve other users.
     user_semaphores: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
     watchers: FairPool<UserId>,
 }
@@ -167,8 +174,8 @@ impl StatsCollector {
         }
     }
 
-    /// Asks the members for their counts until the node stops: at the end of each step, and more often while
-    /// somebody looks.
+    /// Polls the members for their stats until the node stops: at the end of each step, and more
+    /// often while clients are reading stats.
     pub async fn run(self: Arc<Self>, task: Task) {
         let mut ticks = tokio::time::interval_at(self.started, Duration::from_millis(ROUND_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -185,7 +192,7 @@ impl StatsCollector {
         }
     }
 
-    /// One round: asks the members, and notes their answers.
+    /// Runs one round: polls the members and records their responses.
     async fn collect(self: &Arc<Self>, round_ms: u64) {
         let (now_ms, collector) = (self.uptime_ms(), self.clone());
         let responses = self.operations.cluster_stats().await;
@@ -207,10 +214,11 @@ impl StatsCollector {
         self.rounds.send_replace(Arc::default());
     }
 
-    /// A sample for each step that has ended, over the last hour or since the node started; the oldest first.
+    /// Returns one sample per completed step, oldest first, covering the last hour or the node's
+    /// uptime if that is shorter.
     ///
     /// # Errors
-    /// Those of looking at the subject; `Overloaded`.
+    /// Returns `Overloaded`, or the error from looking up the queue, topic or subscription.
     pub async fn history(
         self: &Arc<Self>,
         caller: &Caller,
@@ -243,10 +251,10 @@ impl StatsCollector {
         self.run_query(caller, build_samples).await
     }
 
-    /// Begins to follow the totals of all that the caller may see.
+    /// Starts watching the totals of all queues and subscriptions visible to the caller.
     ///
     /// # Errors
-    /// `Overloaded`: the caller has its share of watchers.
+    /// Returns `Overloaded` if the caller has used up its share of watchers.
     pub fn watch(self: &Arc<Self>, caller: Caller) -> BrokerResult<Watcher> {
         let reason =
             "too many stats streams are open for this user or node; close one or retry later";
@@ -257,7 +265,8 @@ impl StatsCollector {
         Ok(Watcher { collector: self.clone(), caller, rounds, _permit: permit })
     }
 
-    /// Makes an answer on a thread that may block, when it is the caller's turn.
+    /// Waits for the user's permit and the node-wide permit, then runs `query` on a blocking
+    /// thread.
     async fn run_query<T: Send + 'static>(
         self: &Arc<Self>,
         caller: &Caller,
@@ -296,13 +305,13 @@ impl StatsCollector {
         self.peer_stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Since the node started, in ms.
+    /// Returns the time since the node started, in ms.
     fn uptime_ms(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 
-/// Follows the totals of one caller.
+/// Streams the totals that are visible to one caller.
 pub struct Watcher {
     collector: Arc<StatsCollector>,
     caller: Caller,
@@ -311,10 +320,12 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// The totals: at once, and then after each round. `None`: the node stops.
+    /// Returns the totals: immediately on the first call, then after each round. Returns `None`
+    /// when the node is stopping.
     ///
     /// # Errors
-    /// `Unauthenticated`: the caller's credential has ended [R45]; `NotEnoughReplicas`, `Overloaded`.
+    /// Returns `Unauthenticated` if the caller's credential has expired or was revoked [R45],
+    /// `NotEnoughReplicas` or `Overloaded`.
     pub async fn next(&mut self) -> BrokerResult<Option<Sample>> {
         let collector = &self.collector;
         let round = tokio::time::timeout(Duration::from_millis(STEP_MS), self.rounds.changed());
@@ -330,7 +341,7 @@ impl Watcher {
         collector.run_query(&self.caller, totals).await.map(Some)
     }
 
-    /// The cluster as of the last round.
+    /// Returns the cluster state as of the last round.
     pub async fn cluster(&self) -> ClusterState {
         let round_state = self.rounds.borrow().clone();
         round_state.get_or_init(|| self.collector.cluster.state()).await.clone()

@@ -1,4 +1,4 @@
-//! A broker, a clock and users for the broker's tests.
+//! Test fixtures: brokers, a manual clock and users.
 #![allow(clippy::unwrap_used)]
 
 use super::cluster::ClusterDeps;
@@ -28,14 +28,14 @@ use tertulia_store::{Store, scratch};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The client address in tests.
+/// The default client address in tests.
 pub const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 /// Another client address.
 pub const OTHER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
-/// The password of every user that `user` makes.
+/// The password of every user that `user` creates.
 pub const PASSWORD: &str = "correct horse";
 
-/// A clock that tests move.
+/// A clock that tests advance manually.
 #[derive(Default)]
 pub struct TestClock {
     boottime_ms: AtomicU64,
@@ -43,12 +43,12 @@ pub struct TestClock {
 }
 
 impl TestClock {
-    /// Sets how far the wall clock alone is ahead.
+    /// Sets how far the wall clock is ahead, without affecting the boot-time clock.
     pub fn set_offset_ms(&self, ms: u64) {
         self.offset_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// Advances both the wall clock and the boot clock.
+    /// Advances both the wall clock and the boot-time clock.
     pub fn advance_ms(&self, ms: u64) {
         self.boottime_ms.fetch_add(ms, Ordering::Relaxed);
     }
@@ -66,12 +66,12 @@ impl Clock for TestClock {
     }
 }
 
-/// A broker with open registration and no configured administrator, over an empty store.
+/// Creates a broker with an empty store, open registration and no configured administrator.
 pub fn broker() -> Arc<Broker> {
     broker_and_clock().0
 }
 
-/// A broker as `broker` makes it, and its clock.
+/// Creates a broker like `broker` does, and also returns its clock.
 pub fn broker_and_clock() -> (Arc<Broker>, Arc<TestClock>) {
     broker_with(BrokerSettings {
         registration: crate::RegistrationPolicy::Open,
@@ -79,18 +79,19 @@ pub fn broker_and_clock() -> (Arc<Broker>, Arc<TestClock>) {
     })
 }
 
-/// A broker with these settings over an empty store, and its clock.
+/// Creates a broker with an empty store and the given settings, and also returns its clock.
 pub fn broker_with(settings: BrokerSettings) -> (Arc<Broker>, Arc<TestClock>) {
     let store = scratch();
     build_broker(store.clone(), single_node_registers(LOCAL_NODE, store), settings)
 }
 
-/// A broker whose records are decided among these nodes; it is the first of them.
+/// Creates a broker on the first node of a test cluster.
 pub fn broker_in_cluster(nodes: &TestCluster) -> Arc<Broker> {
     broker_at(nodes, LOCAL_NODE)
 }
 
-/// The broker of one of these nodes. It shares its records with the others, and keeps messages alone.
+/// Creates a broker on the given node. The broker shares records with the other nodes, but does not
+/// replicate messages.
 pub fn broker_at(nodes: &TestCluster, node: NodeId) -> Arc<Broker> {
     let (store, registers) = nodes.start_with_store(node);
     build_broker(
@@ -159,7 +160,7 @@ fn replication(
         spawn,
         timers,
         layouts: layouts.clone(),
-        // Few, so that tests cover streams that are unloaded and loaded again.
+        // A low limit makes tests exercise stream eviction and reloading.
         streams_max: 2,
         corruption: Arc::default(),
     });
@@ -169,7 +170,7 @@ fn replication(
     Replication::new(CoordinatorDeps { replica, peers, layouts, members, keys, clock, rng })
 }
 
-/// Registers a user. The first one of a broker becomes its administrator.
+/// Registers a user. A broker's first user becomes its administrator.
 pub async fn user(broker: &Broker, name: &str) -> Caller {
     let entry = broker.access.register(None, CLIENT_IP, name, PASSWORD).await.unwrap();
     let (name, _) = broker.records.catalog.user_by_id(entry.value.id).unwrap();
@@ -189,12 +190,12 @@ pub async fn log_in(broker: &Broker, name: &str) -> Caller {
     broker.access.authenticate_bearer(login.token.as_str(), CLIENT_IP).await.unwrap()
 }
 
-/// The record of a live queue.
+/// Returns the record of a live queue.
 pub fn queue_record(broker: &Broker, name: &str) -> Arc<Record> {
     broker.records.catalog.live(&RecordKey::new(Kind::Queue, name)).unwrap()
 }
 
-/// The first field that is wrong.
+/// Returns the first invalid field of a validation error.
 pub fn invalid_field(error: &BrokerError) -> &str {
     match error {
         BrokerError::Invalid(violations) => &violations[0].field,
@@ -202,7 +203,7 @@ pub fn invalid_field(error: &BrokerError) -> &str {
     }
 }
 
-/// The set of a topic's subscriptions, as its record has it.
+/// Returns the subscription set stored for a topic.
 pub fn subscription_set(
     broker: &Broker,
     topic: tertulia_base::ids::Generation,

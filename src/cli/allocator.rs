@@ -1,17 +1,19 @@
-//! Has the allocator give freed memory back at once where memory is short.
+//! Makes the allocator return freed memory to the OS immediately in containers with little memory.
 //!
-//! mimalloc keeps freed memory for a second, which is faster. Under a load of large bodies that is some hundred
-//! megabytes. It reads its settings from the environment before `main`, so the program starts itself again to set one.
+//! By default mimalloc retains freed memory for a second, which is faster but costs a few hundred
+//! megabytes under a load of large bodies. It reads its options from the environment before `main`,
+//! so the process re-executes itself to set one.
 
 use std::os::unix::process::CommandExt as _;
 use tertulia_base::container;
 
 const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
-/// Under a memory limit below this many bytes, memory counts for more than speed.
+/// Below this memory limit, memory usage matters more than speed.
 const LOW_MEMORY_BYTES: usize = 1 << 30;
 
-/// In a small container, replaces the process by the same program with the setting; the process keeps its id. Returns
-/// if there is no need, if the operator has chosen a value, or if that fails: the node then runs as it is.
+/// Re-executes the process with the purge delay set to 0 if the container has little memory. The
+/// process id does not change. Returns if there is enough memory, if the operator has set the
+/// variable, or if `exec` fails.
 pub(super) fn tune_for_container() {
     let is_low_memory = container::memory_limit().is_some_and(|bytes| bytes < LOW_MEMORY_BYTES);
     if !is_low_memory || std::env::var_os(PURGE_DELAY).is_some() {

@@ -1,4 +1,4 @@
-//! `tertulia bench`: from flags to a run, and its figures.
+//! `tertulia bench`: runs a benchmark and prints its report.
 
 use super::env::{BENCH_PASSWORD_VARIABLE, BENCH_TOKEN_VARIABLE};
 use super::exit::{CliError, FAILURE, USAGE};
@@ -21,90 +21,91 @@ use tertulia_client::bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
 use tertulia_client::bench::{BenchDeps, BenchLogin, Plan, run};
 use tokio::sync::mpsc;
 
-/// How many producers there are where nothing is said.
 const DEFAULT_PRODUCERS: usize = 8;
 
-/// A number of things, within bounds.
+/// Returns a parser for integers in `min..=max`.
 fn in_range(min: usize, max: usize) -> RangedU64ValueParser<usize> {
     RangedU64ValueParser::new().range(min as u64..=max as u64)
 }
 
-/// Loads a running broker, and checks that what it acknowledged comes.
+/// Benchmarks a running broker and verifies that every acknowledged message is delivered.
 ///
-/// A send is counted from when it was due: with --rate, a send that had to wait for the one before
-/// is as late as it is. An existing queue should be empty: messages of others are not
-/// acknowledged, but leased.
+/// Latency is measured from the scheduled time of a send: with --rate, it includes any time spent
+/// waiting for the previous send. An existing queue should be empty, because messages from other
+/// producers are leased but never acknowledged.
 #[derive(Debug, Args)]
 #[command(after_help = "Exit codes: 0 success, 1 failure or nothing sent, \
                         2 messages were lost or the command line is invalid.")]
 pub(super) struct BenchFlags {
-    /// A broker; several share the connections
+    /// Broker URL; repeat to spread the connections over several nodes
     #[arg(long = "endpoint", value_name = "URL", default_value = "https://127.0.0.1:7420")]
     endpoints: Vec<Endpoint>,
-    /// The certificate to trust
+    /// CA certificate to trust
     #[arg(long, value_name = "FILE", default_value = "tertulia-data/ca.pem")]
     ca: PathBuf,
-    /// A user; its password is in TERTULIA_BENCH_PASSWORD or --password-file. Without a user and a
-    /// token, one is registered and deleted afterwards
+    /// User to log in as, with the password in TERTULIA_BENCH_PASSWORD or --password-file. Without
+    /// a user or a token, a temporary user is registered
     #[arg(long, value_name = "NAME")]
     username: Option<String>,
-    /// A file with the user's password
+    /// Read the password from a file
     #[arg(long, value_name = "FILE", requires = "username")]
     password_file: Option<PathBuf>,
-    /// A file with a session's token or an API key's secret; or TERTULIA_BENCH_TOKEN
+    /// Read a session token or an API key secret from a file [env: TERTULIA_BENCH_TOKEN]
     #[arg(long, value_name = "FILE", conflicts_with = "username")]
     token_file: Option<PathBuf>,
-    /// The queue; one that is not there is made, and deleted afterwards [default: a fresh name]
+    /// Queue to use; if it does not exist, it is created and deleted afterwards [default: a random
+    /// name]
     #[arg(long, value_name = "NAME", value_parser = QueueName::parse)]
     queue: Option<QueueName>,
-    /// Senders that number their messages [default: 8, or --in-flight if that is fewer]
+    /// Number of producers [default: 8, or --in-flight if that is lower]
     #[arg(long, value_name = "N", value_parser = in_range(1, PRODUCERS_MAX))]
     producers: Option<usize>,
-    /// Sends under way at once, all producers together; each takes a connection
-    /// [default: one per producer]
+    /// Number of concurrent sends across all producers, each on its own connection [default: one
+    /// per producer]
     #[arg(long, value_name = "N", value_parser = in_range(1, limits::CONNECTIONS_MAX))]
     in_flight: Option<usize>,
-    /// Receivers, each with a connection
+    /// Number of consumers, each on its own connection
     #[arg(long, value_name = "N", default_value_t = 2,
           value_parser = in_range(1, limits::CONNECTIONS_MAX))]
     consumers: usize,
-    /// Send only: nothing is received, nothing is checked
+    /// Only send messages; do not receive or verify them
     #[arg(long, conflicts_with_all = ["consumers", "receive_batch", "drain_seconds"])]
     no_consume: bool,
-    /// Messages of one send
+    /// Messages per send request
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = in_range(1, limits::SEND_BATCH_MAX))]
     batch: usize,
-    /// Messages of one receive
+    /// Maximum number of messages per receive request
     #[arg(long, value_name = "N", default_value_t = 100,
           value_parser = in_range(1, limits::RECEIVE_BATCH_MAX as usize))]
     receive_batch: usize,
-    /// Bytes of a message's body
+    /// Message body size in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 128,
           value_parser = in_range(SIZE_BYTES_MIN, limits::MESSAGE_BYTES_MAX as usize))]
     size: usize,
-    /// Messages per second, whatever the answers do; 0: each send follows the last one's answer
+    /// Target rate in messages per second, regardless of response times; 0 sends as fast as the
+    /// broker responds
     #[arg(long, value_name = "MESSAGES", default_value_t = 0,
           value_parser = clap::value_parser!(u64).range(..=10_000_000))]
     rate: u64,
-    /// How long is sent
+    /// How long to send, in seconds
     #[arg(long, value_name = "N", default_value_t = 10,
           value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     seconds: u64,
-    /// How long is waited then for what was acknowledged and has not come
+    /// How long to wait afterwards for undelivered messages, in seconds
     #[arg(long, value_name = "N", default_value_t = 60,
           value_parser = clap::value_parser!(u64).range(..=86_400))]
     drain_seconds: u64,
-    /// Print the figures as a JSON object
+    /// Print the report as JSON
     #[arg(long)]
     json: bool,
-    /// Write what every client did and saw to a file, as JSON lines
+    /// Write every client operation to a file, as JSON lines
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// Show a line each second even where standard error is no terminal
+    /// Print progress every second even if standard error is not a terminal
     #[arg(long)]
     progress: bool,
-    /// Threads of the bench itself
+    /// Number of threads for the load generator
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = in_range(1, 64))]
     threads: usize,
 }
@@ -159,7 +160,7 @@ fn build_plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
     })
 }
 
-/// `tertulia bench`.
+/// Runs `tertulia bench`.
 pub(super) fn bench(flags: &BenchFlags) -> Result<(), CliError> {
     let fail = |error: anyhow::Error| CliError { code: FAILURE, error };
     let plan = build_plan(flags).map_err(|error| CliError { code: USAGE, error })?;

@@ -8,7 +8,8 @@ pub(super) const PROFILE_VARIABLE: &str = "TERTULIA_PROFILE";
 pub(super) const BENCH_PASSWORD_VARIABLE: &str = "TERTULIA_BENCH_PASSWORD";
 pub(super) const BENCH_TOKEN_VARIABLE: &str = "TERTULIA_BENCH_TOKEN";
 
-/// They share the `TERTULIA_` prefix with a node's settings, so `serve` has to ignore them.
+/// These variables share the `TERTULIA_` prefix with a node's settings, so `serve` has to ignore
+/// them.
 pub(super) const CLIENT_VARIABLES: [&str; 7] = [
     ENDPOINT_VARIABLE,
     CA_VARIABLE,

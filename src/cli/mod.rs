@@ -1,8 +1,7 @@
-//! The command line.
+//! The command line: subcommands, flags, exit codes and output.
 //!
-//! Knows: verbs, flags, exit codes, what a person is told.
-//! Must not know: how anything works inside.
-//! Way in: `main`. Way out: `node`, `bench`, `client`, `config`, `telemetry`, `api::spec`.
+//! This module must not know the broker's internals. `main` calls [`run`], which delegates to
+//! `node`, `bench`, `client`, `config`, `telemetry` and `api::spec`.
 
 mod allocator;
 mod bench;
@@ -40,34 +39,34 @@ const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 inv
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node (what happens without a verb)
+    /// Run a node (the default command)
     Serve(ServeFlags),
     /// Print the OpenAPI document
     Openapi {
-        /// As YAML instead of JSON
+        /// Print YAML instead of JSON
         #[arg(long)]
         yaml: bool,
     },
-    /// Print the certificate that clients of this node trust
+    /// Print the CA certificate for clients of this node
     Ca(ServeFlags),
-    /// Give back disk that the store of a stopped node no longer needs
+    /// Reclaim unused disk space in the store of a stopped node
     Compact(ServeFlags),
-    /// Run a cluster of real processes on this machine, to try things out
+    /// Run a local multi-node cluster for development
     Dev(dev::DevFlags),
     #[command(flatten)]
     Remote(Box<remote::RemoteCommand>),
-    /// Load a running broker, and check that nothing is lost
+    /// Benchmark a running broker and check for lost messages
     Bench(Box<bench::BenchFlags>),
-    /// Print what has a shell complete these commands
+    /// Generate a shell completion script
     #[command(after_help = "Example, for bash:\n  tertulia completions bash \
                             >~/.local/share/bash-completion/completions/tertulia")]
     Completions {
-        /// The shell
+        /// Shell to generate the script for
         shell: Shell,
     },
 }
 
-/// Runs what the command line asks for; returns the exit code.
+/// Runs the command given on the command line and returns its exit code.
 #[must_use]
 pub fn run() -> u8 {
     let cli = Cli::parse_from(move_command_first(std::env::args_os().collect()));
@@ -86,7 +85,7 @@ pub fn run() -> u8 {
     };
     let (code, exit_message) = match result {
         Ok(()) => (0, String::new()),
-        // Whoever read what was printed has read enough.
+        // The reader closed the pipe, as `head` does, so there is nothing to report.
         Err(CliError { code, error }) if is_broken_pipe(&error) => (code, String::new()),
         Err(CliError { code, error }) => (code, format!("tertulia: {error:#}\n")),
     };
@@ -94,7 +93,8 @@ pub fn run() -> u8 {
     code
 }
 
-/// Moves the flags that say which broker is meant behind the verb, where they belong: people write them first.
+/// Moves the subcommand in front of any leading connection flags. Users often type those first, but
+/// they are defined on the subcommand.
 fn move_command_first(mut args: Vec<OsString>) -> Vec<OsString> {
     const FLAGS: [&str; 6] = ["--endpoint", "--ca", "--token-file", "--profile", "--output", "-o"];
     let mut index = 1;

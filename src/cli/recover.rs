@@ -1,4 +1,4 @@
-//! `tertulia cluster recover`: makes one member's copy a cluster of its own.
+//! `tertulia cluster recover`: turns the data of one surviving member into a single-node cluster.
 
 use super::exit::{CliError, DATA_DIR, FAILURE};
 use super::process::print;
@@ -18,10 +18,10 @@ use tertulia_store::FileDisk;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// Queues and topics that are named one by one.
+/// The maximum number of incomplete queues and topics that are listed by name.
 const LISTED_MAX: usize = 20;
 
-/// The warning after other copies were taken in.
+/// Printed after other stores have been merged.
 const MERGE_WARNING: &str = "\
 Users, API keys, queues and topics that were deleted after those stores were copied may have been
 restored, and acknowledged messages may be redelivered. Review the users and their API keys before
@@ -44,16 +44,16 @@ Example:
 pub(super) struct RecoverFlags {
     #[command(flatten)]
     node: ServeFlags,
-    /// Take in what the store of another member has, its folder `store`, copied to this machine; may be given
-    /// several times, and later too, as long as this node is the only member
+    /// Merge a local copy of another member's `store` directory; can be repeated, and also works
+    /// later while this node is the only member
     #[arg(long, value_name = "DIR")]
     merge_from: Vec<PathBuf>,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
 }
 
-/// `tertulia cluster recover`.
+/// Runs `tertulia cluster recover`.
 pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
     let settings = serve::load_settings(&flags.node)?;
     let path = settings.data_dir.join(data_dir::STORE);
@@ -66,7 +66,7 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
     };
     let copy = match SurvivingCopy::open(&deps()?, &settings) {
         Ok(copy) => Some(copy),
-        // Another copy was found since.
+        // The node is already recovered, and another store has been found since.
         Err(RecoveryError::SingleNode) if !stores.is_empty() => None,
         Err(error) => {
             let member_file = MemberFile::awaiting_replacement(&settings.data_dir);
@@ -117,7 +117,7 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
     }
 }
 
-/// One that is not there must not be made.
+/// Checks that the store's files exist, because opening the store would create them.
 fn ensure_store_exists(path: &Path) -> Result<(), CliError> {
     match FileDisk::FILES.iter().map(|name| path.join(name)).find(|file| !file.exists()) {
         None => Ok(()),
@@ -128,14 +128,14 @@ fn ensure_store_exists(path: &Path) -> Result<(), CliError> {
     }
 }
 
-/// The store of another member.
+/// Opens the store of another member.
 fn open_store(path: &PathBuf) -> Result<NamedStore, CliError> {
     ensure_store_exists(path)?;
     let disk = FileDisk::open(path).map_err(|error| CliError::new(DATA_DIR, error))?;
     Ok((path.display().to_string(), Arc::new(disk)))
 }
 
-/// Makes the copy a cluster of its own, once somebody has agreed.
+/// Turns the surviving copy into a single-node cluster, after confirmation unless `yes` is set.
 async fn confirm_and_recover(
     copy: SurvivingCopy,
     deps: &NodeDeps,
@@ -148,7 +148,7 @@ async fn confirm_and_recover(
         if !confirm()? {
             return Err(CliError::new(FAILURE, anyhow!("aborted; nothing was changed")));
         }
-        // That may have taken a while.
+        // Other members may have come back while the prompt was open.
         copy.check_peers(deps, settings).await.map_err(to_cli_error)?;
     }
     let (node, unreadable) =
@@ -172,7 +172,7 @@ fn to_cli_error(error: RecoveryError) -> CliError {
     CliError::new(code, error)
 }
 
-/// What somebody has to know before they agree.
+/// Formats what the operator needs to know before confirming.
 fn format_summary(summary: &CopySummary) -> String {
     let last_sent = i128::from(summary.last_sent_ms) * 1_000_000;
     let last_sent =

@@ -1,4 +1,4 @@
-//! The cases in which `tertulia serve` starts over by itself: with a new store, or to repair its tables.
+//! The cases in which `tertulia serve` restarts itself: with a new store, or to repair its tables.
 
 use super::exit::{CliError, DATA_DIR, FAILURE};
 use anyhow::anyhow;
@@ -11,20 +11,22 @@ use tertulia_base::env::{Clock as _, SystemSpawn, blocking};
 use tertulia_node::member_file::MemberFile;
 use tertulia_node::{MemberState, Node, StartError, data_dir, telemetry};
 
-/// How often the file `member` is compared with the layout.
+/// How often the `member` file is compared with the layout.
 const MEMBER_FILE_PERIOD: Duration = Duration::from_millis(500);
 
-/// Sets the store aside and starts over as a new node, if that is the remedy for this error. Returns `None` if it is
-/// not, and otherwise only when that fails.
+/// Moves the store aside and restarts as a new node, if that is the remedy for `error`. Returns
+/// `None` if it is not; otherwise returns only on failure.
 pub(super) fn with_new_store(data_dir: &Path, error: &StartError) -> Option<CliError> {
     let obsolete = || data_dir.join(format!("{}.older-{}", data_dir::STORE, SystemClock.wall_ms()));
     let backup = match error {
-        // The cluster has decided that the node has no place, or it never had one [R4, F14].
+        // The cluster has replaced the node, or the node was never a member [R4, F14].
         StartError::Replaced { .. } | StartError::Unused { .. } => obsolete(),
-        // Without the file the node may be the only member, and its store the only copy [R59].
+        // Without the `member` file, the node may be the only member and its store the only
+        // replica [R59].
         _ if error.is_data_loss() => {
             let backup = MemberFile::read(data_dir)?.corrupt_store_path(data_dir);
-            // If it exists, the new store is damaged as well, and a third one would not help.
+            // If a backup already exists, the new store is corrupt too, and a third one would not
+            // help.
             Some(backup).filter(|backup| !backup.exists())?
         }
         _ => return None,
@@ -45,7 +47,7 @@ pub(super) fn restart() -> CliError {
     CliError::new(FAILURE, anyhow!("failed to restart the node: {error}; start it manually"))
 }
 
-/// Keeps the file `member` up to date. Runs for ever.
+/// Keeps the `member` file up to date. Never returns.
 pub(super) async fn maintain_member_file(data_dir: &Path, node: &Node) {
     let mut written = None;
     loop {

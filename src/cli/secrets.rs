@@ -1,5 +1,5 @@
-//! Passwords and tokens on their way in: from a file, standard input, a variable or a terminal,
-//! never from the command line, which other users of the machine can read.
+//! Reads passwords and tokens from a file, standard input, an environment variable or the terminal.
+//! They are never taken from the command line, which other users of the machine can see.
 
 use anyhow::{Context as _, bail};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
@@ -8,13 +8,13 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use zeroize::Zeroizing;
 
-/// A variable of this process. An empty one is one that was not set: container tools hand them on
-/// like this.
+/// Returns an environment variable. An empty one counts as unset, because container tools pass
+/// unset variables that way.
 pub(super) fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
 }
 
-/// The file's line (`-`: that of standard input).
+/// Reads a secret from a file, or from standard input for `-`, without the trailing newline.
 pub(super) fn read_secret(file: &Path) -> anyhow::Result<Zeroizing<String>> {
     let text = if file.as_os_str() == "-" {
         std::io::read_to_string(std::io::stdin()).context("standard input")
@@ -24,7 +24,7 @@ pub(super) fn read_secret(file: &Path) -> anyhow::Result<Zeroizing<String>> {
     Ok(trim_newline(&Zeroizing::new(text?)))
 }
 
-/// The file's line, or else what the variable holds.
+/// Reads a secret from `file` if there is one, and otherwise from the environment variable `name`.
 pub(super) fn secret_from_file_or_env(
     file: Option<&Path>,
     name: &str,
@@ -39,7 +39,7 @@ fn trim_newline(text: &str) -> Zeroizing<String> {
     Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// What a person types twice at the terminal.
+/// Prompts for a password twice, and fails if the entries differ.
 pub(super) fn prompt_new_password(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let password = prompt_password(prompt)?;
     if password != prompt_password("Confirm password: ")? {
@@ -48,13 +48,14 @@ pub(super) fn prompt_new_password(prompt: &str) -> anyhow::Result<Zeroizing<Stri
     Ok(password)
 }
 
-/// What a person types at the terminal, which does not show it.
+/// Prompts for a password on the terminal, with echo turned off.
 pub(super) fn prompt_password(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else {
         bail!("cannot prompt for a password without a terminal; use --password-file");
     };
-    // Echo goes off before the prompt appears, or a script that types at once would expose the password.
-    // The `rpassword` crate (8.0) prompts first. After Ctrl-C the shell restores the terminal.
+    // Turn echo off before the prompt appears, or a script that responds immediately would expose
+    // the password. The `rpassword` crate (8.0) prompts first. After Ctrl-C, the shell restores the
+    // terminal.
     let original = tcgetattr(&terminal)?;
     let mut silent = original.clone();
     silent.local_modes.remove(LocalModes::ECHO);

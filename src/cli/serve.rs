@@ -1,4 +1,4 @@
-//! `tertulia serve`: from settings to a running node, and down again.
+//! `tertulia serve`: loads the configuration, runs a node and shuts it down.
 
 use super::env::CLIENT_VARIABLES;
 use super::exit::{CONFIGURATION, CliError, DATA_DIR, FAILURE};
@@ -28,48 +28,48 @@ use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// 2026-01-01: no release is older than that.
+/// 2026-01-01, which is earlier than any release.
 const BUILD_YEAR_MS: u64 = 1_767_225_600_000;
-/// The flag by which a node ends with the process that started it.
+/// The flag that makes a node stop when its parent process exits.
 pub(super) const UNTIL_STDIN_CLOSES: &str = "--until-stdin-closes";
-/// How often recorded metrics are moved on.
+/// How often the metrics recorder runs its periodic maintenance.
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a node looks whether its cluster has an administrator by now.
+/// How often a node checks whether the cluster has an administrator yet.
 const SETUP_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the first words wait for the other nodes.
+/// How long the startup banner waits for the node to become ready.
 const BANNER_WAIT: Duration = Duration::from_secs(10);
-/// Pages of the store that are held in memory while it is compacted, in bytes.
+/// The size of the store's page cache during compaction.
 const COMPACT_CACHE_BYTES: usize = 256 << 20;
-/// File descriptors without which a node is of little use.
+/// The minimum file descriptor limit that a node needs.
 const DESCRIPTORS_MIN: u64 = 256;
 
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct ServeFlags {
-    /// A settings file instead of `tertulia.toml` in the data folder
+    /// Configuration file [default: tertulia.toml in the data directory]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The folder that holds everything of this node
+    /// Data directory of this node
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The file with the cluster's secret
+    /// File containing the cluster secret
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// The cluster's name
+    /// Cluster name
     #[arg(long, value_name = "NAME")]
     cluster_name: Option<String>,
-    /// The address to listen at for clients
+    /// Address to listen on for clients
     #[arg(long, value_name = "IP:PORT")]
     http_listen: Option<String>,
-    /// The host and port under which clients reach this node
+    /// Host and port that clients use to reach this node
     #[arg(long, value_name = "HOST:PORT")]
     http_advertise: Option<String>,
-    /// `text` or `json`
+    /// Log format: `text` or `json`
     #[arg(long, value_name = "FORMAT")]
     log_format: Option<String>,
-    /// `error`, `warn`, `info`, `debug`, `trace`, or directives
+    /// Log level: `error`, `warn`, `info`, `debug`, `trace`, or filter directives
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
-    /// End when standard input is closed: whoever holds its other end is gone
+    /// Stop when standard input is closed, which means that the parent process has exited
     #[arg(long, hide = true)]
     until_stdin_closes: bool,
 }
@@ -91,7 +91,7 @@ impl ServeFlags {
 }
 
 pub(super) fn load_settings(flags: &ServeFlags) -> Result<Settings, CliError> {
-    // Who uses a broker from this shell may start one from it too.
+    // A shell that is set up for the client commands must still be able to start a broker.
     let is_client_variable =
         |name: &OsStr| CLIENT_VARIABLES.iter().any(|variable| *name == **variable);
     let variables = std::env::vars_os().filter(|(name, _)| !is_client_variable(name));
@@ -112,7 +112,7 @@ pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError
         .map_err(|error| CliError::new(CONFIGURATION, error))
 }
 
-/// `tertulia ca`.
+/// Runs `tertulia ca`.
 pub(super) fn ca(flags: &ServeFlags) -> Result<(), CliError> {
     let settings = load_settings(flags)?;
     let path = settings.data_dir.join(data_dir::SECRET);
@@ -126,12 +126,12 @@ pub(super) fn ca(flags: &ServeFlags) -> Result<(), CliError> {
     print(ClientCa::derive(&keys, &settings.cluster.name, &settings.http.ca_permitted_names).pem())
 }
 
-/// `tertulia compact`.
+/// Runs `tertulia compact`.
 pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
     let settings = load_settings(flags)?;
     let path = settings.data_dir.join(data_dir::STORE);
     let bytes = || FileDisk::allocated_bytes(&path).with_context(|| path.display().to_string());
-    // One that is not there must not be made.
+    // This fails for a missing store, which opening would create.
     let before = bytes()?;
     let store = open_disk(&settings)?;
     Store::compact(&store, &StoreSettings { cache_bytes: COMPACT_CACHE_BYTES, ..settings.store })
@@ -139,7 +139,7 @@ pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
     print(format!("{}: {before} bytes before, {} after\n", path.display(), bytes()?))
 }
 
-/// The files of the store, for this process alone.
+/// Opens the store's files with an exclusive lock.
 pub(super) fn open_disk(settings: &Settings) -> Result<FileDisk, CliError> {
     FileDisk::open(settings.data_dir.join(data_dir::STORE)).map_err(|error| {
         let code = if matches!(error, DiskOpenError::Locked { .. }) { DATA_DIR } else { FAILURE };
@@ -147,7 +147,7 @@ pub(super) fn open_disk(settings: &Settings) -> Result<FileDisk, CliError> {
     })
 }
 
-/// `tertulia serve`.
+/// Runs `tertulia serve`.
 pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
     super::allocator::tune_for_container();
     let settings = load_settings(flags)?;
@@ -163,7 +163,7 @@ pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
         .build()
         .map_err(|error| CliError::new(FAILURE, error))?;
     let result = runtime.block_on(run(settings, flags.until_stdin_closes));
-    // Whatever still hangs on a disk or a hash is not waited for.
+    // Do not wait for tasks that are still blocked on disk I/O or hashing.
     runtime.shutdown_background();
     result
 }
@@ -175,7 +175,7 @@ fn check_machine() -> Result<(), CliError> {
         return Err(CliError::new(FAILURE, error));
     }
     let limits = rustix::process::getrlimit(Resource::Nofile);
-    // Each client takes one; the usual soft limit is far below what the machine allows.
+    // Each client needs a descriptor, and the usual soft limit is far below the hard limit.
     let raised = Rlimit { current: limits.maximum, maximum: limits.maximum };
     let current = match rustix::process::setrlimit(Resource::Nofile, raised) {
         Ok(()) => limits.maximum,
@@ -192,7 +192,8 @@ fn check_machine() -> Result<(), CliError> {
 
 fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
     let data_dir = &settings.data_dir;
-    // A first start that finds its port taken, mostly by a broker that runs already, must leave no folder behind.
+    // A first start must not leave a data directory behind if its port is in use, usually by
+    // another broker.
     let addr = settings.http.listen;
     if !data_dir.exists()
         && let Err(error) = std::net::TcpListener::bind(addr)
@@ -213,16 +214,18 @@ fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
     }));
     deps.spawn.task(Box::pin(systemd::report(deps.readiness.subscribe())));
     deps.admin_password = admin_password(settings)?;
-    // Before the store is opened, which may take long.
+    // Write the PID file before opening the store, which can be slow.
     data_dir::publish(&data_dir.join(data_dir::PID), &std::process::id().to_string(), 0o644)
         .map_err(|error| CliError::new(DATA_DIR, error))?;
     Ok(deps)
 }
 
-/// The password of the configured administrator. Only the first start needs its file.
+/// Reads the password of the configured administrator. The file is required only on the first
+/// start.
 fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, CliError> {
     let Some(admin) = &settings.auth.first_admin else { return Ok(None) };
-    // Not the store: a member that has lost or set aside its store gets the administrator from the others.
+    // Check the PID file, not the store: a member that has lost or replaced its store gets the
+    // administrator from its peers.
     let (file, has_run) =
         (admin.password_file.display(), settings.data_dir.join(data_dir::PID).exists());
     match std::fs::read_to_string(&admin.password_file).map(Zeroizing::new) {
@@ -239,7 +242,8 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
     let fail = |error: std::io::Error| CliError::new(FAILURE, error);
     let mut terminate = signal(SignalKind::terminate()).map_err(fail)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(fail)?;
-    // Elsewhere SIGHUP ends the process, as a closed terminal should.
+    // Without a certificate to reload, SIGHUP keeps its default action, so closing the terminal
+    // stops the node.
     let hangup = match &settings.http.certificate {
         Some(_) => Some(signal(SignalKind::hangup()).map_err(fail)?),
         None => None,
@@ -247,7 +251,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
     let parent_exited = stdin_closed(until_stdin_closes);
     let mut deps = build_deps(&settings)?;
     if let Some(member) = MemberFile::awaiting_replacement(&settings.data_dir) {
-        // A member needs no seeds, so the settings may have none.
+        // An existing member needs no seeds, so the settings may have none.
         settings.cluster.seeds.extend(member.peers.iter().map(ToString::to_string));
         deps.replaces = Some(member.node);
     }
@@ -262,14 +266,14 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
         }
     };
     let background = async {
-        // The others answer within moments, or it is said that they do not.
+        // Peers normally respond quickly. Otherwise the banner reports that the node is not ready.
         node.wait_until_ready(BANNER_WAIT).await;
-        // Nobody may be reading: that is no reason to end, nor to wait.
+        // A closed or blocked standard output must not stop or delay the node.
         let text = banner(&settings, &node);
         SystemSpawn.blocking(Box::new(move || drop(print(text))));
         tokio::join!(reload_on_sighup(&node, hangup), clean_up_setup_token(&settings, &node));
     };
-    // A person at the terminal, or the process that started this one, has no load balancer to wait for.
+    // The delay is for load balancers, so skip it after Ctrl-C or when the parent process exits.
     let delay = tokio::select! {
         _ = terminate.recv() => settings.shutdown.delay,
         _ = interrupt.recv() => Some(Duration::ZERO),
@@ -295,7 +299,8 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
     unless_signaled((&mut terminate, &mut interrupt), shutdown).await?
 }
 
-/// Writes the files for clients, which must not happen before the data is known to belong to this secret.
+/// Returns a hook that writes the files for clients. It must not run until the data is known to
+/// belong to this secret.
 fn publish_files(deps: &NodeDeps, settings: &Settings) -> Hook {
     let keys = Keys::derive(&deps.secret, &settings.cluster.name);
     let ca =
@@ -312,8 +317,8 @@ fn publish_files(deps: &NodeDeps, settings: &Settings) -> Hook {
     })
 }
 
-/// Starts the node. It may wait for long until its cluster is born: it is told to end even then, and has
-/// closed its store when this returns.
+/// Starts the node, which may wait a long time for the cluster to bootstrap. A stop request cancels
+/// the start, and the store is closed before this function returns.
 async fn start(
     deps: NodeDeps,
     settings: &Settings,
@@ -332,7 +337,7 @@ async fn start(
     unless_signaled((terminate, interrupt), start).await
 }
 
-/// Waits for what brings the node to its end. Told once more, the process does not wait.
+/// Waits for `shutdown` to finish, unless another signal arrives first.
 async fn unless_signaled<T>(
     (terminate, interrupt): (&mut Signal, &mut Signal),
     shutdown: impl Future<Output = T>,
@@ -358,7 +363,8 @@ fn exit_code(error: &StartError) -> u8 {
     }
 }
 
-/// Cancelled when standard input ends, if anybody cares.
+/// Returns a token that is canceled when standard input is closed, or never if `is_enabled` is
+/// false.
 fn stdin_closed(is_enabled: bool) -> CancellationToken {
     let closed = CancellationToken::new();
     if is_enabled {
@@ -371,12 +377,12 @@ fn stdin_closed(is_enabled: bool) -> CancellationToken {
     closed
 }
 
-/// The address of the API in a line of [`banner`].
+/// Extracts the base URL from the API line of the [`banner`].
 pub(super) fn parse_api_url(line: &str) -> Option<String> {
     line.trim().strip_prefix("API")?.trim().strip_suffix("/v1").map(str::to_owned)
 }
 
-/// Removes the file with the setup token once the cluster has an administrator: the token is void then.
+/// Removes the setup token file once the cluster has an administrator, which invalidates the token.
 async fn clean_up_setup_token(settings: &Settings, node: &Node) {
     let file = settings.data_dir.join(data_dir::SETUP_TOKEN);
     if node.needs_first_admin() {
@@ -385,11 +391,11 @@ async fn clean_up_setup_token(settings: &Settings, node: &Node) {
     while node.needs_first_admin() {
         tokio::time::sleep(SETUP_POLL_INTERVAL).await;
     }
-    // A file that stays behind opens nothing.
+    // A leftover file is harmless, because the token is no longer valid.
     let _ = std::fs::remove_file(file);
 }
 
-/// Looks at the operator's certificate on each SIGHUP, for ever.
+/// Reloads the configured certificate on each SIGHUP. Never returns.
 async fn reload_on_sighup(node: &Node, hangup: Option<Signal>) {
     if let Some(mut hangup) = hangup {
         while hangup.recv().await.is_some() {
@@ -399,7 +405,7 @@ async fn reload_on_sighup(node: &Node, hangup: Option<Signal>) {
     std::future::pending().await
 }
 
-/// What a newcomer is told: where to click, and a first command that works as it stands.
+/// Returns the startup banner, with the URLs and a first command that can be pasted as is.
 fn banner(settings: &Settings, node: &Node) -> String {
     let scheme = if settings.http.tls { "https" } else { "http" };
     let local = node.local_addr();

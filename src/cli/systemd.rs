@@ -1,7 +1,7 @@
-//! Tells systemd whether the node is ready, and if not, why (`sd_notify(3)`).
+//! Reports the node's readiness to systemd (`sd_notify(3)`).
 //!
-//! The protocol is one datagram of text. The `sd-notify` crate (0.5) does not support abstract socket addresses,
-//! and blocks while the socket is full.
+//! The protocol is one datagram of text. The `sd-notify` crate (0.5) does not support abstract
+//! socket addresses, and blocks while the socket is full.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
@@ -10,7 +10,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use tertulia_api::Readiness;
 use tokio::sync::watch;
 
-/// Reports each change of the node's readiness, if the process was started by a service manager that listens.
+/// Reports each change in the node's readiness, if a service manager has set `NOTIFY_SOCKET`.
 pub(super) async fn report(mut readiness: watch::Receiver<Readiness>) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET") else { return };
     loop {
@@ -36,7 +36,7 @@ pub(super) async fn report(mut readiness: watch::Receiver<Readiness>) {
 fn format_state(readiness: &Readiness) -> String {
     match readiness {
         Readiness::Ready => "READY=1\nSTATUS=ready\n".to_owned(),
-        // Its start is over: it waits for an administrator.
+        // Startup is complete: the node is only waiting for an administrator to add it.
         Readiness::NotAMember(reason) => format!("READY=1\nSTATUS={reason}\n"),
         Readiness::Starting(reason) | Readiness::NotReady(reason) => {
             format!("STATUS={}\n", reason.replace('\n', " "))

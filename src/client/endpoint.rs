@@ -1,4 +1,4 @@
-//! Where a broker is.
+//! Broker addresses.
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
@@ -6,19 +6,19 @@ use rustls_pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A broker's address: `https://host[:port]`, or `http://` on this machine.
+/// A broker's address: `https://host[:port]`, or `http://` for a loopback host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Endpoint {
     pub(super) host: String,
     pub(super) port: u16,
-    /// What its certificate has to name; `None`: it speaks plain HTTP.
+    /// The name that the server's certificate must match. `None` means plain HTTP.
     pub(super) tls_name: Option<ServerName<'static>>,
-    /// The header that names it.
+    /// The value of the `Host` header.
     pub(super) authority: HeaderValue,
 }
 
-/// Why a text is no endpoint.
+/// The error for a string that is not a valid endpoint.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "invalid endpoint {0:?}: expected a URL such as https://host:7420; http:// is allowed only for loopback hosts"
@@ -55,23 +55,25 @@ impl fmt::Display for Endpoint {
 }
 
 impl Endpoint {
-    /// Whether it is on this machine.
+    /// Returns whether the host is `localhost` or a loopback address.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost"
             || self.host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
     }
 
-    /// Whether it speaks plain HTTP: no certificate says who answers.
+    /// Returns whether the endpoint uses plain HTTP, so that the server is not authenticated.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         self.tls_name.is_none()
     }
 
-    /// Reads `https://host[:port]` or `http://localhost[:port]`; the port is the scheme's where none is given.
+    /// Parses `https://host[:port]` or `http://localhost[:port]`. The port defaults to that of the
+    /// scheme.
     ///
     /// # Errors
-    /// [`InvalidEndpoint`] for another scheme, a path, no host, or plain HTTP to another machine.
+    /// Returns [`InvalidEndpoint`] for another scheme, a path, a missing host, or plain HTTP to a
+    /// remote host.
     pub fn parse(text: &str) -> Result<Self, InvalidEndpoint> {
         let invalid = || InvalidEndpoint(text.to_owned());
         let uri: Uri = text.parse().map_err(|_| invalid())?;

@@ -1,4 +1,4 @@
-//! An HTTPS client that costs little: one HTTP/1.1 connection, one request at a time.
+//! A lightweight HTTPS client that sends one request at a time on an HTTP/1.1 connection.
 
 use super::CONNECT_TIMEOUT;
 use super::endpoint::Endpoint;
@@ -22,42 +22,42 @@ use tokio_rustls::TlsConnector;
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// Bytes of an answer: a full receive, its receipts, and what JSON adds.
+/// The maximum response size: a full receive, plus receipts and JSON overhead.
 const RESPONSE_BYTES_MAX: usize = 4 * limits::RECEIVE_BYTES_MAX;
 
-/// Why there is no client.
+/// An error in creating a client.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The certificates to trust are not readable.
+    /// The CA certificates could not be parsed.
     #[error("the CA file is malformed or contains no certificates")]
     Ca,
-    /// TLS cannot be set up with them.
+    /// The TLS configuration is invalid.
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
 }
 
-/// A request, as JSON.
+/// A request with a JSON body.
 #[derive(Clone, Debug)]
 pub struct Call<'a> {
-    /// What to do.
+    /// The HTTP method.
     pub method: Method,
-    /// The path, with its query.
+    /// The path, including the query string.
     pub path: &'a str,
-    /// The body; empty: none.
+    /// Empty for a request without a body.
     pub body: Bytes,
-    /// The `Idempotency-Key`, of a send, publish or receive.
+    /// The `Idempotency-Key` header of a send, publish or receive.
     pub idempotency_key: Option<&'a str>,
 }
 
 impl<'a> Call<'a> {
-    /// A request without a key.
+    /// Creates a request without an idempotency key.
     #[must_use]
     pub fn new(method: Method, path: &'a str, body: Bytes) -> Self {
         Self { method, path, body, idempotency_key: None }
     }
 }
 
-/// What all connections share.
+/// The configuration shared by all connections.
 pub struct Client {
     net: Arc<dyn Net>,
     spawn: Arc<dyn Spawn>,
@@ -66,10 +66,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of these endpoints (at least one) that trusts the certificates in `ca_pem`.
+    /// Creates a client that trusts the certificates in `ca_pem`. `endpoints` must not be empty.
     ///
     /// # Errors
-    /// [`ClientError`] when nothing can be trusted that way.
+    /// Returns a [`ClientError`] if `ca_pem` has no usable certificate or TLS cannot be configured.
     pub fn new(
         net: Arc<dyn Net>,
         spawn: Arc<dyn Spawn>,
@@ -78,7 +78,7 @@ impl Client {
     ) -> Result<Self, ClientError> {
         let mut roots = rustls::RootCertStore::empty();
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(ca_pem).collect();
-        // A system's bundle has old ones that nobody can check against.
+        // System bundles contain old certificates that cannot be parsed, so skip those.
         roots.add_parsable_certificates(certificates.map_err(|_| ClientError::Ca)?);
         if roots.is_empty() && !endpoints.iter().all(Endpoint::is_plain) {
             return Err(ClientError::Ca);
@@ -93,7 +93,8 @@ impl Client {
         Ok(Self { net, spawn, tls, endpoints })
     }
 
-    /// A connection that is opened when it is needed, to the endpoint whose turn `index` is.
+    /// Returns a lazily opened connection to the endpoint at `index`, modulo the number of
+    /// endpoints.
     #[must_use]
     pub fn connection(self: &Arc<Self>, index: usize) -> Connection {
         let endpoint = index % self.endpoints.len();
@@ -101,7 +102,7 @@ impl Client {
     }
 }
 
-/// One connection, opened anew (at the next endpoint) after it broke.
+/// A connection that reconnects to the next endpoint after a failure.
 pub struct Connection {
     client: Arc<Client>,
     endpoint: usize,
@@ -109,12 +110,13 @@ pub struct Connection {
     authorization: Option<HeaderValue>,
 }
 
-/// Who asks.
+/// The value of an `Authorization` header.
 #[derive(Clone)]
 pub struct Authorization(HeaderValue);
 
 impl Authorization {
-    /// By the token of a session or the secret of an API key; `None` where it cannot be one.
+    /// Builds the header from a session token or an API key secret. Returns `None` if the token has
+    /// invalid characters.
     #[must_use]
     pub fn bearer(token: &str) -> Option<Self> {
         let mut value = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
@@ -124,27 +126,28 @@ impl Authorization {
 }
 
 impl Connection {
-    /// Makes all requests from now on by this authorization.
+    /// Sets the authorization for all later requests.
     pub fn authorize(&mut self, authorization: &Authorization) {
         self.authorization = Some(authorization.0.clone());
     }
 
-    /// Where the next request goes.
+    /// Returns the endpoint for the next request.
     #[must_use]
     pub fn endpoint(&self) -> &Endpoint {
         &self.client.endpoints[self.endpoint]
     }
 
-    /// Turns to the next endpoint.
+    /// Closes the connection and switches to the next endpoint.
     pub fn next_endpoint(&mut self) {
         self.sender = None;
         self.endpoint = (self.endpoint + 1) % self.client.endpoints.len();
     }
 
-    /// Asks once. A connection that was closed while it was idle is opened anew.
+    /// Sends a request once. A connection that was closed while idle is reopened first.
     ///
     /// # Errors
-    /// [`TransportError`]; the next request goes to the next endpoint then.
+    /// Returns a [`TransportError`] if no response arrives. The next request then goes to the next
+    /// endpoint.
     pub async fn call(
         &mut self,
         call: &Call<'_>,
@@ -180,7 +183,7 @@ impl Connection {
                     self.sender = Some(sender);
                     return Ok(response);
                 }
-                // Not a byte of it was written.
+                // If hyper returns the request, none of it was written.
                 Err(mut error) => match error.take_message() {
                     Some(unsent) if is_reused => {
                         is_reused = false;
@@ -206,7 +209,8 @@ impl Connection {
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization.clone());
         }
-        // Paths are made of validated names and receipts; what fits no URL is asked nowhere.
+        // Paths consist of validated names and receipts. An invalid request is reported as never
+        // sent.
         let invalid = |_| TransportError::Connect(ConnectError::Io(io::ErrorKind::InvalidInput));
         request.body(Full::new(call.body.clone())).map_err(invalid)
     }
@@ -219,7 +223,8 @@ impl Connection {
         let endpoint = self.endpoint();
         let addresses = tokio::net::lookup_host((endpoint.host.as_str(), endpoint.port)).await;
         let mut stream = Err(ConnectError::UnknownHost);
-        // A password must not leave this machine in the clear, whatever `localhost` is said to be.
+        // Never send a password to another machine in plaintext, even if `localhost` resolves to
+        // one.
         let is_safe = |address: &SocketAddr| !endpoint.is_plain() || address.ip().is_loopback();
         for address in addresses.map_err(|_| ConnectError::UnknownHost)?.filter(is_safe) {
             stream = self.client.net.connect(address).await.map_err(ConnectError::from);
@@ -234,7 +239,7 @@ impl Connection {
         let handshake = http1::handshake(TokioIo::new(stream)).await;
         let (sender, connection) = handshake.map_err(|_| ConnectError::Protocol)?;
         self.client.spawn.task(Box::pin(async move {
-            // What goes wrong here is what the request is answered with.
+            // Connection errors surface as errors of the pending request.
             let _ = connection.await;
         }));
         Ok(sender)

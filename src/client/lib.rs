@@ -19,7 +19,8 @@ pub use response::{ConnectError, FieldError, Problem, Response, TransportError, 
 
 use std::time::Duration;
 
-/// Time for a request, waits for messages apart: longer than the broker takes for any.
+/// The request timeout, excluding long-poll time. It is longer than any request takes in the
+/// broker.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time to reach a broker and shake hands with it.
+/// The timeout for connecting, including the TLS handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! What a request comes to: an answer, a problem, or no answer; and whether it may be made again.
+//! Responses, transport errors and the retry policy.
 
 use bytes::Bytes;
 use rustls::CertificateError;
@@ -7,30 +7,30 @@ use std::borrow::Cow;
 use std::io;
 use std::time::Duration;
 
-/// The longest pause between two tries, whatever `Retry-After` says.
+/// The maximum delay between attempts, regardless of `Retry-After`.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
-/// The pause after what failed without saying when to come back.
+/// The minimum delay between attempts, also used if there is no `Retry-After`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Why there is no connection.
+/// An error in establishing a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
-    /// The host's name has no address.
+    /// The hostname could not be resolved.
     #[error("no such host")]
     UnknownHost,
-    /// The system says no.
+    /// An I/O error, such as a refused connection.
     #[error("{0}")]
     Io(io::ErrorKind),
-    /// There was no connection within [`super::CONNECT_TIMEOUT`].
+    /// No connection was established within [`super::CONNECT_TIMEOUT`].
     #[error("connection timed out")]
     Timeout,
-    /// Nobody who is trusted vouches for its certificate.
+    /// The certificate could not be verified against a trusted CA.
     #[error("the server's certificate is not trusted")]
     UntrustedCertificate,
-    /// The certificate is another host's.
+    /// The certificate was issued for another hostname.
     #[error("the server's certificate does not match the hostname")]
     HostnameMismatch,
-    /// What answers speaks something else.
+    /// The server does not speak the expected protocol.
     #[error("protocol error; the server is not a Tertulia broker")]
     Protocol,
 }
@@ -49,22 +49,22 @@ impl From<io::Error> for ConnectError {
     }
 }
 
-/// What a request came to that has no answer.
+/// The error of a request that received no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// There was no connection, so nothing was asked.
+    /// The connection failed, so the request was not sent.
     #[error("{0}")]
     Connect(ConnectError),
-    /// The connection ended before the answer: the request may have had its effect.
+    /// The connection closed before the response arrived. The request may have taken effect.
     #[error("connection closed before the response arrived")]
     Disconnected,
-    /// There was no answer in time: the request may have had its effect.
+    /// The response did not arrive in time. The request may have taken effect.
     #[error("request timed out")]
     Timeout,
 }
 
 impl TransportError {
-    /// Its word in reports.
+    /// Returns the label used in benchmark reports.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -75,19 +75,19 @@ impl TransportError {
     }
 }
 
-/// An answer.
+/// An HTTP response with its complete body.
 #[derive(Clone, Debug)]
 pub struct Response {
-    /// The HTTP status.
+    /// The HTTP status code.
     pub status: u16,
-    /// `Retry-After`, in seconds.
+    /// The value of the `Retry-After` header.
     pub retry_after_seconds: Option<u64>,
-    /// The body.
+    /// The raw response body.
     pub body: Bytes,
 }
 
 impl Response {
-    /// How long to wait where the broker says "later"; `None` where it says anything else.
+    /// Returns the delay before a retry for a 429 or 503, and `None` for any other status.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         let requested = self.retry_after_seconds.map_or(RETRY_DELAY, Duration::from_secs);
@@ -95,55 +95,55 @@ impl Response {
     }
 }
 
-/// The fields of a problem that decide what to do next, or that people are told.
+/// The parts of an error response that are displayed or that determine whether to retry.
 #[derive(Debug, Default, Deserialize)]
 pub struct Problem<'a> {
-    /// The word to branch on.
+    /// The machine-readable error code.
     #[serde(borrow, default)]
     pub code: Cow<'a, str>,
-    /// What happened.
+    /// The human-readable description.
     #[serde(borrow, default)]
     pub detail: Cow<'a, str>,
-    /// Names the request in the node's log.
+    /// Identifies the request in the node's log.
     #[serde(borrow, default)]
     pub request_id: Cow<'a, str>,
-    /// The fields, headers and parameters at fault.
+    /// The invalid fields, headers and parameters.
     #[serde(borrow, default)]
     pub errors: Vec<FieldError<'a>>,
     #[serde(borrow, default)]
     outcome: Cow<'a, str>,
 }
 
-/// A field, header or parameter at fault.
+/// An invalid field, header or parameter.
 #[derive(Debug, Deserialize)]
 pub struct FieldError<'a> {
-    /// Its place, like `messages[3].body`.
+    /// The field's path, such as `messages[3].body`.
     #[serde(borrow)]
     pub field: Cow<'a, str>,
-    /// What is wrong with it.
+    /// The human-readable description.
     #[serde(borrow)]
     pub message: Cow<'a, str>,
-    /// The same as a word.
+    /// The machine-readable error code.
     #[serde(borrow, default)]
     pub code: Cow<'a, str>,
 }
 
 impl<'a> Problem<'a> {
-    /// The problem of an answer that is no success; an empty one if it has none.
+    /// Parses an error response. Returns an empty problem if the body is not one.
     #[must_use]
     pub fn parse(response: &'a Response) -> Self {
         serde_json::from_slice(&response.body).unwrap_or_default()
     }
 
-    /// The request may have had its effect.
+    /// Returns whether the outcome is unknown, so that the request may have taken effect.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
         self.outcome == "unknown"
     }
 }
 
-/// How long to wait before a request is made again; `None` if it is not to be. One that may have
-/// had its effect is made again only if it is `is_retryable`: twice is then as good as once.
+/// Returns the delay before a retry, or `None` if the request must not be retried. A request that
+/// may have taken effect is retried only if `is_retryable` is set.
 #[must_use]
 pub fn retry_delay(
     result: &Result<Response, TransportError>,

@@ -1,4 +1,5 @@
-//! The acceptor: what this node, as a home, promises and accepts; durable before it is answered [R6].
+//! The acceptor: stores this node's promises and accepted records. Each is durable before the
+//! response is sent [R6].
 
 use super::rows;
 use super::version_floor::SharedFloor;
@@ -16,19 +17,19 @@ use tertulia_store::{CorruptRow, NoSpace, ReadError, RowOp, Store, Table, Ticket
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// The only format so far.
+/// Version of the row format.
 const FORMAT: u8 = 1;
 
-/// Bytes of the row that keeps the floor, at most.
+/// Upper bound on the size of the floor's row.
 const FLOOR_BYTES: usize = 128;
 
-/// Rows read from the store at once.
+/// Number of rows per store read.
 const PAGE_ROWS: usize = 1_000;
 
-/// A name and the state of an acceptor for it.
+/// A record key and its acceptor state.
 type NamedAcceptor = (RecordKey, Acceptor);
 
-/// Why an acceptor does not answer, as a text for people. The proposer counts no vote from it then.
+/// The human-readable reason why an acceptor cannot respond. The proposer counts no vote from it.
 #[derive(Debug)]
 pub(super) struct Unavailable(pub(super) &'static str);
 
@@ -41,48 +42,48 @@ impl From<NoSpace> for Unavailable {
     }
 }
 
-/// The write that stores the state of an acceptor for a name.
+/// Returns the write that stores an acceptor state under a row key.
 pub(super) fn put(key: Vec<u8>, state: &Acceptor) -> RowOp {
     let bytes = postcard::to_stdvec(state).expect("serializing an acceptor state cannot fail");
     RowOp::Put { table: Table::Acceptors, key, tag: FORMAT, bytes }
 }
 
-/// Maps any error of a store that cannot be read.
+/// Converts any store read error.
 fn read_error<T>(_: T) -> Unavailable {
     Unavailable("the store cannot be read")
 }
 
-/// Maps any error of a store that closed before it confirmed a write.
+/// Converts the error of a store that closed before confirming a write.
 fn closed_error<T>(_: T) -> Unavailable {
     Unavailable("the store is closed")
 }
 
-/// The answer of an acceptor, with the ticket of the write that has to be durable before it is sent.
+/// An acceptor's response, with the ticket of the write that must be durable before it is sent.
 pub(super) struct PendingResponse<T> {
     pub(super) response: T,
     pub(super) ticket: Ticket,
 }
 
-/// A row that cannot be read.
+/// An unreadable row.
 #[derive(Clone, Copy)]
 struct Corruption {
     since: Instant,
-    /// Whether this very name was asked for. If not, the key of the row may be damaged, too.
+    /// Whether a request named exactly this key. If not, the row's key may be corrupt too.
     was_requested: bool,
 }
 
-/// States on their way to the disk, each with its number of unfinished writes.
+/// States that are not durable yet, each with its number of in-flight writes.
 type PendingVotes = BTreeMap<RecordKey, (Acceptor, usize)>;
 
-/// The acceptors of this node.
+/// This node's acceptor state for all records.
 pub(super) struct Acceptors {
     store: Store,
     spawn: Arc<dyn Spawn>,
     shared_floor: Arc<SharedFloor>,
-    /// States that are not durable yet: the next request builds on them. Each is handed to the store under
-    /// this lock, so the store writes them in the order in which they were made.
+    /// States that are not durable yet, which the next request builds on. Writes are submitted
+    /// under this lock, so the store applies them in order.
     pending: Mutex<PendingVotes>,
-    /// Names whose rows cannot be read here.
+    /// Keys whose rows are unreadable on this node.
     corrupt: Mutex<BTreeMap<RecordKey, Corruption>>,
 }
 
@@ -100,13 +101,14 @@ impl Acceptors {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A damaged row does not count as absent: a home that forgot a promise must not vote before it is
-    /// [`is_healed`](Self::heal).
+    /// Loads a state from the store. A corrupt row does not count as absent: an acceptor that lost
+    /// a promise must not vote until it is [repaired](Self::repair).
     fn load(&self, key: &RecordKey) -> Result<Acceptor, Unavailable> {
         let state = match self.store.get(Table::Acceptors, &rows::row_key(key)) {
             Ok(None) => return Ok(self.shared_floor.get().acceptor()),
             Ok(Some(row)) if row.tag == FORMAT => postcard::from_bytes(&row.bytes).ok(),
-            // If a neighbouring row is damaged, the store cannot tell whether the name has a row.
+            // If a neighboring row is corrupt, the store cannot determine whether the key has a
+            // row.
             Err(ReadError::Corrupt(CorruptRow { key: found, .. })) => {
                 if let Ok(found) = rows::record_key(&found) {
                     self.record_corruption(&found, found == *key);
@@ -131,8 +133,8 @@ impl Acceptors {
         self.corrupt.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Names whose rows have been unreadable for `min_age`. `record_exists` says whether a record of that name
-    /// exists; it is asked about names that are known only from the key of a damaged row.
+    /// Returns the keys whose rows have been unreadable for at least `min_age`. A key that was only
+    /// read from a corrupt row is included only if `record_exists` confirms it.
     pub(super) fn corrupt_keys(
         &self,
         min_age: Duration,
@@ -146,7 +148,7 @@ impl Acceptors {
         corrupt.into_iter().filter(is_due).map(|(key, _)| key).collect()
     }
 
-    /// Durably replaces a row that cannot be read by the state from which this home goes on.
+    /// Durably replaces an unreadable row with `state`.
     pub(super) async fn repair(
         &self,
         key: &RecordKey,
@@ -155,7 +157,7 @@ impl Acceptors {
         let ticket = {
             let pending = self.pending();
             if pending.contains_key(key) || self.load(key).is_ok() {
-                // The row can be read again, or a write of it is under way: that state counts.
+                // The row is readable again or is being written, and that state takes precedence.
                 self.corrupt().remove(key);
                 return Ok(());
             }
@@ -168,7 +170,7 @@ impl Acceptors {
         Ok(())
     }
 
-    /// The state of the acceptor for a record, once it is durable.
+    /// Returns the acceptor state of a record, once it is durable.
     pub(super) async fn read(&self, key: &RecordKey) -> Result<Acceptor, Unavailable> {
         let (state, durable) = {
             let pending = self.pending();
@@ -183,7 +185,8 @@ impl Acceptors {
         Ok(state)
     }
 
-    /// Runs a request on the acceptor of a record, and returns its answer once the new state is durable.
+    /// Applies `operation` to the acceptor state of a record, and returns its result once the new
+    /// state is durable.
     pub(super) async fn execute<T, E>(
         self: &Arc<Self>,
         key: &RecordKey,
@@ -195,7 +198,8 @@ impl Acceptors {
             Ok(submitted) => submitted,
             Err(error) => return Ok(Err(error)),
         };
-        // The caller may be cancelled: a task of its own keeps the state in `pending` until it is durable.
+        // The caller may be canceled, so a separate task removes the state from `pending` once it
+        // is durable.
         let (sender, durable) = oneshot::channel();
         let (acceptors, written_key) = (Arc::clone(self), key.clone());
         self.spawn.task(Box::pin(async move {
@@ -211,8 +215,9 @@ impl Acceptors {
         }
     }
 
-    /// Runs a request on the acceptor of a record and hands the new state to the store, without waiting for
-    /// the disk: the caller waits, then calls `mark_durable`. `operation` may add one more row to that commit.
+    /// Applies `operation` to the acceptor state of a record and submits the new state to the
+    /// store. The caller awaits the ticket, then calls `mark_durable`. `operation` may add one more
+    /// row to the commit.
     pub(super) fn submit<T, E>(
         &self,
         key: &RecordKey,
@@ -237,8 +242,8 @@ impl Acceptors {
         Ok(Ok(PendingResponse { response, ticket }))
     }
 
-    /// Removes registers that are free at these versions, with their records, in one commit. Returns those
-    /// that were removed: a register that is being written stays [F28].
+    /// Removes the registers that are free at the given versions, and their records, in one commit.
+    /// Returns the removed ones. A register with a write in flight is skipped [F28].
     pub(super) fn remove(
         &self,
         names: Vec<KeyVersion>,
@@ -267,15 +272,15 @@ impl Acceptors {
         Ok((removed, self.store.submit(admission, ops)))
     }
 
-    /// The states of the names that `include` accepts, in order, from the one after `after`; and the name
-    /// after which the next page begins. A damaged row is an error only if its name is `is_required`.
+    /// Returns the states after `after` whose keys match `include`, in key order, and the cursor
+    /// for the next page. A corrupt row is an error only if its key matches `is_required`.
     pub(super) async fn page(
         &self,
         after: Option<&RecordKey>,
         include: impl Fn(&RecordKey) -> bool,
         is_required: impl Fn(&RecordKey) -> bool,
     ) -> Result<(Vec<NamedAcceptor>, Option<RecordKey>), Unavailable> {
-        // Promises may still be on their way to the disk.
+        // Promises may not be durable yet.
         self.store.barrier().await.map_err(closed_error)?;
         let from = after.map(rows::row_key);
         let from = from.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
@@ -295,20 +300,21 @@ impl Acceptors {
             }
             if let Some(row) = row.filter(|_| include(&key)) {
                 bytes += row_key.len() + row.bytes.len();
-                // A single state always fits a frame, and so do several up to this size.
+                // A single state always fits in a frame, and so do several up to this size.
                 if !states.is_empty() && bytes > PULL_RECORDS_BYTES_MAX {
                     is_last_page = false;
                     break;
                 }
                 states.push((key.clone(), postcard::from_bytes(&row.bytes).map_err(read_error)?));
             }
-            // The key of a damaged row may be wrong, so the next page cannot begin after it.
+            // The key of a corrupt row may be wrong, so it cannot serve as the cursor.
             last = is_intact.then_some(key).or(last);
         }
         Ok((states, last.filter(|_| !is_last_page)))
     }
 
-    /// Removes the states of some names. There must be no requests for them meanwhile.
+    /// Removes the states whose keys match `is_stale`. There must be no concurrent requests for
+    /// these keys.
     pub(super) async fn remove_stale(
         &self,
         is_stale: impl Fn(&RecordKey) -> bool,
@@ -319,7 +325,7 @@ impl Acceptors {
             let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let keys = self.store.keys(Table::Acceptors, from, Bound::Unbounded, PAGE_ROWS);
             let keys = keys.map_err(read_error)?;
-            // The key of a damaged row may be wrong: going on after it could find the same rows for ever.
+            // The key of a corrupt row may be wrong: using it as the cursor could loop forever.
             after = keys.iter().rfind(|(_, size)| size.is_some()).map(|(key, _)| key.clone());
             let is_stale =
                 |row_key: &Vec<u8>| rows::record_key(row_key).is_ok_and(|key| is_stale(&key));
@@ -337,9 +343,9 @@ impl Acceptors {
         }
     }
 
-    /// Takes over what another home has promised and accepted, and its floor of forgotten names. Returns
-    /// the votes that were left out because they are below a ballot promised here: this node cannot tell
-    /// whether their records are decided.
+    /// Merges another acceptor's promises, accepted records and floor. Returns the votes that were
+    /// skipped because they are below a locally promised ballot: this node cannot determine whether
+    /// their records are decided.
     pub(super) async fn merge(
         self: &Arc<Self>,
         floor: Floor,
@@ -351,7 +357,8 @@ impl Acceptors {
             self.store.submit(admission, vec![self.shared_floor.raise(floor)])
         };
         ticket.await.map_err(closed_error)?;
-        // The floor's ballot is of forgotten names: for a name without a row nothing was promised.
+        // The floor's ballot only covers collected names: nothing was promised for a key without a
+        // row.
         let absent = self.shared_floor.get().acceptor();
         let join = |local: &mut Acceptor, remote: &Acceptor| {
             let before = local.clone();
@@ -359,7 +366,7 @@ impl Acceptors {
                 local.promised = Ballot::default();
             }
             let is_certain = local.join(remote);
-            // A state that did not change is not written.
+            // `Err` skips the write of an unchanged state.
             if *local == before { Err(is_certain) } else { Ok(is_certain) }
         };
         let (join, mut uncertain) = (&join, Vec::new());
@@ -376,7 +383,7 @@ impl Acceptors {
         Ok(uncertain)
     }
 
-    /// Durably takes a vote that [`merge`](Self::merge) has left out: see [`Acceptor::salvage`].
+    /// Durably stores a vote that [`merge`](Self::merge) skipped. See [`Acceptor::salvage`].
     pub(super) async fn salvage(
         self: &Arc<Self>,
         key: &RecordKey,
@@ -389,7 +396,8 @@ impl Acceptors {
         self.execute(key, WriteClass::Reserve, salvage).await?
     }
 
-    /// Notes that one write of the state is durable. After the last one the store has the latest state.
+    /// Records that one write of the state is durable. After the last one, the store has the latest
+    /// state.
     pub(super) fn mark_durable(&self, key: &RecordKey) {
         let mut pending = self.pending();
         if let Some((_, writes)) = pending.get_mut(key) {
@@ -431,7 +439,7 @@ mod tests {
         acceptors
     }
 
-    /// A frame that is too large for its peer would hold a new node up for ever.
+    /// A frame that exceeds the peer's limit would block a joining node forever.
     #[tokio::test]
     async fn pages_of_large_records_are_bounded_and_complete() {
         let acceptors = with_large_records(7).await;

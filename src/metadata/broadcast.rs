@@ -1,4 +1,5 @@
-//! Spreads decided records: pushed to all nodes at once; and each node asks all others every second.
+//! Propagates decided records. They are pushed to all nodes immediately, and each node also polls
+//! all others every second.
 
 use super::client::AcceptorClient;
 use super::index::is_long_expired;
@@ -20,18 +21,18 @@ use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::record::{Record, RecordKey};
 use tokio::time::Instant;
 
-/// Whether all records are compared with those of a member when it is asked for its changes.
+/// Whether a sync with a member also compares all records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CompareMode {
-    /// Only when its feed does not go back far enough.
+    /// Only if the member's changelog does not go back far enough.
     IfNeeded,
-    /// In any case.
     Always,
-    /// In any case. The homes of each name that the member lacks are asked whether it was forgotten.
+    /// Like `Always`, and also checks with the acceptors whether each name that the member lacks
+    /// was collected.
     AlwaysAndCollect,
 }
 
-/// The digests of all records here and at another member, while gossip says that they differ.
+/// The local catalog digest and a member's gossiped one, while they differ.
 #[derive(Debug, Default)]
 struct DigestMismatch {
     digests: Option<(u64, u64)>,
@@ -39,8 +40,8 @@ struct DigestMismatch {
 }
 
 impl DigestMismatch {
-    /// Whether to compare all records: the same two digests have differed for so long that no change on its
-    /// way explains it. Returns `true` once.
+    /// Returns whether to compare all records: the same two digests have differed for longer than
+    /// an in-flight change can explain. Returns `true` only once per mismatch.
     fn is_due(&mut self, digests: Option<(u64, u64)>) -> bool {
         if digests != self.digests {
             *self = Self { digests, since: digests.map(|_| Instant::now()) };
@@ -49,7 +50,7 @@ impl DigestMismatch {
     }
 }
 
-/// This node's position in the feed of another.
+/// This node's position in a peer's changelog.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ChangelogCursor {
     log_id: u64,
@@ -57,12 +58,13 @@ pub(super) struct ChangelogCursor {
 }
 
 impl AcceptorClient {
-    /// Makes a decided record known. If it revokes a right, on return every member knows it, or has heard
-    /// nothing for so long that it asks a majority before it trusts its copy [R42, F3]. Any other record is
-    /// known on return to all members that seem alive, as far as they answer in [`BROADCAST_TIMEOUT`].
+    /// Broadcasts a decided record. For a revocation, on return every member either has the record
+    /// or has been out of sync for so long that it queries a majority before trusting its
+    /// copy [R42, F3]. For any other record, waits up to [`BROADCAST_TIMEOUT`] for the members that
+    /// appear to be up.
     ///
     /// # Errors
-    /// [`ChangeError::Unknown`]: the record is decided, but too few nodes have confirmed that they know it.
+    /// Returns [`ChangeError::Unknown`] if the record is decided but too few nodes acknowledged it.
     pub(super) async fn broadcast(
         self: &Arc<Self>,
         key: &RecordKey,
@@ -92,7 +94,8 @@ impl AcceptorClient {
                 pending.remove(&node);
             }
         }
-        // A node that has left by the last layout may not know that yet, and trust its copy.
+        // A node that the latest layout removed may not know that yet, and may still trust its
+        // copy.
         let is_layout_propagated =
             self.propagated_layout.load(Ordering::SeqCst) >= self.layout_version();
         if !is_revocation
@@ -110,7 +113,8 @@ impl AcceptorClient {
         Ok(())
     }
 
-    /// Asks each other member for its changes every second, until that member has left or this node stops.
+    /// Starts polling each other member for changes every second, until it leaves or this node
+    /// stops.
     pub(super) fn start_sync(self: &Arc<Self>) {
         let client = Arc::clone(self);
         self.deps.spawn.task(Box::pin(async move { client.watch_layout().await }));
@@ -145,8 +149,8 @@ impl AcceptorClient {
         self.deps.layouts.current().layout.version
     }
 
-    /// Waits until no node goes by an earlier layout any more: from then on a revocation has to wait only
-    /// for the members of this one.
+    /// Waits until no node uses an earlier layout. From then on, a revocation only has to wait for
+    /// the members of this layout.
     async fn propagate_layout(self: Arc<Self>, version: u64) {
         let key = RecordKey::layout();
         while self.layout_version() == version {
@@ -174,7 +178,7 @@ impl AcceptorClient {
             match result {
                 Some(true) => compared_at = Some(Instant::now()),
                 Some(false) => {}
-                // The member may have restarted: everything is compared again.
+                // The member may have restarted, so the next sync compares all records.
                 None => compared_at = None,
             }
             let period_ms = u64::try_from(CHANGES_POLL_INTERVAL.as_millis()).unwrap_or(1_000);
@@ -188,7 +192,8 @@ impl AcceptorClient {
         Some((self.deps.catalog.digest(), remote)).filter(|(local, remote)| local != remote)
     }
 
-    /// Takes over all that a member knows now; returns whether all records were compared.
+    /// Fetches everything that a member currently knows. Returns whether all records were compared,
+    /// or `None` if the sync failed.
     pub(super) async fn sync_from(
         self: &Arc<Self>,
         node: NodeId,
@@ -207,7 +212,8 @@ impl AcceptorClient {
             };
             self.record_clocks(node, &clocks, sent_ms);
             let Some(changed) = changed else {
-                // Later changes follow that position in the feed; comparing finds all earlier ones.
+                // The comparison covers all changes before this position, and the changelog all
+                // later ones.
                 self.compare_with(node, mode).await?;
                 has_compared = true;
                 *cursor = ChangelogCursor { log_id, after: next_position };
@@ -229,7 +235,7 @@ impl AcceptorClient {
         Some(has_compared)
     }
 
-    /// A member has told the time after it was asked at `sent_ms`, on the boottime clock.
+    /// Records the clock readings from a peer's response to a request sent at `sent_ms` (boottime).
     fn record_clocks(&self, peer: NodeId, clocks: &[(NodeId, u64)], sent_ms: u64) {
         let clock = &self.deps.clock;
         let read_at = sent_ms..=clock.boottime_ms();
@@ -239,17 +245,18 @@ impl AcceptorClient {
                 false => clock.observe_indirect(*member, *wall_ms, &read_at),
             }
         }
-        // One of them may have left while it was asked.
+        // A member may have left while the request was in flight.
         clock.retain_members(&self.deps.layouts.peers());
     }
 
-    /// Compares all records by digest and takes over what is newer there.
+    /// Compares all records by digest, and pulls those that are newer on the peer.
     async fn compare_with(self: &Arc<Self>, node: NodeId, mode: CompareMode) -> Option<()> {
         let Response::Digests(remote) = self.call(node, &Request::Digests).await? else {
             return None;
         };
         let local = self.deps.catalog.digests();
-        // Each node begins with another bucket: what was pulled from one is not pulled from the next.
+        // Start at a different bucket for each peer, so that a record pulled from one is not pulled
+        // from the next.
         let first = node.0.to_le_bytes()[0];
         for bucket in (0..=u8::MAX).map(|step| first.wrapping_add(step)) {
             if local.get(usize::from(bucket)) == remote.get(usize::from(bucket)) {
@@ -268,11 +275,11 @@ impl AcceptorClient {
         Some(())
     }
 
-    /// Asks the homes about all names in a bucket that are known here, but not to a member.
+    /// Confirms with the acceptors each name in a bucket that this node has and the peer lacks.
     async fn free_collected(self: &Arc<Self>, bucket: u8, peer_keys: &[KeyVersion]) -> Option<()> {
         let peer_keys: BTreeSet<&RecordKey> = peer_keys.iter().map(|(key, _)| key).collect();
         for (key, _) in self.deps.catalog.versions(bucket) {
-            // Homes of which most are lost and given up cannot answer.
+            // A quorum read is impossible if most of the acceptors were declared lost.
             if !peer_keys.contains(&key) && self.has_surviving_quorum(&key) {
                 self.confirm(&key).await.ok()?;
             }
@@ -280,7 +287,7 @@ impl AcceptorClient {
         Some(())
     }
 
-    /// The names of the reported records that are newer than those here.
+    /// Returns the keys whose reported version is newer than the local one.
     fn outdated_keys(&self, reported: Vec<KeyVersion>) -> Vec<RecordKey> {
         let is_newer = |(key, version): &KeyVersion| {
             self.deps.catalog.get(key).map_or(0, |record| record.version) < *version
@@ -299,13 +306,14 @@ impl AcceptorClient {
             };
             let received: BTreeSet<&RecordKey> = records.iter().map(|(key, _)| key).collect();
             match received.iter().next_back() {
-                // The answer has the order of the question: names left out before its last are forgotten.
+                // The response preserves the request order, so keys missing before the last one
+                // were collected.
                 Some(last) => keys.retain(|key| key > *last),
                 None => keys.retain(|key| !batch.contains(key)),
             }
             let now_ms = self.deps.clock.wall_ms();
-            // A record that is known here is replaced whatever this node's wall clock says: even if the
-            // clock is wrong for a while, the end of a session must not be missed.
+            // A locally known record is updated regardless of the wall clock: a revoked session
+            // must not be missed just because the clock is temporarily wrong.
             let should_learn = |(key, record): &NamedRecord| {
                 !is_long_expired(record, now_ms) || self.deps.catalog.get(key).is_some()
             };

@@ -19,7 +19,7 @@ use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
 use tertulia_store::{ReadError, ScannedRow, Table};
 use tokio::sync::{Notify, watch};
 
-/// Reads rows of a table in the order of their keys, at most so many.
+/// Reads a limited number of rows from a table, in key order.
 pub trait Scan:
     Fn(Table, Bound<&[u8]>, Bound<&[u8]>, usize) -> Result<Vec<ScannedRow>, ReadError>
 {
@@ -29,15 +29,15 @@ impl<T> Scan for T where
 {
 }
 
-/// The decided records and their indexes. Written by `Registers` alone.
+/// The decided records and their indexes. Only `Registers` writes to it.
 pub struct Catalog {
     index: RwLock<Index>,
     changed: watch::Sender<u64>,
-    /// Notified when the data of a queue or a topic is to be dropped.
+    /// Notified when the data of a queue or topic must be deleted.
     stream_deleted: Notify,
-    /// Names whose rows could not be read when the node started.
+    /// Keys whose rows were unreadable at startup.
     corrupt_keys: Vec<RecordKey>,
-    /// Whether records may be missing for good: then a name that is not found may exist all the same.
+    /// Whether records may be permanently missing. If so, a name that is not found may still exist.
     pub(super) is_partial: AtomicBool,
 }
 
@@ -54,12 +54,12 @@ impl Catalog {
         }
     }
 
-    /// Builds the catalog from a store's rows, which `scan` reads like [`Store::scan`]. A record whose row
-    /// is damaged is left out: other nodes send it again.
+    /// Builds the catalog from a store's rows, which `scan` reads like [`Store::scan`]. A record
+    /// with a corrupt row is skipped, and other nodes send it again.
     ///
     /// # Errors
-    /// [`RegistersOpenError`] when the rows cannot be read, or when the row of the layout is damaged: the node must
-    /// not go by an earlier layout.
+    /// Returns [`RegistersOpenError`] if the rows cannot be read, or if the layout's row is
+    /// corrupt, because the node must not fall back to an earlier layout.
     ///
     /// [`Store::scan`]: tertulia_store::Store::scan
     pub fn open(scan: impl Scan) -> Result<Arc<Self>, RegistersOpenError> {
@@ -68,7 +68,7 @@ impl Catalog {
         for_each_row(&scan, Table::Records, |row_key, row| {
             let load_row = || -> Result<(), RegistersOpenError> {
                 *catalog.is_partial.get_mut() |= row.is_none();
-                // The key may be damaged, too.
+                // The key may be corrupt too.
                 let key = match (rows::record_key(&row_key), &row) {
                     (Err(_), None) => return Ok(()),
                     (key, _) => key?,
@@ -91,13 +91,13 @@ impl Catalog {
         Ok(Arc::new(catalog))
     }
 
-    /// Whether records may be missing for good, as no other node has them.
+    /// Returns whether records may be permanently missing because no other node has them.
     #[must_use]
     pub fn is_partial(&self) -> bool {
         self.is_partial.load(Ordering::Relaxed)
     }
 
-    /// Names whose rows could not be read when the node started.
+    /// Returns the keys whose rows were unreadable at startup.
     #[must_use]
     pub fn corrupt_keys(&self) -> &[RecordKey] {
         &self.corrupt_keys
@@ -107,7 +107,7 @@ impl Catalog {
         self.index.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in a decided record: the greater version stays, whatever the order of arrival [F8].
+    /// Applies a decided record. The higher version wins, regardless of arrival order [F8].
     pub(super) fn publish(&self, key: &RecordKey, record: Arc<Record>) {
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         let applied = index.apply(key, record);
@@ -126,25 +126,25 @@ impl Catalog {
         }
     }
 
-    /// The record of a name, in whatever state.
+    /// Returns the record for a key, in any state.
     #[must_use]
     pub fn get(&self, key: &RecordKey) -> Option<Arc<Record>> {
         self.read().records.get(key).map(|entry| Arc::clone(entry.value()))
     }
 
-    /// The record of a name that is in use.
+    /// Returns the record for a key if it is live.
     #[must_use]
     pub fn live(&self, key: &RecordKey) -> Option<Arc<Record>> {
         self.get(key).filter(|record| record.state == RecordState::Live)
     }
 
-    /// A live user, by name.
+    /// Looks up a live user by name.
     #[must_use]
     pub fn user(&self, name: &UserName) -> Option<Arc<Record>> {
         self.live(&RecordKey::new(Kind::User, name.as_str()))
     }
 
-    /// A live user, by id.
+    /// Looks up a live user by id.
     #[must_use]
     pub fn user_by_id(&self, id: UserId) -> Option<(UserName, Arc<Record>)> {
         let index = self.read();
@@ -154,20 +154,20 @@ impl Catalog {
         Some((name.clone(), Arc::clone(record.value())))
     }
 
-    /// A live queue, by name.
+    /// Looks up a live queue by name.
     #[must_use]
     pub fn queue(&self, name: &QueueName) -> Option<Arc<Record>> {
         self.live(&RecordKey::new(Kind::Queue, name.as_str()))
     }
 
-    /// A live topic, by name.
+    /// Looks up a live topic by name.
     #[must_use]
     pub fn topic(&self, name: &TopicName) -> Option<Arc<Record>> {
         self.live(&RecordKey::new(Kind::Topic, name.as_str()))
     }
 
-    /// A live subscription of a live topic, by their names. A subscription of an earlier topic with that
-    /// name does not count.
+    /// Looks up a live subscription of a live topic by name. Subscriptions of an earlier topic with
+    /// the same name are ignored.
     #[must_use]
     pub fn subscription(&self, topic: &TopicName, name: &SubscriptionName) -> Option<Arc<Record>> {
         let topic_record = self.topic(topic)?;
@@ -175,8 +175,7 @@ impl Catalog {
         (record.subscription()?.topic == topic_record.generation).then_some(record)
     }
 
-    /// A queue or a topic by the generation that its data is keyed by: live, or sealed and not yet
-    /// free.
+    /// Looks up a live or sealed queue or topic by the generation that keys its data.
     #[must_use]
     pub fn stream_by_generation(&self, generation: Generation) -> Option<(RecordKey, Arc<Record>)> {
         let index = self.read();
@@ -184,8 +183,8 @@ impl Catalog {
         Some((key.clone(), Arc::clone(index.records.get(key)?.value())))
     }
 
-    /// Whether the catalog has nothing that could be missed: no user, queue or topic, and no layout that
-    /// other nodes go by.
+    /// Returns whether the catalog has nothing to lose: no user, queue or topic, and no layout that
+    /// other nodes use.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         let index = self.read();
@@ -193,7 +192,7 @@ impl Catalog {
         index.users.is_empty() && index.streams.is_empty() && !has_layout
     }
 
-    /// Every record, in whatever state.
+    /// Returns all records, in any state.
     #[must_use]
     pub fn all_records(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
@@ -201,25 +200,25 @@ impl Catalog {
         item.map(|(key, item)| (key.clone(), Arc::clone(item.value()))).collect()
     }
 
-    /// One digest of all records: equal digests, equal records.
+    /// Returns a single digest of all records. Equal digests imply equal records.
     #[must_use]
     pub fn digest(&self) -> u64 {
         self.digests().into_iter().fold(0, |digest, bucket| digest ^ bucket)
     }
 
-    /// A digest per bucket of names.
+    /// Returns one digest per bucket.
     pub(super) fn digests(&self) -> Vec<u64> {
         self.read().buckets.digests()
     }
 
-    /// The versions of the records in a bucket.
+    /// Returns the versions of the records in a bucket.
     pub(super) fn versions(&self, bucket: u8) -> Vec<(RecordKey, u64)> {
         let index = self.read();
         let version = |key: &RecordKey| Some((key.clone(), index.records.get(key)?.version()));
         index.buckets.names(bucket).filter_map(version).collect()
     }
 
-    /// Up to 500 tombstones of sessions and API keys that are old enough to be forgotten.
+    /// Returns up to 500 tombstones of sessions and API keys that are old enough to collect.
     pub(super) fn old_credential_tombstones(&self, now_ms: u64) -> Vec<RecordKey> {
         let index = self.read();
         let expired = index.credential_tombstones.iter().take_while(|(expires_at_ms, _)| {
@@ -228,8 +227,8 @@ impl Catalog {
         expired.take(CREDENTIAL_GC_BATCH_MAX).map(|(_, key)| key.clone()).collect()
     }
 
-    /// Up to `max` names that are free and not yet forgotten, with their versions, in the order of keys,
-    /// from the one after `after`.
+    /// Returns up to `max` free names after `after` that still have a tombstone, with their
+    /// versions, in key order.
     pub(super) fn free_names(&self, after: Option<&RecordKey>, max: usize) -> Vec<KeyVersion> {
         let index = self.read();
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -237,12 +236,12 @@ impl Catalog {
         free.filter_map(|key| Some((key.clone(), index.records.get(key)?.version()))).collect()
     }
 
-    /// Whether a name is free at this very version.
+    /// Returns whether a name is free at exactly this version.
     pub(super) fn is_free_at(&self, key: &RecordKey, version: u64) -> bool {
         self.get(key).is_some_and(|it| (it.state, it.version) == (RecordState::Free, version))
     }
 
-    /// Forgets a name that is free, unless it has changed.
+    /// Removes the tombstone of a free name, unless the record has changed.
     pub(super) fn remove_tombstone(&self, key: &RecordKey, version: u64) {
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         let is_match = |entry: &Versioned<Arc<Record>>| {
@@ -253,19 +252,20 @@ impl Catalog {
         }
     }
 
-    /// Returns once a queue or a topic has ended since the last call.
+    /// Waits until a queue or topic has been deleted since the last call.
     pub async fn wait_for_deleted_stream(&self) {
         self.stream_deleted.notified().await;
     }
 
-    /// Queues and topics that have ended since the last call: their data is to be dropped here.
+    /// Returns the queues and topics deleted since the last call. The caller must delete their
+    /// local data.
     #[must_use]
     pub fn take_deleted_streams(&self) -> Vec<Generation> {
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut index.deleted_streams)
     }
 
-    /// Forgets a session or an API key, whatever its state.
+    /// Removes a session or API key, in any state.
     pub(super) fn remove(&self, key: &RecordKey) {
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         index.remove_record(key);
@@ -273,13 +273,13 @@ impl Catalog {
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// All queues and topics that have data, live and sealed.
+    /// Returns all queues and topics that have data, live or sealed.
     #[must_use]
     pub fn streams(&self) -> Vec<Generation> {
         self.read().streams.keys().copied().collect()
     }
 
-    /// All queues and topics that have data, each with the number of replicas that it is to have.
+    /// Returns all queues and topics that have data, each with its configured number of replicas.
     #[must_use]
     pub fn replication_factors(&self) -> Vec<(Generation, usize)> {
         let index = self.read();
@@ -294,7 +294,7 @@ impl Catalog {
         index.streams.iter().filter_map(replication_factor).collect()
     }
 
-    /// A subscription by its own generation, live or sealed.
+    /// Looks up a live or sealed subscription by its own generation.
     #[must_use]
     pub fn subscription_by_generation(
         &self,
@@ -305,21 +305,21 @@ impl Catalog {
         Some((key.clone(), Arc::clone(index.records.get(key)?.value())))
     }
 
-    /// The subscriptions of one creation of a topic, live and sealed, in the order of names; at
-    /// most a little over 1,000.
+    /// Returns the live and sealed subscriptions of a topic generation, in name order. There are at
+    /// most slightly over 1,000.
     #[must_use]
     pub fn subscriptions_of(&self, topic: Generation) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, index.subscriptions_by_topic.get(&topic))
     }
 
-    /// How many subscriptions one creation of a topic has, sealed ones counted.
+    /// Counts the subscriptions of a topic generation, including sealed ones.
     #[must_use]
     pub fn count_subscriptions_of(&self, topic: Generation) -> usize {
         self.read().subscriptions_by_topic.get(&topic).map_or(0, BTreeSet::len)
     }
 
-    /// The subscriptions that deliver into any queue, live and sealed.
+    /// Returns the live and sealed subscriptions that deliver into any queue.
     #[must_use]
     pub fn linked_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
@@ -330,28 +330,28 @@ impl Catalog {
             .collect()
     }
 
-    /// The subscriptions that deliver into one creation of a queue, live and sealed.
+    /// Returns the live and sealed subscriptions that deliver into a queue generation.
     #[must_use]
     pub fn links_into(&self, queue: Generation) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, index.subscriptions_by_target.get(&queue))
     }
 
-    /// The subscriptions that a user made, live and sealed.
+    /// Returns the live and sealed subscriptions that a user created.
     #[must_use]
     pub fn subscriptions_by(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, index.subscriptions_by_owner.get(&user))
     }
 
-    /// The live subscriptions that are not yet in the set of their topic.
+    /// Returns the live subscriptions that are not yet in their topic's subscription set.
     #[must_use]
     pub fn starting_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, Some(&index.starting))
     }
 
-    /// Up to 500 live subscriptions whose topic, queue or maker is gone.
+    /// Returns up to 500 live subscriptions whose topic, target queue or owner no longer exists.
     #[must_use]
     pub fn orphaned_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
@@ -360,21 +360,21 @@ impl Catalog {
         index.orphans.iter().take(CREDENTIAL_GC_BATCH_MAX).filter_map(get_record).collect()
     }
 
-    /// A user's sessions, the oldest first; at most a little over 100.
+    /// Returns a user's sessions, oldest first. There are at most slightly over 100.
     #[must_use]
     pub fn sessions_of(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of_user(&index, &index.sessions, user)
     }
 
-    /// A user's API keys, the oldest first.
+    /// Returns a user's API keys, oldest first.
     #[must_use]
     pub fn api_keys_of(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of_user(&index, &index.api_keys, user)
     }
 
-    /// The live queues that a user owns, in the order of names.
+    /// Returns the live queues that a user owns, in name order.
     #[must_use]
     pub fn queues_of(&self, user: UserId) -> Vec<(QueueName, Arc<Record>)> {
         let index = self.read();
@@ -386,13 +386,13 @@ impl Catalog {
         names.filter_map(get_record).collect()
     }
 
-    /// How many live queues a user owns.
+    /// Counts the live queues that a user owns.
     #[must_use]
     pub fn count_queues_of(&self, user: UserId) -> usize {
         self.read().owned_queues.get(&user).map_or(0, BTreeSet::len)
     }
 
-    /// The live topics that a user owns, in the order of names.
+    /// Returns the live topics that a user owns, in name order.
     #[must_use]
     pub fn topics_of(&self, user: UserId) -> Vec<(TopicName, Arc<Record>)> {
         let index = self.read();
@@ -404,39 +404,40 @@ impl Catalog {
         names.filter_map(get_record).collect()
     }
 
-    /// How many live topics a user owns.
+    /// Counts the live topics that a user owns.
     #[must_use]
     pub fn count_topics_of(&self, user: UserId) -> usize {
         self.read().owned_topics.get(&user).map_or(0, BTreeSet::len)
     }
 
-    /// How many live users there are.
+    /// Counts the live users.
     #[must_use]
     pub fn count_users(&self) -> usize {
         self.read().users.len()
     }
 
-    /// How many live users are administrators and not disabled.
+    /// Counts the live administrators that are not disabled.
     #[must_use]
     pub fn count_admins(&self) -> usize {
         self.read().admins.len()
     }
 
-    /// The names of the live users that are administrators and not disabled.
+    /// Returns the names of the live administrators that are not disabled.
     #[must_use]
     pub fn admins(&self) -> Vec<UserName> {
         let index = self.read();
         index.admins.iter().filter_map(|id| index.users.get(id).cloned()).collect()
     }
 
-    /// The records that are being deleted.
+    /// Returns the records that are being deleted.
     #[must_use]
     pub fn sealed_records(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, Some(&index.sealed))
     }
 
-    /// Up to 500 sessions and API keys that ended by wall time `now_ms`, or whose user is gone.
+    /// Returns up to 500 sessions and API keys that have expired by wall time `now_ms`, or whose
+    /// user no longer exists.
     #[must_use]
     pub fn expired_credentials(&self, now_ms: u64) -> Vec<RecordKey> {
         let index = self.read();
@@ -445,7 +446,7 @@ impl Catalog {
         expired.take(CREDENTIAL_GC_BATCH_MAX).map(|(_, key)| key.clone()).collect()
     }
 
-    /// Counts published changes: wakes the workers that depend on records.
+    /// Subscribes to a counter of published changes, which wakes the tasks that depend on records.
     #[must_use]
     pub fn watch_changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()

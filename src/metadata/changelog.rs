@@ -1,4 +1,5 @@
-//! The records that changed at this node since it started, in order: other nodes ask only for what is new.
+//! An ordered log of the records that changed since this node started, so that peers can poll for
+//! new changes only.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,24 +8,25 @@ use tertulia_protocol::record::RecordKey;
 
 /// The log of recent changes. Differences older than the log are found by comparing digests.
 pub(super) struct Changelog {
-    /// Drawn at random at each start: positions in the feed of an earlier run are not valid.
+    /// Chosen at random on each start, which invalidates positions from earlier incarnations.
     pub(super) id: u64,
     changes: Mutex<RecentChanges>,
 }
 
 #[derive(Default)]
 struct RecentChanges {
-    /// How many changes were dropped, which is also the position of the first one in `list`.
+    /// Position of the first entry, which equals the number of dropped entries.
     first_position: u64,
     entries: VecDeque<(RecordKey, u64)>,
 }
 
-/// The changes after a position in the feed.
+/// The changes after a position in the changelog.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ChangeBatch {
     /// The position after the last of these changes.
     pub(super) next_position: u64,
-    /// The changed records and their versions; `None`: the feed does not go back to that position.
+    /// The changed keys and their versions, or `None` if the log does not cover the requested
+    /// position.
     pub(super) changed: Option<Vec<(RecordKey, u64)>>,
 }
 
@@ -37,7 +39,7 @@ impl Changelog {
         self.changes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Appends a record that is durable and in the catalog at that version.
+    /// Appends a change. The record must already be durable and in the catalog at that version.
     pub(super) fn append(&self, key: RecordKey, version: u64) {
         let mut changes = self.changes();
         if changes.entries.len() >= CHANGELOG_ENTRIES_MAX {
@@ -47,7 +49,7 @@ impl Changelog {
         changes.entries.push_back((key, version));
     }
 
-    /// At most `max` changes after the position `after` of the feed `id`.
+    /// Returns up to `max` changes after `position` in the log identified by `id`.
     pub(super) fn read_after(&self, id: u64, position: u64, max: usize) -> ChangeBatch {
         let changes = self.changes();
         let end = changes.first_position + changes.entries.len() as u64;

@@ -1,5 +1,5 @@
-//! The homes of records, which are their acceptors: which nodes decide what, how they are asked, and how
-//! fresh this node's copy is [R42, F3].
+//! The client side of the acceptors: which nodes decide a record, how to call them, and how fresh
+//! this node's copy is [R42, F3].
 
 use super::acceptor::Acceptors;
 use super::catalog::Catalog;
@@ -29,67 +29,68 @@ use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
 use tertulia_store::Store;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-/// What a node's registers are made of.
+/// The dependencies of a node's registers.
 pub struct RegistersDeps {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// The node's store.
     pub store: Store,
-    /// Its copy of the decided records, as the store has them.
+    /// The node's copy of the decided records, loaded from the store.
     pub catalog: Arc<Catalog>,
-    /// Which nodes decide what, and in which view this node votes.
+    /// Determines the acceptors of each record, and the view in which this node votes.
     pub layouts: Arc<Layouts>,
-    /// The other nodes.
+    /// RPC clients for the other nodes.
     pub rpc_clients: ClientPool,
-    /// Runs tasks; they end with the node.
+    /// Spawns tasks that stop with the node.
     pub spawn: Arc<dyn Spawn>,
-    /// The cluster clock; it is told what the other members' clocks show.
+    /// The cluster clock, which receives the other members' clock readings.
     pub clock: Arc<ClusterClock>,
-    /// Random numbers: for back-off, and for the id of this run's feed.
+    /// Randomness for backoff and for the changelog id.
     pub rng: Arc<dyn Rng>,
-    /// The node's workers.
+    /// The registry of the node's background tasks.
     pub tasks: Arc<TaskRegistry>,
-    /// The members as gossip knows them, each with a digest of its records.
+    /// The gossiped member list, with each member's catalog digest.
     pub members: watch::Receiver<Members>,
 }
 
-/// The homes of all records, as this node sees them.
+/// This node's client for the acceptors of all records.
 pub(super) struct AcceptorClient {
     pub(super) deps: RegistersDeps,
     pub(super) acceptors: Arc<Acceptors>,
     pub(super) learner: Arc<Learner>,
     pub(super) floor: Arc<SharedFloor>,
-    /// What changed here since the start, for other nodes that ask.
+    /// Local changes since startup, which other nodes poll.
     pub(super) changelog: Arc<Changelog>,
-    /// The greatest counter of a ballot met so far.
+    /// The highest ballot counter seen so far.
     pub(super) ballot_counter: AtomicU64,
-    /// Locks on records that are being changed here: one change runs after the other.
+    /// Serializes local changes of each record.
     pub(super) locks: super::key_lock::KeyLocks,
-    /// Names that this node was told to forget and could not, as a write about them was under way. The
-    /// other members have forgotten them, so this node has to try again by itself.
+    /// Tombstones that this node could not collect on request because a write was in flight. The
+    /// other members have collected them, so this node must retry on its own.
     pub(super) gc_retries: Mutex<BTreeSet<KeyVersion>>,
-    /// When this node last heard all that each other member knew.
+    /// When this node last fully synced with each other member.
     sync_times: Mutex<SyncTimes>,
-    /// Notified when `times` changes.
+    /// Notified when `sync_times` changes.
     synced_notify: Notify,
-    /// The latest layout version that has reached every node, also those that have left by it. A node that
-    /// it has not reached has heard nothing for so long that it trusts none of its records.
+    /// The latest layout version that has reached every node, including those that it removed. Any
+    /// node that it has not reached has been out of sync for so long that it trusts none of its
+    /// records.
     pub(super) propagated_layout: AtomicU64,
     pub(super) listener: OnceLock<super::notices::NoticeListener>,
 }
 
-/// When this node last heard all that each member knew: the time (boottime, ms) before it asked.
+/// When this node last fully synced with each member. Each time is the start of the sync, in ms of
+/// boottime.
 #[derive(Default)]
 pub(super) struct SyncTimes {
     by_member_ms: BTreeMap<NodeId, u64>,
-    /// The earliest of these times, if all other members are among them; with the layout that lists them.
+    /// The earliest sync time if all other members have one, and the layout that lists them.
     all_members: Option<(ViewId, u64)>,
-    /// The time since which this node has heard from so many members that one of them is in every majority;
-    /// with the layout that lists them.
+    /// The time since which this node has synced with enough members to intersect every majority,
+    /// and the layout that lists them.
     quorum_intersection: Option<(ViewId, u64)>,
 }
 
-/// The reply of one home; `None`: none that can be counted.
+/// One node's response, or `None` if the call failed.
 pub(super) type NodeResponse = (NodeId, Option<Response>);
 
 impl AcceptorClient {
@@ -117,14 +118,15 @@ impl AcceptorClient {
         }))
     }
 
-    /// Whether this node is a member. One that is only about to join knows too little yet.
+    /// Returns whether this node is a member. A joining node is not, because its state is still
+    /// incomplete.
     pub(super) fn is_member(&self) -> bool {
         self.deps.layouts.is_voting_member()
     }
 
-    /// The homes of a record: placed like a stream, by its name. The next layout is decided by all members
-    /// of the one in force, without the nodes that are about to join: so the members can always take a
-    /// change back.
+    /// Returns the acceptors of a record, which are placed like a stream's replicas, by a hash of
+    /// the key. The next layout is decided by all members of the current one, without the joining
+    /// nodes, so that the members can always roll a change back.
     pub(super) fn view_of(&self, key: &RecordKey) -> View {
         let active = self.deps.layouts.current();
         if key.kind == Kind::Layout {
@@ -135,8 +137,9 @@ impl AcceptorClient {
         active.placement.acceptors_of(Generation(name))
     }
 
-    /// The homes of which a majority has to accept a record. A layout with new seats also needs a majority
-    /// of the new members: they decide the layout after it, and have to find this one.
+    /// Returns the view in which a majority must accept a record. A layout that changes the members
+    /// also needs a majority of the new members, because they decide the following layout and must
+    /// find this one.
     pub(super) fn accept_view(&self, view: &View, record: &Record) -> View {
         let members = &self.deps.layouts.current().layout.members;
         match &record.value {
@@ -149,7 +152,7 @@ impl AcceptorClient {
         self.sync_times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that this node has heard all that a member knew at the time `synced_ms`.
+    /// Records that this node has received everything that a member knew at `synced_ms`.
     pub(super) fn record_sync(&self, member: NodeId, synced_ms: u64) {
         let active = self.deps.layouts.current();
         let mut times = self.sync_times();
@@ -175,19 +178,21 @@ impl AcceptorClient {
         self.deps.clock.boottime_ms().saturating_sub(synced_ms) < fresh_ms
     }
 
-    /// Whether this node must have heard of any layout that has been in force for [`RECORD_CACHE_TTL`]. By a
-    /// later one a record may have other homes, and revocations there do not wait for nodes that have left.
+    /// Returns whether this node is sure to know any layout that has been active for
+    /// [`RECORD_CACHE_TTL`]. Under a later layout a record may have different acceptors, whose
+    /// revocations do not wait for nodes that have left.
     pub(super) fn is_layout_fresh(&self) -> bool {
         let (synced_at, active) =
             (self.sync_times().quorum_intersection, self.deps.layouts.current());
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
-        // Every request asks this, so the usual case is fast: enough members were heard of late.
+        // Fast path, because every request calls this: enough members were synced recently.
         (synced_at.is_some_and(is_current) && self.is_member())
             || self.is_fresh(active.placement.members())
     }
 
-    /// Whether this node's copy of a record can be believed: see [`AcceptorClient::is_fresh`]. Usually all other
-    /// members were heard of late, and the record's homes need not be looked up.
+    /// Returns whether this node's copy of a record can be trusted (see
+    /// [`AcceptorClient::is_fresh`]). Usually all other members were synced recently, which avoids
+    /// looking up the record's acceptors.
     pub(super) fn is_record_fresh(&self, key: &RecordKey) -> bool {
         let (all_synced_at, active) = (self.sync_times().all_members, self.deps.layouts.current());
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
@@ -196,9 +201,9 @@ impl AcceptorClient {
         (has_synced_all && self.is_member()) || has_synced_acceptors()
     }
 
-    /// Whether this node knows every revocation that was decided more than [`RECORD_CACHE_TTL`] ago: it has heard
-    /// from so many homes of the record that one of them is in every majority. Revocations do not wait for
-    /// a node that is no member, so such a node is never fresh.
+    /// Returns whether this node knows every revocation decided more than [`RECORD_CACHE_TTL`] ago,
+    /// because it has synced with enough acceptors to intersect every majority. Revocations do not
+    /// wait for non-members, so a non-member is never fresh.
     pub(super) fn is_fresh(&self, view: &View) -> bool {
         if !rule_on(Rule::CachedRecordsExpire) {
             return true;
@@ -206,7 +211,8 @@ impl AcceptorClient {
         self.is_member() && self.has_synced_quorum(view, |synced_ms| self.is_recent(synced_ms))
     }
 
-    /// Whether this node has heard from one home of every majority, asked at a time that `is_recent_enough` accepts.
+    /// Returns whether the acceptors whose sync time passes `is_recent_enough` intersect every
+    /// majority.
     fn has_synced_quorum(&self, view: &View, is_recent_enough: impl Fn(u64) -> bool) -> bool {
         let times = self.sync_times();
         let synced = view.replicas().into_iter().filter(|acceptor| {
@@ -216,12 +222,13 @@ impl AcceptorClient {
         quorum::is_read_quorum(view, &synced.collect())
     }
 
-    /// Whether this node's copy of every record can be believed: see [`AcceptorClient::is_fresh`].
+    /// Returns whether this node's copy of every record can be trusted (see
+    /// [`AcceptorClient::is_fresh`]).
     pub(super) fn are_all_records_fresh(&self) -> bool {
         self.deps.layouts.current().placement.acceptors().all(|view| self.is_fresh(&view))
     }
 
-    /// Returns once what this node knows of every record can be believed.
+    /// Waits until this node's copy of every record can be trusted.
     pub(super) async fn wait_until_fresh(&self) {
         loop {
             let notified = self.synced_notify.notified();
@@ -232,8 +239,8 @@ impl AcceptorClient {
         }
     }
 
-    /// Returns once this node has heard again from every member that seems alive, and of every record from
-    /// so many homes that it knows what was decided before the call.
+    /// Waits until this node has synced again with every member that appears to be up, and with
+    /// enough acceptors of every record to know what was decided before the call.
     pub(super) async fn wait_for_next_sync(&self) {
         let since_ms = self.deps.clock.boottime_ms();
         loop {
@@ -254,7 +261,8 @@ impl AcceptorClient {
         }
     }
 
-    /// Whether so many members seem alive that this node learns the layout in force by hearing from them.
+    /// Returns whether enough members appear to be up for this node to learn the current layout
+    /// from them.
     pub(super) fn can_reach_quorum(&self) -> bool {
         let active = self.deps.layouts.current();
         let view = active.placement.members();
@@ -262,20 +270,23 @@ impl AcceptorClient {
         quorum::is_read_quorum(view, &view.replicas().into_iter().filter(is_reachable).collect())
     }
 
-    /// Whether this node is the first of a record's homes that seems alive: that one cleans the record up.
+    /// Returns whether this node is responsible for cleaning up a record, as the first of its
+    /// acceptors that appears to be up.
     pub(super) fn is_cleanup_owner(&self, key: &RecordKey) -> bool {
         let is_reachable = |acceptor: &NodeId| *acceptor == self.deps.node || self.is_up(*acceptor);
         self.view_of(key).replicas().into_iter().find(is_reachable) == Some(self.deps.node)
     }
 
-    /// A greater counter than any met so far. The wall clock only saves rounds: no decision depends on it.
+    /// Returns a ballot counter above any seen so far. The wall clock only saves rounds and never
+    /// affects correctness.
     pub(super) fn next_counter(&self) -> u64 {
         let now_ms = self.deps.clock.wall_ms();
         let last = self.ballot_counter.fetch_max(now_ms, Ordering::SeqCst).max(now_ms);
         self.ballot_counter.fetch_max(last + 1, Ordering::SeqCst).max(last + 1)
     }
 
-    /// Asks all homes of a record at once. The calls go on to their end even if the caller stops waiting.
+    /// Calls all acceptors of a record concurrently. The calls complete even if the caller stops
+    /// waiting.
     pub(super) fn call_acceptors(
         self: &Arc<Self>,
         view: &View,
@@ -284,7 +295,7 @@ impl AcceptorClient {
         self.call_all(&view.replicas(), request, REGISTER_CALL_TIMEOUT)
     }
 
-    /// Asks several nodes at once.
+    /// Calls several nodes concurrently.
     pub(super) fn call_all(
         self: &Arc<Self>,
         nodes: &[NodeId],
@@ -308,7 +319,7 @@ impl AcceptorClient {
         receiver
     }
 
-    /// Asks one other node.
+    /// Calls one other node.
     pub(super) async fn call(&self, node: NodeId, request: &Request) -> Option<Response> {
         self.call_encoded(node, encode(request).into(), REGISTER_CALL_TIMEOUT).await
     }
@@ -324,26 +335,26 @@ impl AcceptorClient {
         postcard::from_bytes(&response).ok()
     }
 
-    /// The other members, and the nodes that are about to join.
+    /// Returns the other members and the joining nodes.
     pub(super) fn peers(&self) -> Vec<NodeId> {
         self.deps.layouts.current().peers.iter().copied().collect()
     }
 
-    /// Whether that member seems alive, so that it can be expected to answer.
+    /// Returns whether a member appears to be up.
     pub(super) fn is_up(&self, node: NodeId) -> bool {
         self.deps.rpc_clients.get(node).is_up()
     }
 
-    /// Takes over records that are decided for certain. Records that other nodes report go through
+    /// Learns records that are known to be decided. Records reported by other nodes go through
     /// [`AcceptorClient::learn_reported`].
     ///
     /// # Errors
-    /// As the store says.
+    /// Fails if the records cannot be written to the store.
     pub(super) async fn learn(&self, records: Vec<NamedRecord>) -> Result<(), ChangeError> {
         let is_known = |(key, record): &NamedRecord| {
             self.deps.catalog.get(key).is_some_and(|local| local.version >= record.version)
         };
-        // What is in the catalog is durable.
+        // Records in the catalog are already durable.
         if records.iter().all(is_known) {
             return Ok(());
         }
@@ -352,7 +363,8 @@ impl AcceptorClient {
         result.unwrap_or(Err(ChangeError::Unknown))
     }
 
-    /// Runs `work` to its end even if the caller stops waiting; `None`: the node stops.
+    /// Runs `work` to completion even if the caller stops waiting. Returns `None` if the node is
+    /// stopping.
     pub(super) async fn run_detached<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,

@@ -1,5 +1,6 @@
-//! Digests by which two nodes compare their catalogs: names lie in buckets, and each bucket has a digest.
-//! Updated with each change, as a node that comes back asks for one bucket after another.
+//! Digests that two nodes use to compare their catalogs. Names are hashed into buckets, and each
+//! bucket has a digest. The digests are updated on every change, because a returning node queries
+//! bucket after bucket.
 
 use super::rows::row_key;
 use sha2::{Digest as _, Sha256};
@@ -9,12 +10,11 @@ use tertulia_protocol::record::RecordKey;
 /// The number of buckets: one per first byte of a name's hash.
 const BUCKETS: usize = 256;
 
-/// All buckets.
 pub(super) struct Buckets(Vec<Bucket>);
 
 #[derive(Clone, Default)]
 struct Bucket {
-    /// Over names and versions.
+    /// Covers the names and their versions.
     digest: u64,
     names: BTreeSet<RecordKey>,
 }
@@ -26,7 +26,7 @@ impl Default for Buckets {
 }
 
 impl Buckets {
-    /// Replaces the version of a record; `None`: there was none, or is none any more.
+    /// Replaces the version of a record. `None` means that the record is absent.
     pub(super) fn update(&mut self, key: &RecordKey, old: Option<u64>, new: Option<u64>) {
         let name = Sha256::digest(row_key(key));
         let bucket = &mut self.0[usize::from(name[0])];
@@ -42,12 +42,13 @@ impl Buckets {
         }
     }
 
-    /// A digest per bucket. Equal digests: equal records, as a version is decided once [F8].
+    /// Returns one digest per bucket. Equal digests imply equal records, because each version is
+    /// decided only once [F8].
     pub(super) fn digests(&self) -> Vec<u64> {
         self.0.iter().map(|bucket| bucket.digest).collect()
     }
 
-    /// The names in a bucket.
+    /// Returns the names in a bucket.
     pub(super) fn names(&self, bucket: u8) -> impl Iterator<Item = &RecordKey> {
         self.0[usize::from(bucket)].names.iter()
     }

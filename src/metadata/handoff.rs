@@ -1,5 +1,5 @@
-//! Copies the state of acceptors to new homes: a node that becomes a home of a register has to know what
-//! any majority of the earlier homes may have decided [R37, F22].
+//! Copies acceptor state to new acceptors. A node that becomes an acceptor of a register must know
+//! everything that any majority of the previous acceptors may have decided [R37, F22].
 
 use super::broadcast::{ChangelogCursor, CompareMode};
 use super::client::AcceptorClient;
@@ -13,31 +13,31 @@ use tertulia_protocol::quorum;
 use tertulia_protocol::record::{Kind, RecordKey};
 use tertulia_protocol::register::Acceptor;
 
-/// Queues and topics that a home confirms at the same time before it hands them over.
+/// Number of queues and topics that an acceptor confirms concurrently before a handoff.
 const CONFIRM_CONCURRENCY: usize = 32;
 
-/// The acceptor states of some names, and the name after which the next page begins.
+/// A page of acceptor states, and the cursor for the next page.
 type VotePage = (Vec<(RecordKey, Acceptor)>, Option<RecordKey>);
 
 impl Registers {
-    /// Removes what this node has promised and accepted for names that it is no home of, or becomes one of
-    /// only by the change of the layout under way: that state is old, and the other nodes may have
-    /// forgotten the name.
+    /// Removes this node's acceptor state for the names that it is not an acceptor of, or only
+    /// becomes one of through the layout change in progress. That state is stale, and the other
+    /// nodes may have collected the name.
     ///
     /// # Errors
-    /// As the store says.
+    /// Fails if the store cannot be read or written.
     pub async fn remove_stale_votes(&self) -> Result<(), ChangeError> {
         let (client, self_id) = (&self.client, self.client.deps.node);
         let is_stale = |key: &RecordKey| !client.view_of(key).old_set_only().contains(self_id);
         client.acceptors.remove_stale(is_stale).await.map_err(|_| ChangeError::Unknown)
     }
 
-    /// Copies from another member what it has promised and accepted for the names that this node is about
-    /// to be a home of in that view.
+    /// Copies another member's acceptor state for the names that this node becomes an acceptor of
+    /// in `view`.
     ///
     /// # Errors
-    /// [`ChangeError::NoQuorum`]: the member does not answer, or something that began before the view is
-    /// still under way there.
+    /// Returns [`ChangeError::NoQuorum`] if the member does not respond, or is still processing
+    /// requests from before `view`.
     pub async fn copy_votes_from(&self, from: NodeId, view: ViewId) -> Result<(), ChangeError> {
         self.client.copy_votes_from(from, view).await.ok_or(ChangeError::NoQuorum)
     }
@@ -56,9 +56,10 @@ impl AcceptorClient {
                 if self.has_surviving_quorum(&key) {
                     self.complete(&key).await.ok()?;
                 } else {
-                    // Every round of this view needs the lost homes, and no ballot outlives its view: the
-                    // ballot promised here will decide nothing. Without the vote, a majority of the new
-                    // homes could report that the record does not exist.
+                    // Every round in this view needs the lost acceptors, and no ballot outlives its
+                    // view, so the locally promised ballot cannot decide anything. Without the
+                    // vote, a majority of the new acceptors could report that the record does not
+                    // exist.
                     self.acceptors.salvage(&key, vote).await.ok()?;
                 }
             }
@@ -67,16 +68,17 @@ impl AcceptorClient {
                 break;
             }
         }
-        // Also take over what that member knows to be decided, such as the queues and topics that it has
-        // data of. And free the names that were forgotten while this node was no member: it would trust its
-        // old copy from now on, for instance of a deleted user.
+        // Also fetch the member's decided records, such as the queues and topics that it stores
+        // data for. Free the names that were collected while this node was not a member, or it
+        // would now trust a stale copy, for example of a deleted user.
         self.sync_from(from, &mut ChangelogCursor::default(), CompareMode::AlwaysAndCollect)
             .await?;
         Some(())
     }
 
-    /// Hands what this home has promised and accepted to a node that has to copy it. That node may be a
-    /// home already: it may have missed a decision, and the homes that know of it may be about to leave.
+    /// Returns a page of acceptor states to a node that must copy them. That node may already be an
+    /// acceptor: it may have missed a decision, and the acceptors that know of it may be about to
+    /// leave.
     pub(super) async fn serve_handoff(
         self: &Arc<Self>,
         view: ViewId,
@@ -97,9 +99,9 @@ impl AcceptorClient {
         Response::Acceptors { floor: self.floor.get(), states, next }
     }
 
-    /// Whether a majority of a record's homes still has its disks. Otherwise the new homes decide what the
-    /// remaining ones have accepted, once they have copied it. A home that was given up counts as long as it
-    /// seems alive, because it still votes.
+    /// Returns whether a majority of a record's acceptors still have their disks. If not, the new
+    /// acceptors copy what the remaining ones accepted and then decide it. An acceptor that was
+    /// declared lost counts while it appears to be up, because it still votes.
     pub(super) fn has_surviving_quorum(&self, key: &RecordKey) -> bool {
         let (active, old_view) = (self.deps.layouts.current(), self.view_of(key).old_set_only());
         let Some(change) = &active.layout.change else { return true };
@@ -110,9 +112,9 @@ impl AcceptorClient {
         quorum::is_quorum(&old_view, &remaining.collect())
     }
 
-    /// The states of this home for some names, and the name after which the next page begins. On return
-    /// this node knows which of the queues and topics among them are decided: the node that copies asks for
-    /// the decided records next, and has to learn of each queue or topic that may have messages.
+    /// Returns a page of this node's acceptor states, after confirming which of its queues and
+    /// topics are decided. The copying node fetches the decided records next, and must learn of
+    /// every queue or topic that may have messages.
     async fn confirmed_page(
         self: &Arc<Self>,
         after: Option<&RecordKey>,
@@ -153,7 +155,7 @@ mod tests {
     use tertulia_protocol::record::{Record, RecordState, Value};
     use tertulia_protocol::register::{Accepted, Ballot, Floor};
 
-    /// Two members, of which the first has accepted a queue's record and is about to leave.
+    /// A two-member cluster whose first member has accepted a queue's record and is about to leave.
     struct DrainFixture {
         leaving: Arc<Registers>,
         remaining: Arc<Registers>,
@@ -190,7 +192,7 @@ mod tests {
         }
     }
 
-    /// Two of three members had decided the record. One of them has left, and the other one leaves now.
+    /// Two of three members decided the record. One has already left, and the other is leaving now.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn f22_remaining_acceptor_copies_votes_from_leaving_one() {
         let DrainFixture { leaving, remaining, key, record, view, .. } = &DrainFixture::new().await;
@@ -199,7 +201,7 @@ mod tests {
         assert_eq!(acceptor_states(remaining, key).await, acceptor_states(leaving, key).await);
     }
 
-    /// A queue may have messages before all of its record's homes know that it is decided.
+    /// A queue may have messages before all acceptors of its record know that it is decided.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn f22_handoff_includes_just_decided_record() {
         let DrainFixture { remaining, key, record, view, .. } = &DrainFixture::new().await;
@@ -210,8 +212,9 @@ mod tests {
     const VOTE_BALLOT: Ballot = Ballot { counter: 5, proposer: 1 };
     const PROMISED_BALLOT: Ballot = Ballot { counter: 9, proposer: 2 };
 
-    /// The first of two homes is given up and replaced. The new home has promised a later ballot than that of
-    /// the second home's vote. Returns the state of the new home after it has copied from the second one.
+    /// Declares the first of two acceptors lost and replaces it. The new acceptor has promised a
+    /// higher ballot than that of the second acceptor's vote. Returns the new acceptor's state
+    /// after it has copied from the second.
     async fn copy_vote_below_promise(is_lost_node_up: bool) -> Acceptor {
         let (nodes, [old, second], new) = (TestCluster::default(), MEMBERS, NodeId(3));
         let registers = [old, second, new].map(|node| nodes.start(node));
@@ -232,7 +235,7 @@ mod tests {
         new_node.client.acceptors.read(&key).await.unwrap()
     }
 
-    /// Puts a layout into force in which a member is given up and replaced. Returns its view.
+    /// Activates a layout in which a member is declared lost and replaced. Returns its view.
     async fn replace(registers: &[Arc<Registers>], old: NodeId, new: NodeId) -> ViewId {
         let command = LayoutCommand::Replace { old, new, zone: None };
         let next =
@@ -246,7 +249,7 @@ mod tests {
         next.id()
     }
 
-    /// Each of the two nodes knows a name that the other one lacks, and that may have been forgotten.
+    /// Each of the two nodes knows a name that the other lacks, and that may have been collected.
     #[tokio::test]
     async fn r2_f28_handoff_does_not_wait_for_lost_acceptors() {
         let (nodes, [old, second], new) = (TestCluster::default(), MEMBERS, NodeId(3));

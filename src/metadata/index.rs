@@ -1,5 +1,5 @@
-//! The catalog's records and the indexes over them. All indexes are derived from the records in one place
-//! (`apply`), so that none can disagree with them.
+//! The catalog's records and their indexes. All indexes are derived from the records in one place
+//! (`apply`), so they cannot diverge.
 
 use super::digests::Buckets;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,10 +10,10 @@ use tertulia_base::names::{QueueName, TopicName, UserName};
 use tertulia_protocol::crdt::versioned::{VersionConflict, Versioned};
 use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Subscription, Value};
 
-/// Keys by user, then by creation time: the oldest first.
+/// Keys by user, then by creation time, oldest first.
 pub(super) type ByUser = BTreeMap<UserId, BTreeSet<(u64, RecordKey)>>;
 
-/// Records by something that they refer to.
+/// Record keys, grouped by a value that the records refer to.
 type KeysBy<T> = BTreeMap<T, BTreeSet<RecordKey>>;
 
 #[derive(Default)]
@@ -25,43 +25,45 @@ pub(super) struct Index {
     pub(super) users: BTreeMap<UserId, UserName>,
     /// Live users that are administrators and not disabled.
     pub(super) admins: BTreeSet<UserId>,
-    /// Live queues and topics, and sealed ones until their name is free: they still have data.
+    /// Live queues and topics, and sealed ones, which still have data until their name is free.
     pub(super) streams: BTreeMap<Generation, RecordKey>,
     pub(super) owned_queues: BTreeMap<UserId, BTreeSet<QueueName>>,
     pub(super) owned_topics: BTreeMap<UserId, BTreeSet<TopicName>>,
-    /// Subscriptions, live and sealed, by their own generation.
+    /// Live and sealed subscriptions, by their own generation.
     pub(super) subscriptions_by_generation: BTreeMap<Generation, RecordKey>,
-    /// Subscriptions, live and sealed, by the generation of the topic that they read.
+    /// Live and sealed subscriptions, by the generation of their topic.
     pub(super) subscriptions_by_topic: KeysBy<Generation>,
-    /// Subscriptions, live and sealed, by the generation of the queue that they deliver into.
+    /// Live and sealed subscriptions, by the generation of the queue that they deliver into.
     pub(super) subscriptions_by_target: KeysBy<Generation>,
-    /// Subscriptions, live and sealed, by the user that made them.
+    /// Live and sealed subscriptions, by the user who created them.
     pub(super) subscriptions_by_owner: KeysBy<UserId>,
-    /// Live subscriptions that are not yet in the set of their topic.
+    /// Live subscriptions that are not yet in their topic's subscription set.
     pub(super) starting: BTreeSet<RecordKey>,
-    /// Live subscriptions whose topic, queue or owner is not there (any more).
+    /// Live subscriptions whose topic, target queue or owner is deleted or not known yet.
     pub(super) orphans: BTreeSet<RecordKey>,
     pub(super) sessions: ByUser,
     pub(super) api_keys: ByUser,
     pub(super) sealed: BTreeSet<RecordKey>,
-    /// Sessions and API keys by the wall time of their end, in ms: 0 once their user is gone.
+    /// Sessions and API keys by expiry time, in ms of wall time. The time is 0 if the user no
+    /// longer exists.
     pub(super) expirations: BTreeSet<(u64, RecordKey)>,
-    /// Tombstones of sessions and API keys, by the wall time at which these would have expired. Without a
-    /// tombstone a node that missed the deletion could bring the credential back.
+    /// Tombstones of sessions and API keys, by their original expiry time. Without a tombstone, a
+    /// node that missed the deletion could resurrect the credential.
     pub(super) credential_tombstones: BTreeSet<(u64, RecordKey)>,
-    /// Tombstones of free names, kept until all members agree to forget them.
+    /// Tombstones of free names, kept until all members agree to collect them.
     pub(super) free: BTreeSet<RecordKey>,
-    /// Queues and topics whose record has ended, until a worker takes them to drop their data.
+    /// Deleted queues and topics, kept until a background task takes them to delete their data.
     pub(super) deleted_streams: Vec<Generation>,
 }
 
-/// Whether names of that kind are random and so never used again: once such a name is free, forgetting it
-/// confuses nothing, and keeping it would leak one row per login [F28].
+/// Returns whether names of this kind are random and therefore never reused. Their tombstones are
+/// safe to collect, and keeping them would leak one row per login [F28].
 pub(super) fn is_single_use(kind: Kind) -> bool {
     matches!(kind, Kind::Session | Kind::ApiKey)
 }
 
-/// When a session or an API key expires, in ms of wall time; `None`: never, or it is neither.
+/// Returns when a session or API key expires, in ms of wall time. Returns `None` if it never
+/// expires, and for other records.
 fn expires_ms(record: &Record) -> Option<u64> {
     match &record.value {
         Value::Session(session) => Some(session.expires_ms),
@@ -70,14 +72,14 @@ fn expires_ms(record: &Record) -> Option<u64> {
     }
 }
 
-/// Whether a record is of a session or an API key that expired so long ago that no node needs to remember
-/// it [F28].
+/// Returns whether a record is a session or API key that expired so long ago that no node needs to
+/// keep it [F28].
 pub(super) fn is_long_expired(record: &Record, now_ms: u64) -> bool {
     expires_ms(record).is_some_and(|expiry_ms| expiry_ms.saturating_add(TOMBSTONE_TTL_MS) < now_ms)
 }
 
 impl Index {
-    /// Takes in a record; returns whether it was newer than the one held.
+    /// Applies a record, and returns whether it was newer than the existing one.
     pub(super) fn apply(
         &mut self,
         key: &RecordKey,
@@ -106,7 +108,7 @@ impl Index {
                 self.deleted_streams.push(old.generation);
             }
         } else if is_stream(key.kind) && record.state == RecordState::Free {
-            // The earlier record may have been damaged here, so its data may still be there.
+            // The previous record may have been corrupt on this node, so its data may still exist.
             self.deleted_streams.push(record.generation);
         }
         self.add_to_indexes(key, &record);
@@ -122,7 +124,7 @@ impl Index {
         Ok(true)
     }
 
-    /// Removes a record, whatever its state.
+    /// Removes a record, in any state.
     pub(super) fn remove_record(&mut self, key: &RecordKey) {
         let Some(entry) = self.records.remove(key) else { return };
         let record = Arc::clone(entry.value());
@@ -259,8 +261,8 @@ impl Index {
         self.orphans.remove(key);
     }
 
-    /// Checks the subscriptions that refer to a changed user, queue or topic: they may have become strays,
-    /// or have ceased to be. Records arrive in any order.
+    /// Updates the orphan status of the subscriptions that refer to a changed user, queue or topic.
+    /// The status can change either way, because records arrive in any order.
     fn recheck_dependents(&mut self, key: &RecordKey, old: Option<&Record>, new: &Record) {
         let mut keys: BTreeSet<RecordKey> = BTreeSet::new();
         for record in old.into_iter().chain([new]) {
@@ -295,12 +297,13 @@ impl Index {
         }
     }
 
-    /// When a credential ends: at once if its user is deleted, or not known yet.
+    /// Returns when a credential expires, which is immediately if its user is deleted or not known
+    /// yet.
     fn effective_expiry(&self, user: UserId, expires_ms: Option<u64>) -> Option<u64> {
         if self.users.contains_key(&user) { expires_ms } else { Some(0) }
     }
 
-    /// Gives credentials that arrived before their user their own expiry time: records arrive in any order.
+    /// Restores the expiry time of credentials that arrived before their user's record.
     fn restore_credential_expiry(&mut self, user: UserId) {
         let sessions = self.sessions.get(&user).into_iter().flatten();
         let api_keys = self.api_keys.get(&user).into_iter().flatten();
@@ -313,7 +316,8 @@ impl Index {
         }
     }
 
-    /// Ends the credentials of a deleted user, as a crash may have left some: the sweep removes them.
+    /// Expires any credentials of a deleted user that a crash left behind, so that the sweep
+    /// removes them.
     fn expire_orphaned_credentials(&mut self, user: UserId) {
         if self.users.contains_key(&user) {
             return;
@@ -346,7 +350,7 @@ fn remove_from_set<K: Ord, T: Ord>(index: &mut BTreeMap<K, BTreeSet<T>>, key: &K
     }
 }
 
-/// Whether a record of that kind owns data, keyed by its generation.
+/// Returns whether a record of this kind owns data, keyed by its generation.
 fn is_stream(kind: Kind) -> bool {
     matches!(kind, Kind::Queue | Kind::Topic)
 }

@@ -1,31 +1,32 @@
-//! A lock per record: changes at one node run one after the other, so that they do not outbid each other.
+//! Per-record locks. They serialize changes on one node, so that local proposers do not preempt
+//! each other.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_protocol::record::RecordKey;
 use tokio::sync::Notify;
 
-/// The records that are being changed at this node.
+/// The records that are being changed on this node.
 #[derive(Default)]
 pub struct KeyLocks {
     locked: Mutex<BTreeMap<RecordKey, Arc<Notify>>>,
 }
 
-/// The lock on one record; released when this is dropped.
+/// The lock on one record, released on drop.
 pub struct KeyLock<'a> {
     locks: &'a KeyLocks,
     key: RecordKey,
 }
 
 impl KeyLocks {
-    /// Waits until no other change of the record runs at this node. The wait has no deadline of its own:
-    /// each change has one, and so has the request that waits.
+    /// Waits until no other change of the record is running on this node. The wait needs no
+    /// timeout, because both the running change and the waiting request have one.
     pub async fn lock(&self, key: &RecordKey) -> KeyLock<'_> {
         loop {
             let released = {
                 let mut locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
                 match locked.get(key) {
-                    // Registered under the lock, so that the end of the running change is not missed.
+                    // Register under the mutex, so that the release cannot be missed.
                     Some(released) => Arc::clone(released).notified_owned(),
                     None => {
                         locked.insert(key.clone(), Arc::default());

@@ -1,9 +1,9 @@
-//! The layout as this node knows it: which nodes decide what, and whether this one votes.
+//! This node's view of the layout: which nodes decide what, and whether this node votes.
 //!
-//! The first version is made when the cluster forms; later ones are decided like any other record, and are
-//! in force here once they are durable here. From then on this node votes on nothing of an earlier view.
-//! Requests that it let in before may still run, and a new replica copies from this node only once they
-//! have ended [F22].
+//! The first version is created at bootstrap. Later versions are decided like any other record, and
+//! become active on a node once they are durable there. From then on, the node no longer votes in
+//! earlier views. Requests that it admitted earlier may still be running, and a new replica copies
+//! from the node only after they have finished [F22].
 
 use super::catalog::Catalog;
 use super::registers::{ChangeError, Registers, RegistersOpenError};
@@ -18,36 +18,37 @@ use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
 use tertulia_store::{RowOp, Store, Table, WriteClass};
 use tokio::sync::watch;
 
-/// The row of [`Table::Node`] with the last version in which this node has copied all it had to.
+/// Key in [`Table::Node`] of the last layout version for which this node finished copying.
 const COPIED_KEY: &[u8] = b"copied";
-/// The row with the version that began the last change for which this new replica has removed old data.
+/// Key of the start version of the last change for which this node removed its stale data as a new
+/// replica.
 const CHANGE_CLEANUP_KEY: &[u8] = b"room";
-/// The row with the version since which this node is back from rest, once it has removed old data.
+/// Key of the version in which this node rejoined, written once it has removed its stale data.
 const REJOIN_CLEANUP_KEY: &[u8] = b"back";
-/// The only format so far.
+/// Version of the row format.
 const FORMAT: u8 = 1;
 
-/// One version of the layout, in force at this node.
+/// The layout version that is active on this node.
 #[derive(Clone, Debug)]
 pub struct ActiveLayout {
-    /// The members and their seats.
     pub layout: Layout,
-    /// Its name.
     pub id: ViewId,
-    /// In which view this node votes; [`ViewId::NONE`]: in none.
+    /// The view in which this node votes, or [`ViewId::NONE`] if it does not vote.
     pub voting_view: ViewId,
-    /// Whether this node has removed its old data where it is about to be a replica: it votes only then.
+    /// Whether this node has removed its stale data where it becomes a replica. It votes there only
+    /// afterward.
     pub is_change_cleanup_done: bool,
-    /// Whether this node has removed its old data where it is back from rest: it votes only then.
+    /// Whether this node has removed its stale data where it rejoins as a replica. It votes there
+    /// only afterward.
     pub is_rejoin_cleanup_done: bool,
     /// Which nodes replicate what.
     pub placement: Arc<Placement>,
-    /// All other nodes that have to know what is decided: members, and nodes that are about to join.
+    /// All other nodes that must learn decided records: members and joining nodes.
     pub peers: BTreeSet<NodeId>,
 }
 
 impl ActiveLayout {
-    /// Whether this node, whose id is `node`, may vote in a view.
+    /// Returns whether this node, whose id is `node`, may vote in a view.
     #[must_use]
     pub fn can_vote_in(&self, view: &View, node: NodeId) -> bool {
         view.contains(node)
@@ -57,18 +58,20 @@ impl ActiveLayout {
     }
 }
 
-/// How far this node has come with changes of the layout.
+/// This node's progress through layout changes.
 #[derive(Clone, Copy, Debug, Default)]
 struct CopyProgress {
-    /// The last version in which it has copied all it had to.
+    /// The last version for which the node finished copying.
     copied: u64,
-    /// The version that began the last change for which it has removed its old data as a new replica.
+    /// The start version of the last change for which the node removed its stale data as a new
+    /// replica.
     change_cleanup: u64,
-    /// The version since which it is back from rest, once it has removed its old data.
+    /// The version in which the node rejoined, set once it has removed its stale data.
     rejoin_cleanup: u64,
 }
 
-/// Held by a request while it runs: it counts for the layout version that was in force when it came.
+/// Held by a running request. Ties the request to the layout version that was active when it
+/// arrived.
 #[derive(Clone, Debug)]
 pub struct RequestGuard(#[allow(dead_code, reason = "only held until dropped")] Arc<()>);
 
@@ -78,28 +81,29 @@ struct LayoutVersion {
     guard: Arc<()>,
 }
 
-/// The versions of the layout at this node.
+/// Tracks the layout versions on this node.
 pub struct Layouts {
     node: NodeId,
-    /// Whether this node was a member when the cluster formed, and remembers all its votes since.
+    /// Whether this node was a member at bootstrap and has retained all its votes since.
     is_initial_member: bool,
     progress: Mutex<CopyProgress>,
     current: watch::Sender<LayoutVersion>,
-    /// The passes of requests that were let in under earlier versions.
+    /// The guards of requests admitted under earlier versions.
     old_guards: Mutex<Vec<Weak<()>>>,
 }
 
 impl Layouts {
-    /// The layout of a node that knows only the first version.
+    /// Creates the state of a node that knows only the initial layout.
     #[must_use]
     pub fn initial(node: NodeId, layout: &InitialLayout, is_member: bool) -> Arc<Self> {
         Self::new(node, Layout::initial(layout), is_member, CopyProgress::default())
     }
 
-    /// The layout as the node's folder has it. `is_member`: of the first one, with all its votes since.
+    /// Loads the layout from the data directory. `is_member` is true if the node is an initial
+    /// member and has retained all its votes.
     ///
     /// # Errors
-    /// [`RegistersOpenError`] when the folder cannot be read.
+    /// Returns [`RegistersOpenError`] if the store cannot be read.
     pub fn open(
         node: NodeId,
         initial: &InitialLayout,
@@ -138,19 +142,19 @@ impl Layouts {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The version in force.
+    /// Returns the active layout.
     #[must_use]
     pub fn current(&self) -> Arc<ActiveLayout> {
         self.current.borrow().active.clone()
     }
 
-    /// Lets a request in. Its view has to be checked after this call, not before.
+    /// Admits a request. The caller must check the request's view after this call, not before.
     #[must_use]
     pub fn start_request(&self) -> RequestGuard {
         RequestGuard(self.current.borrow().guard.clone())
     }
 
-    /// Whether all requests have ended here that were let in under an earlier version.
+    /// Returns whether all requests admitted under an earlier version have finished.
     #[must_use]
     pub fn has_finished_old_requests(&self) -> bool {
         let mut old_guards = self.old_guards.lock().unwrap_or_else(PoisonError::into_inner);
@@ -158,20 +162,20 @@ impl Layouts {
         old_guards.is_empty()
     }
 
-    /// Whether this node votes on anything.
+    /// Returns whether this node votes in any view.
     #[must_use]
     pub fn is_voter(&self) -> bool {
         self.current.borrow().active.voting_view != ViewId::NONE
     }
 
-    /// Whether this node has a seat, and votes by it.
+    /// Returns whether this node is a member of the layout and votes.
     #[must_use]
     pub fn is_voting_member(&self) -> bool {
         let active = self.current();
         active.voting_view != ViewId::NONE && active.layout.is_member(self.node)
     }
 
-    /// Whether this node's folder is from before the node got its seat: it is an older copy then [R4].
+    /// Returns whether this node's data directory is a stale copy from before the node joined [R4].
     #[must_use]
     pub fn is_data_dir_stale(&self) -> bool {
         let active = self.current();
@@ -179,39 +183,40 @@ impl Layouts {
         has_joined && active.voting_view == ViewId::NONE
     }
 
-    /// Whether this node is a majority by itself: the only member, and no other node is about to join.
+    /// Returns whether this node is a majority by itself: it is the only member, and no node is
+    /// joining.
     #[must_use]
     pub fn is_single_node(&self) -> bool {
         let active = self.current();
         active.voting_view != ViewId::NONE && active.peers.is_empty()
     }
 
-    /// Whether this node is about to become a member.
+    /// Returns whether this node is about to become a member.
     #[must_use]
     pub fn is_joining(&self) -> bool {
         self.current().layout.is_joining(self.node)
     }
 
-    /// Whether this node has copied all it had to in that version.
+    /// Returns whether this node has finished copying for a layout version.
     #[must_use]
     pub fn has_copied(&self, version: u64) -> bool {
         self.progress().copied == version
     }
 
-    /// All other nodes that have to know what is decided.
+    /// Returns all other nodes that must learn decided records.
     #[must_use]
     pub fn peers(&self) -> BTreeSet<NodeId> {
         self.current().peers.clone()
     }
 
-    /// Returns the version in force once it is later than this one.
+    /// Waits until the active layout is newer than `version`, and returns it.
     pub async fn wait_for_newer(&self, version: u64) -> Arc<ActiveLayout> {
         let mut current = self.current.subscribe();
         let newer = current.wait_for(|current| current.active.layout.version > version).await;
         newer.map_or_else(|_| self.current(), |current| current.active.clone())
     }
 
-    /// Puts a layout into force that is decided and durable here. An earlier one changes nothing.
+    /// Activates a layout that is decided and locally durable. An older layout is ignored.
     pub(super) fn activate(&self, record: &Record) {
         let Some(layout) = layout_of(record) else { return };
         let copied_count = |layout: &Layout| layout.change.as_ref().map_or(0, |it| it.copied.len());
@@ -219,7 +224,7 @@ impl Layouts {
             let installed = &current.active.layout;
             if installed.version == layout.version && copied_count(installed) < copied_count(layout)
             {
-                // The layout is the same, but another node has finished copying.
+                // The version is the same, but another node has finished copying.
                 current.active =
                     Arc::new(ActiveLayout { layout: layout.clone(), ..(*current.active).clone() });
                 return true;
@@ -294,7 +299,8 @@ fn build_active(
 ) -> ActiveLayout {
     let is_voter = match layout.member(node) {
         Some(member) if member.since == 1 => is_initial_member,
-        // A node that has not copied since it joined runs on an older copy of its folder [R4].
+        // A member that has not copied since it joined is running on a stale copy of its data
+        // directory [R4].
         Some(member) => member.since <= progress.copied,
         None => layout.is_joining(node),
     };
@@ -318,11 +324,12 @@ fn build_active(
 }
 
 impl Registers {
-    /// Notes, durably, that this node has removed its old data where it is about to be a replica or a home.
-    /// `start_version`: the version of the layout that began this change. From now on the node votes there.
+    /// Durably records that this node has removed its stale data where it becomes a replica or an
+    /// acceptor, so that it can vote there. `start_version` is the layout version that started the
+    /// change.
     ///
     /// # Errors
-    /// As the store says.
+    /// Fails if the store cannot be written.
     pub async fn mark_change_cleanup_done(
         &self,
         layouts: &Layouts,
@@ -333,11 +340,11 @@ impl Registers {
         Ok(())
     }
 
-    /// Notes, durably, that this node has removed its old data where it is a replica again. `since`: the
-    /// version of the layout since which it is back from rest. From now on the node votes there.
+    /// Durably records that this node has removed its stale data where it is a replica again, so
+    /// that it can vote there. `since` is the layout version in which it rejoined.
     ///
     /// # Errors
-    /// As the store says.
+    /// Fails if the store cannot be written.
     pub async fn mark_rejoin_cleanup_done(
         &self,
         layouts: &Layouts,
@@ -348,10 +355,10 @@ impl Registers {
         Ok(())
     }
 
-    /// Notes, durably, that this node has copied all it had to in that version of the layout.
+    /// Durably records that this node has finished copying for a layout version.
     ///
     /// # Errors
-    /// As the store says.
+    /// Fails if the store cannot be written.
     pub async fn mark_copied(&self, layouts: &Layouts, version: u64) -> Result<(), ChangeError> {
         self.persist_progress(COPIED_KEY, version).await?;
         layouts.progress().copied = version;

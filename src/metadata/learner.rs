@@ -1,4 +1,4 @@
-//! The learner: writes decided records to disk, then puts them into the catalog and into the feed.
+//! The learner: persists decided records, then adds them to the catalog and the changelog.
 
 use super::catalog::Catalog;
 use super::changelog::Changelog;
@@ -11,14 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tertulia_protocol::record::{Kind, RecordKey};
 use tertulia_store::{RowOp, Store, Ticket, WriteClass};
 
-/// The learner of this node.
 pub(super) struct Learner {
     store: Store,
     catalog: Arc<Catalog>,
     changelog: Arc<Changelog>,
     layouts: Arc<Layouts>,
-    /// Versions that are on their way to the disk: a lower one must not be written after a greater one.
-    /// Writes are handed to the store under this lock.
+    /// Versions that are not durable yet, tracked so that a lower version is never written after a
+    /// higher one. Writes are submitted to the store under this lock.
     in_flight: Mutex<BTreeMap<RecordKey, u64>>,
 }
 
@@ -36,23 +35,25 @@ impl Learner {
         self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes over records in one commit; the greater version stays, whatever the order [F8]. On return
-    /// they, or greater versions of them, are durable and in the catalog. The future must not be dropped
-    /// before its end: durable records would be missing from the catalog.
+    /// Learns records in one commit. The higher version wins, regardless of order [F8]. On return,
+    /// the records or later versions of them are durable and in the catalog. The future must run to
+    /// completion, or durable records would be missing from the catalog.
     ///
     /// # Errors
-    /// [`ChangeError::NotStored`] when the store takes no more writes, [`ChangeError::Unknown`] when it
-    /// closed before it confirmed this one.
+    /// Returns [`ChangeError::NotStored`] if the store rejects the write, and
+    /// [`ChangeError::Unknown`] if it closes before confirming it.
     pub(super) async fn learn(&self, records: Vec<NamedRecord>) -> Result<(), ChangeError> {
         let (changes, ticket) = self.write(&records)?;
         ticket.await.map_err(|_| ChangeError::Unknown)?;
-        // Also records that another call has written and is about to publish: they are durable by now.
+        // This includes records that another call wrote and is about to publish, since they are
+        // durable by now.
         self.publish(records, changes);
         Ok(())
     }
 
-    /// Writes a record in the very commit that decides it. `commit` gets the greatest version known here:
-    /// it adds the record's row if the record is newer, and returns the record's version.
+    /// Writes a record in the same commit that decides it. `commit` receives the highest locally
+    /// known version, adds the record's row if the record is newer, and returns the record's
+    /// version.
     pub(super) fn decide<T, E>(
         &self,
         key: &RecordKey,
@@ -67,7 +68,8 @@ impl Learner {
         Ok(output)
     }
 
-    /// Puts durable records into the catalog, and `changes`, which the caller has written, into the feed.
+    /// Adds durable records to the catalog, and appends `changes`, which the caller wrote, to the
+    /// changelog.
     pub(super) fn publish(&self, records: Vec<NamedRecord>, changes: Vec<KeyVersion>) {
         for (key, record) in records {
             if key.kind == Kind::Layout {
@@ -84,14 +86,14 @@ impl Learner {
         }
     }
 
-    /// The greatest version of a record that is here or on its way to the disk.
+    /// Returns the highest version of a record that is in the catalog or being written.
     fn latest_version(&self, key: &RecordKey, in_flight: &BTreeMap<RecordKey, u64>) -> u64 {
         let local = self.catalog.get(key).map_or(0, |local| local.version);
         local.max(in_flight.get(key).copied().unwrap_or(0))
     }
 
-    /// Calls `action` with those of some names that are still free at their versions. Meanwhile no record of
-    /// them is handed to the store.
+    /// Calls `action` with the names that are still free at their versions. No record can be
+    /// submitted to the store while it runs.
     pub(super) fn with_free_names<T>(
         &self,
         mut names: Vec<KeyVersion>,
@@ -113,7 +115,7 @@ impl Learner {
             |(key, record): &&NamedRecord| record.version > self.latest_version(key, &in_flight);
         let changes: Vec<&NamedRecord> = records.iter().filter(is_newer).collect();
         if changes.is_empty() {
-            // Another call may still be writing these versions: the barrier waits for it.
+            // Another call may still be writing these versions, and the barrier waits for it.
             return Ok((Vec::new(), self.store.barrier()));
         }
         let ops: Vec<RowOp> = changes.iter().map(|(key, record)| put(key, record)).collect();

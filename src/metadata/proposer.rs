@@ -1,4 +1,5 @@
-//! The proposer: has a record decided by its homes, and reads what they have decided [R37, R41].
+//! The proposer: gets a record decided by its acceptors, and reads what they have
+//! decided [R37, R41].
 
 use super::client::{AcceptorClient, RegistersDeps};
 use super::index::is_single_use;
@@ -21,61 +22,64 @@ use tertulia_protocol::register::{
 use tertulia_store::WriteClass;
 use tokio::time::Instant;
 
-/// Back-off between two rounds, in ms: the first pause and the longest. Each is shortened at random.
+/// Initial and maximum backoff between rounds, in ms. Each delay is shortened by random jitter.
 const BACKOFF_MS: (u64, u64) = (8, 400);
 
-/// The result of a round.
 pub(super) enum RoundResult<T> {
     Done(T),
-    /// A home has promised a greater ballot.
+    /// An acceptor has promised a higher ballot.
     Preempted,
-    /// No majority answered.
+    /// No majority responded.
     NoQuorum,
 }
 
-/// What a majority of a record's homes has accepted.
+/// The records accepted by a majority of the acceptors.
 #[derive(Default)]
 struct QuorumRead {
     votes: Vec<(NodeId, Accepted)>,
-    /// The greatest version that one of these homes has forgotten.
+    /// The highest version that any of these acceptors has collected.
     floor: u64,
 }
 
-/// Too few homes have answered a read.
+/// Too few acceptors responded to a read.
 struct NoMajority {
-    /// Enough homes are there, but a new layout has reached only some of them. That takes a moment.
+    /// Enough acceptors are reachable, but a new layout has reached only some of them. This is
+    /// transient.
     is_layout_changing: bool,
 }
 
-/// What was decided.
+/// The outcome of a proposal.
 #[derive(Debug)]
 pub(super) enum Outcome {
-    /// The record that was proposed.
+    /// The proposed record was decided.
     Won(Arc<Record>),
-    /// Another record. `may_have_won`: the proposed one may have been decided before it.
+    /// Another record was decided. If `may_have_won` is set, the proposed one may have been decided
+    /// before it.
     Lost { record: Arc<Record>, may_have_won: bool },
-    /// The homes hold less than the proposer knows to be decided; `None`: nothing at all.
+    /// The acceptors' state is older than what the proposer knows to be decided. `None` means that
+    /// they have no record.
     Regressed(Option<Accepted>),
-    /// There is no record.
+    /// The register has no record.
     Absent,
-    /// The name was forgotten: its new versions begin above `floor`. `may_have_won`: the proposed record may
-    /// have been decided, and forgotten since.
+    /// The name was collected, so its new versions must exceed `floor`. If `may_have_won` is set,
+    /// the proposed record may have been decided and then collected.
     BelowFloor { floor: u64, may_have_won: bool },
 }
 
-/// A record that a proposer wants to have decided.
+/// A record that a proposer wants decided.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Proposal<'a> {
     /// The next version of the record.
     pub(super) record: &'a Arc<Record>,
-    /// The name is free, or not known to the proposer.
+    /// Whether the name is free or unknown to the proposer.
     pub(super) is_create: bool,
 }
 
 impl Proposal<'_> {
-    /// The record to have accepted, once a majority has promised; or the outcome, if there is nothing to
-    /// accept. `latest_vote`: the latest record that this majority has accepted. `was_proposed`: a home may have
-    /// accepted the proposer's own record in an earlier round.
+    /// Returns the record to send in the accept phase, or the outcome if there is nothing to
+    /// accept. `latest_vote` is the latest record accepted by the majority that promised.
+    /// `was_proposed` is true if an acceptor may have accepted the proposer's record in an earlier
+    /// round.
     pub(super) fn choose_record(
         &self,
         latest_vote: Option<Accepted>,
@@ -97,7 +101,7 @@ impl Proposal<'_> {
     }
 }
 
-/// The outcome once a majority has accepted `record`.
+/// Returns the outcome after a majority has accepted `record`.
 pub(super) fn to_outcome(
     proposal: Proposal<'_>,
     record: Arc<Record>,
@@ -106,17 +110,19 @@ pub(super) fn to_outcome(
     if **proposal.record == *record {
         return Outcome::Won(record);
     }
-    // One record is decided per version: if this one has the version of ours, ours was not decided.
+    // Only one record is decided per version, so if this one has the proposed version, the proposal
+    // lost.
     let may_have_won = was_proposed && record.version > proposal.record.version;
     Outcome::Lost { record, may_have_won }
 }
 
 impl AcceptorClient {
-    /// Has the next version of a record decided. `is_create`: the name is free, or not known here.
+    /// Proposes the next version of a record. `is_create` is true if the name is free or unknown to
+    /// this node.
     ///
     /// # Errors
-    /// [`ChangeError::NotStored`] and [`ChangeError::NoQuorum`] when nothing was written that could still be
-    /// decided, else [`ChangeError::Unknown`].
+    /// Returns [`ChangeError::NotStored`] or [`ChangeError::NoQuorum`] if nothing was written that
+    /// could still be decided, and [`ChangeError::Unknown`] otherwise.
     pub(super) async fn decide(
         self: &Arc<Self>,
         key: &RecordKey,
@@ -133,11 +139,12 @@ impl AcceptorClient {
         self.decide_with_quorum(key, Some(proposal)).await
     }
 
-    /// Whether so many homes have full disks that no majority would accept the record. If it were offered all the
-    /// same, the caller would wait for the whole time, and then hear that the outcome is unknown.
+    /// Returns whether so many acceptors have full disks that no majority would accept the record.
+    /// Proposing it anyway would make the caller wait for the full timeout, only to get an unknown
+    /// outcome.
     fn lacks_disk_space(&self, key: &RecordKey, record: &Record) -> bool {
         let RegistersDeps { node, store, catalog, layouts, members, .. } = &self.deps;
-        // During a change of the layout the homes accept every record from their reserve.
+        // During a layout change, the acceptors may use their disk reserve for any record.
         if layouts.current().layout.change.is_some()
             || write_class(catalog.get(key).as_deref(), record) == WriteClass::Reserve
         {
@@ -150,11 +157,11 @@ impl AcceptorClient {
         !full_nodes.is_empty() && !is_quorum(&view, &with_space.collect())
     }
 
-    /// Completes a change that may have stopped half-way: has the latest record decided that the homes have
-    /// accepted, if there is one.
+    /// Completes a change that may have been interrupted, by proposing the latest accepted record
+    /// again, if there is one.
     ///
     /// # Errors
-    /// As [`Homes::decide`].
+    /// See [`AcceptorClient::decide`].
     pub(super) async fn complete(
         self: &Arc<Self>,
         key: &RecordKey,
@@ -183,7 +190,8 @@ impl AcceptorClient {
         }
     }
 
-    /// Runs rounds until one decides. `was_proposed` is set before a home is asked to accept our record.
+    /// Runs rounds until one succeeds. Sets `was_proposed` before sending the proposer's record to
+    /// an acceptor.
     async fn run_rounds(
         self: &Arc<Self>,
         key: &RecordKey,
@@ -222,15 +230,15 @@ impl AcceptorClient {
         }
     }
 
-    /// Waits for up to `backoff_ms`, and doubles it for the next time.
+    /// Sleeps for up to `backoff_ms`, then doubles it.
     async fn back_off(&self, backoff_ms: &mut u64) {
         let jitter_ms = (*self.deps.rng).u64() % (*backoff_ms / 2 + 1);
         tokio::time::sleep(Duration::from_millis(*backoff_ms - jitter_ms)).await;
         *backoff_ms = (*backoff_ms * 2).min(BACKOFF_MS.1);
     }
 
-    /// Asks for promises until `has_quorum`; returns the latest record that these homes have accepted, and
-    /// the greatest of their floors.
+    /// Collects promises until `has_quorum` is true. Returns the latest record that these acceptors
+    /// have accepted, and the highest of their floors.
     pub(super) async fn run_prepare_phase(
         self: &Arc<Self>,
         view: &View,
@@ -294,12 +302,12 @@ impl AcceptorClient {
         if is_preempted { RoundResult::Preempted } else { RoundResult::NoQuorum }
     }
 
-    /// Brings this node's copy of a record up to date by asking a majority of its homes: what was decided
-    /// before the call is known when it returns [R41]. While a new layout is on its way to the homes, it asks
-    /// again for up to [`PROPOSAL_TIMEOUT`].
+    /// Updates this node's copy of a record with a quorum read. On return, the node knows
+    /// everything that was decided before the call [R41]. While a new layout is propagating to the
+    /// acceptors, retries for up to [`PROPOSAL_TIMEOUT`].
     ///
     /// # Errors
-    /// [`ChangeError::NoQuorum`] when no majority answers.
+    /// Returns [`ChangeError::NoQuorum`] if no majority responds.
     pub(super) async fn confirm(self: &Arc<Self>, key: &RecordKey) -> Result<(), ChangeError> {
         metrics::counter!("tertulia_metadata_quorum_reads_total").increment(1);
         let (deadline, mut backoff_ms) = (Instant::now() + PROPOSAL_TIMEOUT, BACKOFF_MS.0);
@@ -312,7 +320,8 @@ impl AcceptorClient {
                     (Err(ChangeError::NoQuorum), is_layout_changing)
                 }
             };
-            // No home votes in an earlier view: after a change of the layout the new homes are asked.
+            // Acceptors do not vote in earlier views, so retry with the new acceptors after a
+            // layout change.
             if result.is_err() && version != self.layout_version() {
                 continue;
             }
@@ -323,10 +332,11 @@ impl AcceptorClient {
         }
     }
 
-    /// Frees a name here that was deleted and forgotten while this node did not hear of it. A majority of
-    /// the homes has nothing of it; `floor` is the greatest version that one of them has forgotten.
-    /// `local` is the record here before they were asked: of later ones the answers say nothing. Below the
-    /// floor, it was deleted and forgotten by all members; else the answers prove no deletion [F28].
+    /// Frees a name that was deleted and collected without this node noticing. Called when a
+    /// majority of the acceptors has no record of it, with the highest of their floors. `local` is
+    /// the local record from before the read, because the responses prove nothing about later ones.
+    /// Only a version below the floor proves that all members deleted and collected the
+    /// record [F28].
     async fn free_if_collected(
         &self,
         key: &RecordKey,
@@ -339,7 +349,7 @@ impl AcceptorClient {
                 && (record.version < floor || !rule_on(Rule::UnknownIsNotDeleted))
         };
         let Some(record) = local.filter(is_collected) else { return Ok(()) };
-        // The value that `Registers::change` gives to a record that it frees.
+        // Use the same value that `Registers::change` gives a freed record.
         let value = if is_single_use(key.kind) { record.value.clone() } else { Value::Empty };
         let free = Record {
             generation: record.generation,
@@ -350,7 +360,7 @@ impl AcceptorClient {
         self.learn(vec![(key.clone(), Arc::new(free))]).await
     }
 
-    /// Asks the homes what they have accepted, until a majority has answered.
+    /// Reads the accepted records from a majority of the acceptors.
     async fn read_quorum(
         self: &Arc<Self>,
         key: &RecordKey,
@@ -373,13 +383,13 @@ impl AcceptorClient {
                 return Ok(read);
             }
         }
-        // A node that is no member is not told of new layouts, so waiting would not help it.
+        // A non-member does not receive new layouts, so waiting would not help it.
         Err(NoMajority {
             is_layout_changing: self.is_member() && is_quorum(view, &(&voters | &in_other_view)),
         })
     }
 
-    /// Learns what a read has found. `local`: the record here before the homes were asked.
+    /// Learns the result of a quorum read. `local` is the local record from before the read.
     async fn apply_read(
         self: &Arc<Self>,
         key: &RecordKey,
@@ -399,7 +409,8 @@ impl AcceptorClient {
         if is_quorum(&accept_view, &matching.map(|(node, _)| *node).collect()) {
             return self.learn(vec![(key.clone(), Arc::clone(&newest.record))]).await;
         }
-        // Some homes have accepted it, so it may be decided or not: have it decided now.
+        // Only some acceptors have accepted the record, so it may or may not be decided. Complete
+        // it now.
         match self.complete(key).await? {
             Outcome::Lost { record, .. } | Outcome::Won(record) => {
                 self.learn(vec![(key.clone(), record)]).await
@@ -418,7 +429,7 @@ mod tests {
     use tertulia_base::ids::Generation;
     use tertulia_protocol::layout::changes::LayoutCommand;
 
-    /// Both homes are needed, and one of them has the next layout first.
+    /// The read needs both acceptors, and one of them learns the next layout first.
     #[tokio::test]
     async fn r41_read_waits_for_new_layout_to_reach_acceptors() {
         for first in 0..2 {

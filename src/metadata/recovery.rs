@@ -1,5 +1,6 @@
-//! Recovers records from what a single home has: when the majority of a cluster is gone and this home
-//! becomes the only one of all names, or when rows are damaged on a node that is the only home anyway.
+//! Recovers records from a single acceptor's state. This is needed when the cluster has lost its
+//! majority and this node becomes the only acceptor of all names, and when rows are corrupt on a
+//! single-node cluster.
 
 use super::catalog::{Catalog, Scan};
 use super::registers::RegistersOpenError;
@@ -15,26 +16,26 @@ use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Val
 use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Floor};
 use tertulia_store::{ReadError, Row, RowOp, Table};
 
-/// By how much versions rise. The homes that are gone may have decided later versions than this home knows,
-/// and what clients remember of those must match nothing new.
+/// Added to every version. The lost acceptors may have decided later versions than this node knows,
+/// and versions that clients remember must not match any new record.
 const VERSION_JUMP: u64 = 1 << 32;
-/// The generation of the layout's record, which is created only once.
+/// The generation of the layout record, which is created only once.
 const LAYOUT_GENERATION: Generation = Generation([0; 16]);
 
-/// Rows read at once.
+/// Number of rows per store read.
 const BATCH_SIZE: usize = 1_000;
 
-/// What a home has stored of a name.
+/// The stored state of one register.
 #[derive(Default)]
 struct StoredRegister {
     record: Option<Record>,
     promised: Ballot,
-    /// One of its two rows cannot be read.
+    /// Whether either of the register's two rows is unreadable.
     is_corrupt: bool,
 }
 
 impl StoredRegister {
-    /// Of two records the later one counts: it may have been decided.
+    /// Keeps the later of the two records, because it may have been decided.
     fn merge(&mut self, record: Record) {
         if self.record.as_ref().is_none_or(|current| current.version < record.version) {
             self.record = Some(record);
@@ -42,11 +43,12 @@ impl StoredRegister {
     }
 }
 
-/// The rows that this home has to write to become the only one, under that layout; and the names of which
-/// nothing can be read here any more. Sessions end: the homes that are gone may have revoked them.
+/// Returns the writes that make this node the only acceptor under `layout`, and the names that
+/// could not be recovered. All sessions are dropped, because the lost acceptors may have revoked
+/// them.
 ///
 /// # Errors
-/// [`RegistersOpenError`], when the tables cannot be read.
+/// Returns [`RegistersOpenError`] if the tables cannot be read.
 pub fn recover_as_single_node(
     scan: impl Scan,
     layout: &Layout,
@@ -82,7 +84,7 @@ pub fn recover_as_single_node(
     let register = names.entry(rows::row_key(&RecordKey::layout())).or_default();
     rows::read_layout(&scan).ok().flatten().into_iter().for_each(|record| register.merge(record));
     for (row_key, register) in names {
-        // The key of a damaged row may be damaged, too.
+        // The key of a corrupt row may be corrupt too.
         let key = rows::record_key(&row_key).ok();
         let record = match (key.as_ref().map(|key| key.kind), register.record) {
             (Some(Kind::Layout), record) => Some(layout_record(record, layout)),
@@ -107,9 +109,9 @@ pub fn recover_as_single_node(
     Ok((ops, lost.into_iter().collect()))
 }
 
-/// Whether a record of another copy is later than the one here. Versions alone cannot tell: since this copy
-/// went on alone it has counted its own, for changes by users and for records taken from other copies. So the
-/// time of the last change must not be earlier either.
+/// Returns whether a record from another node's store is newer than the local one. Versions alone
+/// are not enough: since recovery, this node has assigned its own, both for user changes and for
+/// records merged from other stores. So the time of the last update must not be earlier either.
 #[must_use]
 pub fn is_newer(other: &Record, local: &Record) -> bool {
     let times = updated_ms(other).zip(updated_ms(local));
@@ -117,7 +119,7 @@ pub fn is_newer(other: &Record, local: &Record) -> bool {
         && times.is_none_or(|(other, local)| other >= local)
 }
 
-/// The wall time of a record's last change, if its kind has one.
+/// Returns the wall time of a record's last update, if its kind has one.
 fn updated_ms(record: &Record) -> Option<u64> {
     match &record.value {
         Value::User(user) => Some(user.updated_ms),
@@ -128,7 +130,8 @@ fn updated_ms(record: &Record) -> Option<u64> {
     }
 }
 
-/// The record with a later version. Subscriptions start anew: other nodes may have kept the topic.
+/// Raises the version of a record. Subscriptions restart, because other nodes may have stored the
+/// topic.
 fn bump_version(Record { version, mut value, generation, state }: Record) -> Record {
     match &mut value {
         Value::Readers(set) => set.version += VERSION_JUMP,
@@ -138,7 +141,7 @@ fn bump_version(Record { version, mut value, generation, state }: Record) -> Rec
     Record { version: version + VERSION_JUMP, value, generation, state }
 }
 
-/// A name as people read it; only the kind where the name is not readable.
+/// Formats a key for display. Prints only the kind if the name is not human-readable.
 fn display_name(RecordKey { kind, name }: &RecordKey) -> String {
     let name = match kind {
         Kind::ApiKey | Kind::Readers | Kind::FirstAdmin => return format!("{kind:?}"),
@@ -147,10 +150,10 @@ fn display_name(RecordKey { kind, name }: &RecordKey) -> String {
     format!("{kind:?} {name}")
 }
 
-/// The latest layout that a home has, decided or accepted.
+/// Returns the latest layout that this node has learned or accepted.
 ///
 /// # Errors
-/// [`RegistersOpenError`], when the tables cannot be read.
+/// Returns [`RegistersOpenError`] if the tables cannot be read.
 pub fn latest_layout(scan: impl Scan) -> Result<Option<Layout>, RegistersOpenError> {
     let key = rows::row_key(&RecordKey::layout());
     let (mut register, bound) = (StoredRegister::default(), Bound::Included(&key[..]));
@@ -173,11 +176,12 @@ fn layout_record(previous: Option<Record>, layout: &Layout) -> Record {
 }
 
 impl Catalog {
-    /// Restores records whose rows are damaged, by what this node has accepted. Only for a node that is the
-    /// only home of all names: there each accepted record is decided. Returns the rows to write.
+    /// Restores records with corrupt rows from this node's acceptor state, and returns the rows to
+    /// write. Valid only if this node is the only acceptor of all names, so that every accepted
+    /// record is decided.
     ///
     /// # Errors
-    /// [`RegistersOpenError`] when the rows cannot be read.
+    /// Returns [`RegistersOpenError`] if the rows cannot be read.
     pub fn restore(&self, scan: impl Scan) -> Result<Vec<RowOp>, RegistersOpenError> {
         let (mut restored, mut is_partial) = (Vec::new(), false);
         for_each_row(&scan, Table::Acceptors, |row_key, row| {
@@ -196,13 +200,13 @@ impl Catalog {
         Ok(restored)
     }
 
-    /// Rewrites damaged votes from the decided records, and missing ones too if the store `has_lost_rows` rows. Only for a
-    /// node that is the only home of all names, at its start: no proposal is under way, and it learns each record in
-    /// the commit that accepts it. Later, once a join has begun, it could not repair them alone. Returns the rows to
-    /// write.
+    /// Rebuilds corrupt votes from the decided records, and missing votes too if `has_lost_rows` is
+    /// set. Returns the rows to write. Valid only at startup on a node that is the only acceptor of
+    /// all names: no proposal is in flight, and the node learns each record in the commit that
+    /// accepts it. Once a join has started, the node can no longer repair the votes on its own.
     ///
     /// # Errors
-    /// [`ReadError`].
+    /// Returns [`ReadError`] if the rows cannot be read.
     pub fn restore_votes(
         &self,
         scan: impl Scan,
@@ -227,23 +231,24 @@ impl Catalog {
         let vote = |row_key: Vec<u8>| {
             let key = rows::record_key(&row_key).ok()?;
             let accepted = self.get(&key).map(|record| Accepted { ballot, record });
-            // If the record is damaged too, the name is unknown and not free.
+            // If the record is corrupt too, the name's state is unknown and must not be treated as
+            // free.
             (accepted.is_some() || !self.corrupt_keys().contains(&key))
                 .then(|| super::acceptor::put(row_key, &Acceptor { promised: ballot, accepted }))
         };
         Ok(names.into_iter().filter_map(vote).collect())
     }
 
-    /// Notes that other nodes will send the records that are missing here.
+    /// Marks the catalog as not partial, because other nodes will send the missing records.
     pub fn clear_partial(&self) {
         self.is_partial.store(false, Ordering::Relaxed);
     }
 }
 
-/// Whether any row of a decided record or of an acceptor cannot be read.
+/// Returns whether any record row or acceptor row is unreadable.
 ///
 /// # Errors
-/// [`ReadError`].
+/// Returns [`ReadError`] if a table cannot be scanned.
 pub fn has_corrupt_rows(scan: impl Scan) -> Result<bool, ReadError> {
     let mut is_corrupt = rows::read_layout(&scan).is_err();
     for table in [Table::Records, Table::Acceptors] {
@@ -252,7 +257,8 @@ pub fn has_corrupt_rows(scan: impl Scan) -> Result<bool, ReadError> {
     Ok(is_corrupt)
 }
 
-/// Calls `visit` with each row of a table; `None`: that row cannot be read, and its key may be wrong.
+/// Calls `visit` with each row of a table. An unreadable row is passed as `None`, and its key may
+/// be wrong.
 pub(super) fn for_each_row(
     scan: &impl Scan,
     table: Table,
@@ -342,7 +348,7 @@ mod tests {
             |value: &Value| matches!(value, Value::Readers(set) if set.version == 5 + VERSION_JUMP);
         assert!(is_readers(&catalog.get(&readers).unwrap().value));
         assert_eq!(latest_layout(scan).unwrap(), Some(single_node_layout));
-        // The node can vote on each of these names, and the versions of new names begin above the floor.
+        // The node can vote on each of these names, and new names get versions above the floor.
         let row = store.get(Table::Acceptors, &rows::row_key(&readers)).unwrap().unwrap();
         let state: Acceptor = postcard::from_bytes(&row.bytes).unwrap();
         assert!(state.accepted.is_some() && state.promised.counter > 9);
@@ -351,7 +357,7 @@ mod tests {
         assert_eq!(floor.version, VERSION_JUMP);
     }
 
-    /// Reads a store in which one record's row is damaged.
+    /// Returns a scan that reports one record's row as corrupt.
     fn scan_with_corrupt_row(store: &Store, corrupt_key: Vec<u8>) -> impl Scan {
         move |table, from: Bound<&[u8]>, to: Bound<&[u8]>, limit| {
             let mut rows = store.scan(table, from, to, limit)?;
@@ -362,7 +368,8 @@ mod tests {
         }
     }
 
-    /// A single node restores it from its acceptor; in a cluster the other members send it again.
+    /// A single node restores the record from its acceptor. In a cluster, the other members send it
+    /// again.
     #[tokio::test]
     async fn r8_corrupt_record_is_skipped_and_restored_from_acceptor() {
         let store = tertulia_store::scratch();
@@ -381,7 +388,8 @@ mod tests {
         assert!(catalog.get(&orders).is_none() && catalog.get(&other).is_some());
         assert_eq!(catalog.restore(&scan).unwrap(), [record_row(&orders, &record)]);
         assert_eq!(catalog.get(&orders).as_deref(), Some(&record));
-        // The node must not go by an earlier layout when the row of the latest one is damaged.
+        // The node must not fall back to an earlier layout when the row of the latest one is
+        // corrupt.
         let layout = RecordKey::layout();
         write(&store, vec![record_row(&layout, &record)]).await;
         assert!(Catalog::open(scan_with_corrupt_row(&store, b"layout".to_vec())).is_err());

@@ -1,7 +1,8 @@
-//! Compare-and-swap on records: durable before it is answered, then published to the catalog.
+//! Compare-and-swap on records. A change is durable before it is acknowledged or published to the
+//! catalog.
 //!
-//! A record is decided by a majority of its homes (`proposer`), then made known to all members
-//! (`broadcast`). A node alone is a majority of one: it promises, accepts and learns in one commit
+//! A record is decided by a majority of its acceptors (`proposer`), then sent to all members
+//! (`broadcast`). A single node is its own majority, and promises, accepts and learns in one commit
 //! (`single_node`).
 
 use super::catalog::Catalog;
@@ -20,14 +21,12 @@ use tertulia_protocol::record::{
 };
 use tertulia_store::{ReadError, WriteClass};
 
-/// What a change makes of a record; its version follows from the one it replaces.
+/// The new contents of a record. Its version is derived from the record that it replaces.
 #[derive(Clone, Debug)]
 pub struct Draft {
-    /// This creation of the name.
+    /// Identifies this creation of the name.
     pub generation: Generation,
-    /// Live, sealed or free.
     pub state: RecordState,
-    /// The content of the record.
     pub value: Value,
 }
 
@@ -38,50 +37,43 @@ impl Draft {
     }
 }
 
-/// Why a change was not made.
+/// The reason why a change failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ChangeError {
-    /// The record is at another version: this one, durable. `None`: there is none.
+    /// The record is at a different version. Contains the current durable record, or `None` if
+    /// there is none.
     #[error("the record was modified concurrently")]
     Conflict(Option<Arc<Record>>),
-    /// Refused before any write; says why.
+    /// The change was rejected before any write, for the given reason.
     #[error("the change was not stored: {0}")]
     NotStored(&'static str),
-    /// It may or may not be stored.
+    /// The change may or may not have been stored.
     #[error("the outcome of the change is unknown")]
     Unknown,
-    /// Another change of the record was decided since: after this one, or instead of it.
+    /// Another change of the record was decided, either after this one or instead of it.
     #[error("the change was superseded by a concurrent one and may or may not have been applied")]
     Superseded,
-    /// Not stored: no majority of the record's homes answers.
+    /// The change was not stored, because no majority of the record's acceptors responded.
     #[error("a majority of the nodes that store this record is unreachable")]
     NoQuorum,
 }
 
-/// Why the catalog cannot be built.
+/// The reason why the catalog cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistersOpenError {
     /// The store cannot be read.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A row is damaged. It is not treated as absent: a name must not come free that way.
+    /// A row is corrupt. It is not treated as absent, because that would free its name.
     #[error("a stored record of kind {kind:?} is corrupt")]
-    Corrupt {
-        /// The record's kind.
-        kind: Kind,
-    },
+    Corrupt { kind: Kind },
     /// A row was written by a later release.
     #[error("a stored record of kind {kind:?} has unknown format version {format}")]
-    UnknownFormat {
-        /// The record's kind.
-        kind: Kind,
-        /// The format's number.
-        format: u8,
-    },
-    /// A row's key names no kind of this release.
+    UnknownFormat { kind: Kind, format: u8 },
+    /// A row's key has a kind that this release does not know.
     #[error("a stored record has an unknown kind ({byte:?})")]
     UnknownKind {
-        /// The key's first byte; `None`: the key is empty.
+        /// The first byte of the key, or `None` if the key is empty.
         byte: Option<u8>,
     },
 }
@@ -92,54 +84,55 @@ pub struct Registers {
 }
 
 impl Registers {
-    /// Opens the registers on the node's store, and asks the other members for their changes from now on.
+    /// Opens the registers on the node's store, and starts polling the other members for changes.
     ///
     /// # Errors
-    /// [`RegistersOpenError`] when the store cannot be read.
+    /// Returns [`RegistersOpenError`] if the store cannot be read.
     pub fn open(deps: RegistersDeps) -> Result<Arc<Self>, RegistersOpenError> {
         let client = AcceptorClient::open(deps)?;
         client.start_sync();
         Ok(Arc::new(Self { client }))
     }
 
-    /// The handler that answers other nodes' questions about records.
+    /// Returns the RPC handler for metadata requests from other nodes.
     #[must_use]
     pub fn handler(&self) -> Handler {
         server::handler(Arc::clone(&self.client))
     }
 
-    /// Makes sure that this node's copy of a record can be believed: that it has missed no revocation [F3].
-    /// Nothing is asked as long as the node hears from the record's homes.
+    /// Ensures that this node's copy of a record has missed no revocation [F3]. Sends no requests
+    /// as long as the node is in sync with the record's acceptors.
     ///
     /// # Errors
-    /// [`ChangeError::NoQuorum`] when no majority of the record's homes answers.
+    /// Returns [`ChangeError::NoQuorum`] if no majority of the record's acceptors responds.
     pub async fn ensure_fresh(&self, key: &RecordKey) -> Result<(), ChangeError> {
         if self.client.is_record_fresh(key) {
             return Ok(());
         }
-        // Through `Self::confirm`, so that the mutant of R41 fails however slow its test runs.
-        // The layout says which nodes are the record's homes.
+        // Confirm the layout first, because it determines the record's acceptors. Both reads go
+        // through `Self::confirm`, so that the R41 mutant fails no matter how slowly its test runs.
         if !self.client.is_layout_fresh() {
             Box::pin(self.confirm(&RecordKey::layout())).await?;
         }
-        // Boxed: few requests get here, and all would carry the size of this future.
+        // Boxed because few requests get here, but all would pay for the size of this future.
         Box::pin(self.confirm(key)).await
     }
 
-    /// Brings this node's copy of a record up to what is decided. Called before a request is told that
-    /// something is not there [R41].
+    /// Updates this node's copy of a record with a quorum read. Called before responding that
+    /// something does not exist [R41].
     ///
     /// # Errors
-    /// [`ChangeError::NoQuorum`] when no majority of the record's homes answers.
+    /// Returns [`ChangeError::NoQuorum`] if no majority of the record's acceptors responds.
     pub async fn confirm(&self, key: &RecordKey) -> Result<(), ChangeError> {
         if rule_on(Rule::NotFoundRequiresQuorum) { self.client.confirm(key).await } else { Ok(()) }
     }
 
-    /// Waits until this node's copy of a record is known to as many nodes as a revocation has to be [R42].
-    /// For a request that finds a right revoked already, and cannot know whether the other nodes know it.
+    /// Waits until this node's copy of a record has reached as many nodes as a revocation
+    /// must [R42]. Used by a request that finds a permission already revoked, and cannot know
+    /// whether the other nodes have seen that.
     ///
     /// # Errors
-    /// [`ChangeError::Unknown`] when too few nodes have confirmed that they know it.
+    /// Returns [`ChangeError::Unknown`] if too few nodes acknowledge the record.
     pub async fn wait_until_propagated(&self, key: &RecordKey) -> Result<(), ChangeError> {
         match self.catalog().get(key) {
             Some(record) => self.client.broadcast(key, &record, true).await,
@@ -147,54 +140,56 @@ impl Registers {
         }
     }
 
-    /// Whether this node knows the layout in force, and so which nodes to ask about a record: then it can
-    /// serve. If the homes of a record do not answer, only requests for that record fail.
+    /// Returns whether this node knows the current layout, and so can locate acceptors and serve
+    /// requests. If a record's acceptors do not respond, only the requests for that record fail.
     #[must_use]
     pub fn knows_layout(&self) -> bool {
         self.client.is_layout_fresh()
     }
 
-    /// Whether what this node knows of all records can be believed without asking.
+    /// Returns whether this node's copy of all records can be trusted without a quorum read.
     #[must_use]
     pub fn is_fresh(&self) -> bool {
         self.client.are_all_records_fresh()
     }
 
-    /// Waits until all records can be believed without asking; returns whether they can within `timeout`.
+    /// Waits until all records can be trusted without a quorum read. Returns `false` on timeout.
     pub async fn wait_until_fresh(&self, timeout: Duration) -> bool {
         tokio::time::timeout(timeout, self.client.wait_until_fresh()).await.is_ok()
     }
 
-    /// Waits until this node knows what the other members knew before the call; returns whether it does
-    /// within `timeout`. It takes up to `CHANGES_POLL_INTERVAL`.
+    /// Waits until this node knows everything that the other members knew before the call, which
+    /// takes up to `CHANGES_POLL_INTERVAL`. Returns `false` on timeout.
     pub async fn wait_for_sync(&self, timeout: Duration) -> bool {
         tokio::time::timeout(timeout, self.client.wait_for_next_sync()).await.is_ok()
     }
 
-    /// Whether this node only has to take in changes that it missed: enough other members seem alive.
+    /// Returns whether this node is behind, but enough other members appear to be up for it to
+    /// catch up.
     #[must_use]
     pub fn is_catching_up(&self) -> bool {
         !self.client.is_layout_fresh() && self.client.can_reach_quorum()
     }
 
-    /// Whether this node has to clean a record up: the first of the record's homes that seems alive does.
+    /// Returns whether this node is responsible for cleaning up a record, as the first of its
+    /// acceptors that appears to be up.
     #[must_use]
     pub fn is_cleanup_owner(&self, key: &RecordKey) -> bool {
         self.client.is_cleanup_owner(key)
     }
 
-    /// This node's copy of the decided records.
+    /// Returns this node's copy of the decided records.
     #[must_use]
     pub fn catalog(&self) -> &Arc<Catalog> {
         &self.client.deps.catalog
     }
 
-    /// Replaces version `expected_version` (0: nothing is known of the name) by the next one, and returns
-    /// it once it is durable and in the catalog. If the future is dropped half-way, the change may still be
-    /// made: the next proposer of that record completes it.
+    /// Replaces version `expected_version` of a record (0 if the name is unknown) with the next
+    /// one, and returns the new record once it is durable and in the catalog. If the future is
+    /// dropped, the change may still take effect, because the record's next proposer completes it.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// See [`ChangeError`].
     pub async fn change(
         &self,
         key: RecordKey,
@@ -205,7 +200,7 @@ impl Registers {
         let lock = client.locks.lock(&key).await;
         let current = self.catalog().get(&key);
         if current.as_ref().map_or(0, |record| record.version) != expected_version {
-            // This node's copy may be out of date: the caller has to go by what is decided [R41].
+            // The local copy may be stale, and the caller must act on the decided record [R41].
             drop(lock);
             self.confirm(&key).await?;
             return Err(ChangeError::Conflict(self.catalog().get(&key)));
@@ -214,7 +209,7 @@ impl Registers {
             && next.state == RecordState::Free
             && is_single_use(key.kind)
         {
-            // The value says when the tombstone may be forgotten.
+            // The value determines when the tombstone may be collected.
             next.value = current.value.clone();
         }
         let is_create = current.as_ref().is_none_or(|current| current.state == RecordState::Free);
@@ -223,7 +218,7 @@ impl Registers {
             current.as_ref().is_some_and(|current| is_revocation(current, &next));
         let mut outcome = client.decide(&key, &next, is_create).await?;
         if let Outcome::BelowFloor { floor, may_have_won: false } = outcome {
-            // The homes have forgotten more names than this node.
+            // The acceptors' floor is higher than this node's.
             next = Arc::new(Record { version: floor + 1, ..(*next).clone() });
             outcome = client.decide(&key, &next, is_create).await?;
         }
@@ -240,7 +235,8 @@ impl Registers {
                 Err(ChangeError::Conflict(Some(record)))
             }
             Outcome::BelowFloor { may_have_won, .. } => {
-                // Our change may have been made, ended and forgotten; or the floor has risen once more.
+                // Either the record was decided, deleted and collected, or the floor has risen
+                // again.
                 Err(if may_have_won {
                     ChangeError::Unknown
                 } else {
@@ -248,7 +244,7 @@ impl Registers {
                 })
             }
             Outcome::Regressed(None) if is_single_use(key.kind) => {
-                // It ended so long ago that the homes have forgotten it.
+                // The credential expired so long ago that the acceptors have collected it.
                 self.remove_record(&key).await?;
                 Err(ChangeError::Conflict(None))
             }
@@ -260,7 +256,7 @@ impl Registers {
         }
     }
 
-    /// The version after a record's; a forgotten name continues above the floor [F28].
+    /// Returns the next version of a record. A collected name continues above the floor [F28].
     fn version_after(&self, current: Option<&Record>) -> u64 {
         let floor = self.client.floor.get().version;
         match current {
@@ -276,8 +272,9 @@ impl Registers {
     }
 }
 
-/// Whether a change revokes a right: it is answered only once no node accepts that right any more [R42].
-/// The end of a queue, a topic or a subscription is no revocation: its data is sealed first.
+/// Returns whether a change revokes a permission. Such a change completes only once no node honors
+/// the permission anymore [R42]. Deleting a queue, topic or subscription is not a revocation,
+/// because its data is sealed first.
 fn is_revocation(current: &Record, next: &Record) -> bool {
     let loses_permission = |old: &BTreeMap<Grantee, Grant>, new: &BTreeMap<Grantee, Grant>| {
         old.iter().any(|(grantee, grant)| {
@@ -305,27 +302,27 @@ fn is_revocation(current: &Record, next: &Record) -> bool {
     }
 }
 
-/// The class of a write. One that ends something, or adds nothing, may use the reserve: it must work on a full
-/// disk [R9].
+/// Returns the write class of a change. A change that deletes something or adds nothing may use the
+/// reserve, because it must work on a full disk [R9].
 pub(super) fn write_class(current: Option<&Record>, next: &Record) -> WriteClass {
     let queue_grants = |record: &Record| record.queue().map_or(0, |queue| queue.grants.len());
     let topic_grants = |record: &Record| record.topic().map_or(0, |topic| topic.grants.len());
     let grants = |record| queue_grants(record) + topic_grants(record);
     let may_use_reserve = match &next.value {
         _ if next.state != RecordState::Live => true,
-        // A purge, a shorter retention and the removal of a reader all change a record that is there.
+        // Purges, retention changes and reader removals all update an existing record.
         _ if current
             .is_some_and(|it| it.state == RecordState::Live && grants(next) <= grants(it)) =>
         {
             true
         }
-        // A refused deletion: the queue must become live again, or no consumer can empty it.
+        // After a rejected deletion the queue must become live again, or no consumer can empty it.
         _ if current.is_some_and(|current| current.state == RecordState::Sealed) => true,
         // New members bring more disk space.
         Value::Layout(_) => true,
         // Users have to log in to empty queues, and may have to change their password first.
         Value::Session(_) => true,
-        // A start writes it.
+        // This record is written at startup.
         Value::FirstAdmin(_) => true,
         Value::User(user) => user.disabled || current.is_some(),
         Value::Queue(queue) => queue.deletion != DeletionState::NotRequested,

@@ -1,5 +1,6 @@
-//! How a record lies in the store: key = kind's byte, then the name; value = postcard. The decided
-//! layout lies among the node's own rows, which are stored twice: a node cannot start without it.
+//! The storage format of records. The key is the kind's byte followed by the name, and the value is
+//! postcard. The decided layout is in the node table, whose rows are stored twice, because a node
+//! cannot start without it.
 
 use super::catalog::Scan;
 use super::registers::RegistersOpenError;
@@ -7,13 +8,13 @@ use std::ops::Bound;
 use tertulia_protocol::record::{Kind, Record, RecordKey};
 use tertulia_store::{Row, RowOp, Table};
 
-/// The only format so far.
+/// Version of the row format.
 pub(super) const FORMAT: u8 = 1;
 
-/// The row of [`Table::Node`] with the decided layout.
+/// Key of the decided layout in [`Table::Node`].
 const LAYOUT_KEY: &[u8] = b"layout";
 
-/// These numbers are stored on disks: new ones are only appended.
+/// These numbers are persisted, so new ones may only be appended.
 fn kind_byte(kind: Kind) -> u8 {
     match kind {
         Kind::User => 0,
@@ -28,7 +29,7 @@ fn kind_byte(kind: Kind) -> u8 {
     }
 }
 
-/// The row's key. Rows of one kind lie together, in the order of their names.
+/// Encodes a row key. Rows of one kind are contiguous and sorted by name.
 pub(super) fn row_key(key: &RecordKey) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + key.name.len());
     out.push(kind_byte(key.kind));
@@ -36,7 +37,7 @@ pub(super) fn row_key(key: &RecordKey) -> Vec<u8> {
     out
 }
 
-/// The record key that a row's key encodes.
+/// Decodes a row key.
 pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, RegistersOpenError> {
     let (byte, name) =
         row_key.split_first().ok_or(RegistersOpenError::UnknownKind { byte: None })?;
@@ -56,12 +57,11 @@ pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, RegistersOpenError
     Ok(RecordKey::new(kind, name))
 }
 
-/// A record as bytes.
 pub(super) fn encode(record: &Record) -> Vec<u8> {
     postcard::to_stdvec(record).expect("serializing a record cannot fail")
 }
 
-/// The write that stores a decided record.
+/// Returns the write that stores a decided record.
 pub(super) fn put(key: &RecordKey, record: &Record) -> RowOp {
     let (table, key) = match key.kind {
         Kind::Layout => (Table::Node, LAYOUT_KEY.to_vec()),
@@ -70,8 +70,8 @@ pub(super) fn put(key: &RecordKey, record: &Record) -> RowOp {
     RowOp::Put { table, key, tag: FORMAT, bytes: encode(record) }
 }
 
-/// The decided layout; `None`: the first one is still in force. A damaged row is an error: the node must not
-/// go by an earlier layout.
+/// Reads the decided layout, or `None` if the initial layout is still active. A corrupt row is an
+/// error, because the node must not fall back to an earlier layout.
 pub(super) fn read_layout(scan: &impl Scan) -> Result<Option<Record>, RegistersOpenError> {
     let mut layout = None;
     for (_, row) in scan(Table::Node, Bound::Included(LAYOUT_KEY), Bound::Included(LAYOUT_KEY), 1)?
@@ -82,7 +82,7 @@ pub(super) fn read_layout(scan: &impl Scan) -> Result<Option<Record>, RegistersO
     Ok(layout)
 }
 
-/// A record from its row; the kind is only for the error.
+/// Decodes a record from its row. `kind` is only used in errors.
 pub(super) fn decode(kind: Kind, row: &Row) -> Result<Record, RegistersOpenError> {
     if row.tag != FORMAT {
         return Err(RegistersOpenError::UnknownFormat { kind, format: row.tag });
@@ -257,7 +257,7 @@ mod tests {
         Record { generation: Generation([1; 16]), version: 300, state, value }
     }
 
-    /// What is on disks today must be read by every later release.
+    /// Every later release must be able to read what is on disk today.
     #[test]
     fn records_match_golden_bytes() {
         let cases = [

@@ -1,4 +1,4 @@
-//! Answers other nodes' questions about records.
+//! Handles metadata requests from other nodes.
 
 use super::client::AcceptorClient;
 use super::wire::{NamedRecord, Request, Response};
@@ -12,14 +12,14 @@ use tertulia_protocol::record::{Record, RecordKey};
 use tertulia_protocol::register::Ballot;
 use tertulia_store::WriteClass;
 
-/// The handler of the calls in which other nodes ask about records.
+/// Returns the RPC handler for metadata requests.
 pub(super) fn handler(client: Arc<AcceptorClient>) -> Handler {
     Arc::new(move |body: Bytes, _time_left| {
         let client = Arc::clone(&client);
         Box::pin(async move {
             let response = match postcard::from_bytes::<Request>(&body) {
                 Ok(request) => client.handle(request).await,
-                // A newer protocol: nothing was done.
+                // The request is from a newer protocol version.
                 Err(_) => Response::Rejected,
             };
             postcard::to_stdvec(&response).ok().map(Bytes::from)
@@ -73,7 +73,7 @@ impl AcceptorClient {
         }
     }
 
-    /// Whether this node votes on that record in that view.
+    /// Returns whether this node votes on the record in the given view.
     fn is_acceptor(&self, view: ViewId, key: &RecordKey) -> bool {
         let (record_view, active) = (self.view_of(key), self.deps.layouts.current());
         view == record_view.id()
@@ -87,7 +87,8 @@ impl AcceptorClient {
             return Response::Rejected;
         }
         self.ballot_counter.fetch_max(ballot.counter, Ordering::SeqCst);
-        // A promise may use the reserve: it is small, and a deletion needs one on a full disk, too [R9].
+        // A promise may use the disk reserve: it is small, and a deletion needs one even on a full
+        // disk [R9].
         let result =
             self.acceptors.execute(key, WriteClass::Reserve, |it| it.prepare(ballot)).await;
         match result {
@@ -110,7 +111,8 @@ impl AcceptorClient {
             return Response::Rejected;
         }
         let current = self.deps.catalog.get(key);
-        // The nodes that copy from this home need its accepted records decided, also when disks are full.
+        // During a layout change, nodes that copy from this acceptor need its records decided even
+        // if disks are full.
         let class = match self.deps.layouts.current().layout.change {
             Some(_) => WriteClass::Reserve,
             None => super::registers::write_class(current.as_deref(), &record),

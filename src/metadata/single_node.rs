@@ -1,5 +1,5 @@
-//! Decides a record where this node is its only home: a majority of one. It promises, accepts and learns by
-//! the usual rules, and one commit makes all of it durable.
+//! Decides a record whose only acceptor is this node. The node promises, accepts and learns by the
+//! usual rules, all in a single commit.
 
 use super::acceptor::{PendingResponse, Unavailable};
 use super::client::AcceptorClient;
@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use tertulia_protocol::record::{Record, RecordKey};
 use tertulia_protocol::register::{Ballot, Preempted};
 
-/// Why nothing was written.
+/// The reason why nothing was written.
 enum NoWrite {
     Preempted(Preempted),
     /// There is nothing to accept.
@@ -20,7 +20,7 @@ enum NoWrite {
 }
 
 impl AcceptorClient {
-    /// Has a record decided; `None`: this node is not its only home.
+    /// Decides a proposal. Returns `None` if this node is not the record's only acceptor.
     pub(super) async fn decide_locally(
         self: &Arc<Self>,
         key: &RecordKey,
@@ -28,7 +28,8 @@ impl AcceptorClient {
     ) -> Option<Result<Outcome, ChangeError>> {
         let (layouts, self_id) = (&self.deps.layouts, self.deps.node);
         loop {
-            // Held until all is durable: only then may a new home copy from this node.
+            // Held until the commit is durable, because only then may a new acceptor copy from this
+            // node.
             let guard = layouts.start_request();
             let (view, active) = (self.view_of(key), layouts.current());
             let is_acceptor = view.id() == active.voting_view && active.can_vote_in(&view, self_id);
@@ -62,8 +63,8 @@ impl AcceptorClient {
         }
     }
 
-    /// Hands the promise, the acceptance and the record to the store in one commit; returns the record, and
-    /// whether it is newer than the one that this node had.
+    /// Submits the promise, the acceptance and the record to the store in one commit. Returns the
+    /// record, and whether it is newer than the local one.
     fn submit_locally(
         &self,
         key: &RecordKey,

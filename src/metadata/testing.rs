@@ -1,4 +1,4 @@
-//! Nodes for tests that decide records together, without a network between them.
+//! An in-process test cluster that decides records without a real network.
 
 #![allow(clippy::unwrap_used)]
 use super::wire::Request;
@@ -21,19 +21,19 @@ use tertulia_protocol::record::{DeletionState, Kind, Queue, RecordKey, RecordSta
 use tertulia_store::Store;
 use tokio::sync::watch;
 
-/// The members of the cluster. Others may be started, too.
+/// The initial members of the cluster. Tests may start other nodes too.
 pub const MEMBERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
-/// The nodes that answer, and those that are told of no decided records.
+/// The reachable nodes, and the nodes that receive no decided records.
 #[derive(Default)]
 struct Network {
     handlers: BTreeMap<NodeId, Handler>,
     sync_blocked: BTreeSet<NodeId>,
-    /// The nodes that do not seem alive.
+    /// The nodes that appear to be down.
     down: BTreeSet<NodeId>,
 }
 
-/// How one node calls another.
+/// Calls another node's handler directly.
 struct DirectCaller {
     network: Arc<Mutex<Network>>,
     from: NodeId,
@@ -80,12 +80,12 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts a node that knows nothing.
+    /// Starts a node with an empty store.
     pub fn start(&self, node: NodeId) -> Arc<Registers> {
         self.start_with_store(node).1
     }
 
-    /// Starts a node and returns its store, too.
+    /// Starts a node, and also returns its store.
     pub fn start_with_store(&self, node: NodeId) -> (Store, Arc<Registers>) {
         let store = tertulia_store::scratch();
         let layout = InitialLayout::new(MEMBERS.into_iter().collect());
@@ -104,23 +104,24 @@ impl TestCluster {
         (store, registers)
     }
 
-    /// A node does not answer any more.
+    /// Makes a node stop responding.
     pub fn stop(&self, node: NodeId) {
         self.network.lock().unwrap().handlers.remove(&node);
     }
 
-    /// A node does not answer any more, and the other nodes have noticed.
+    /// Stops a node, and makes the other nodes see it as down.
     pub fn mark_down(&self, node: NodeId) {
         self.stop(node);
         self.network.lock().unwrap().down.insert(node);
     }
 
-    /// A node votes, but is told of no decided records.
+    /// Blocks all metadata requests to and from a node except prepare, accept and read, so it votes
+    /// but receives no decided records.
     pub fn block_sync(&self, node: NodeId) {
         self.network.lock().unwrap().sync_blocked.insert(node);
     }
 
-    /// Gossip says that this node's records have this digest.
+    /// Sets a node's gossiped catalog digest.
     pub fn gossip_digest(&self, node: NodeId, digest: u64) {
         let member = Member {
             incarnation: Incarnation(1),
@@ -160,7 +161,7 @@ fn open(
     })
 }
 
-/// The registers of a node that is the only member of its cluster.
+/// Opens the registers of a single-node cluster.
 pub fn try_single_node_registers(
     node: NodeId,
     store: Store,
@@ -171,16 +172,16 @@ pub fn try_single_node_registers(
     open(layouts, node, store, rpc_clients, watch::channel(Members::new()).1)
 }
 
-/// The registers of a single node, on a store that can be read.
+/// Opens the registers of a single-node cluster, and panics if the store is unreadable.
 pub fn single_node_registers(node: NodeId, store: Store) -> Arc<Registers> {
     try_single_node_registers(node, store).unwrap()
 }
 
-/// A new queue of this name.
+/// Returns the key and draft of a new queue.
 pub fn queue(name: &str) -> (RecordKey, Draft) {
     let (created_ms, updated_ms) = (1_800_000_000_000, 1_800_000_000_000);
     let (owner, deletion, grants) = (UserId([1; 16]), DeletionState::NotRequested, BTreeMap::new());
-    // As long as a wrapped key.
+    // The data key has the length of a wrapped key.
     let (config, data_key) = (Default::default(), vec![1; 64]);
     let queue =
         Queue { owner, config, deletion, data_key, grants, created_ms, updated_ms, purges: 0 };

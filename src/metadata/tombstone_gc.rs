@@ -1,9 +1,10 @@
-//! Forgetting names that are free, so that queues made for an hour leave nothing behind [F28].
+//! Garbage collection of the tombstones of free names, so that short-lived queues leave nothing
+//! behind [F28].
 //!
-//! A name is forgotten once every member knows that it is free, at the same version, and has dropped its
-//! data; until then it stays. All forgotten names together leave a floor: a new record under such a name
-//! gets a version above it, and no ballot at or below it counts. So a late request of an old change is
-//! refused as if the name were remembered.
+//! A tombstone is collected only once every member knows that the name is free, at the same
+//! version, and has deleted its data. Collected tombstones raise the floor: a new record under such
+//! a name gets a version above the floor, and ballots at or below it are rejected. A delayed
+//! request from an old change therefore fails as if the tombstone still existed.
 
 use super::catalog::Catalog;
 use super::client::AcceptorClient;
@@ -20,14 +21,14 @@ use tertulia_protocol::record::{Kind, RecordKey, RecordState};
 use tertulia_protocol::register::Accepted;
 use tertulia_store::{RowOp, ScannedKey, Store, Table, WriteClass};
 
-/// Registers that are decided again in one round because a home missed that they are free.
+/// Maximum number of tombstones per round that are proposed again because an acceptor missed them.
 const REPROPOSALS_MAX: usize = 16;
-/// Records that are confirmed at the same time: a new member may have very many.
+/// Number of concurrent quorum reads. A new member may have a large number of records to confirm.
 const CONFIRM_CONCURRENCY: usize = 64;
-/// One round in so many also looks at names that other nodes should have forgotten.
+/// Every nth round also covers the names that other nodes should have collected.
 const FULL_ROUND_INTERVAL: u64 = 8;
 
-/// Where the worker that forgets names stands.
+/// Progress of the tombstone GC task.
 #[derive(Debug, Default)]
 pub struct TombstoneGcCursor {
     rounds: u64,
@@ -35,7 +36,8 @@ pub struct TombstoneGcCursor {
 }
 
 impl Registers {
-    /// Forgets up to 500 names that are free everywhere; answers how many. For a worker.
+    /// Collects up to 500 tombstones of names that are free on all members, and returns the count.
+    /// Called by a background task.
     pub async fn collect_tombstones(&self, cursor: &mut TombstoneGcCursor) -> usize {
         cursor.rounds += 1;
         let free = self.catalog().free_names(cursor.after.as_ref(), CREDENTIAL_GC_BATCH_MAX);
@@ -56,13 +58,14 @@ impl Registers {
         collected
     }
 
-    /// The greatest version of any name that was forgotten here.
+    /// Returns the highest version of any tombstone collected on this node.
     #[must_use]
     pub fn floor_version(&self) -> u64 {
         self.client.floor.get().version
     }
 
-    /// Forgets tombstones of sessions and API keys that expired long ago, without asking other members.
+    /// Collects the tombstones of sessions and API keys that expired long ago, without consulting
+    /// other members.
     pub async fn collect_expired_credentials(&self, now_ms: u64) {
         for key in self.catalog().old_credential_tombstones(now_ms) {
             if self.remove_record(&key).await.is_err() {
@@ -87,7 +90,8 @@ fn delete(table: Table, key: &RecordKey) -> RowOp {
     RowOp::Delete { table, key: rows::row_key(key) }
 }
 
-/// Whether this node has dropped all data of a free name: it is found by the record, so it goes first.
+/// Returns whether this node has deleted all data of a free name. The data must go first, because
+/// it is found through the record.
 pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey) -> bool {
     let Some(record) = catalog.get(key) else { return true };
     match key.kind {
@@ -96,11 +100,11 @@ pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey)
             let last = [&first[..], &[0xff; 96]].concat();
             let (first, last) = (Bound::Included(&first[..]), Bound::Included(&last[..]));
             let rows = store.keys(Table::Streams, first, last, 1);
-            // A damaged row next to the range may be returned, too: it belongs to another stream.
+            // The scan may also return an adjacent corrupt row, which belongs to another stream.
             let is_in_stream = |(key, _): &ScannedKey| key.starts_with(&record.generation.0);
             rows.is_ok_and(|rows| !rows.iter().any(is_in_stream))
         }
-        // A node that still knew the topic would make its set of subscriptions anew.
+        // A node that still knew the topic would recreate its subscription set.
         Kind::Readers => {
             let topic = <[u8; 16]>::try_from(&key.name[..]).map(Generation);
             topic.is_ok_and(|topic| catalog.stream_by_generation(topic).is_none())
@@ -110,7 +114,8 @@ pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey)
 }
 
 impl AcceptorClient {
-    /// Forgets those of some names that are free at all members; returns how many this node forgot.
+    /// Collects the tombstones of those names that are free on all members. Returns the count for
+    /// this node.
     async fn collect_on_all_members(self: &Arc<Self>, mut names: Vec<KeyVersion>) -> usize {
         let peers = self.peers();
         if !self.is_member() || !peers.iter().all(|node| self.is_up(*node)) {
@@ -138,7 +143,8 @@ impl AcceptorClient {
             .zip(&statuses)
             .filter(|(_, status)| **status == FreeStatus::AcceptorBehind);
         for ((key, _), _) in missed.take(REPROPOSALS_MAX) {
-            // Each home that answers accepts the free record again: the next round can forget the name.
+            // Every responding acceptor accepts the tombstone again, so the next round can collect
+            // it.
             let _ = self.complete(key).await;
         }
         let mut statuses = statuses.into_iter();
@@ -161,8 +167,8 @@ impl AcceptorClient {
         self.gc_retries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// While the layout changes nothing is forgotten: a new home may have copied the state of a name from
-    /// before it became free.
+    /// Returns `true` during a layout change, when a new acceptor may have copied a name's state
+    /// from before the name became free.
     fn is_gc_paused(&self) -> bool {
         self.deps.layouts.current().layout.change.is_some()
     }
@@ -180,14 +186,14 @@ impl AcceptorClient {
 
     async fn free_status(&self, key: &RecordKey, version: u64) -> FreeStatus {
         if self.deps.catalog.get(key).is_none() {
-            // This node may not have heard of the name yet, and an old record of it may still arrive.
+            // This node may not have seen the name yet, and an old record for it may still arrive.
             if self.floor.get().version < version {
                 return FreeStatus::NotFree;
             }
             if !self.view_of(key).replicas().contains(&self.deps.node) {
                 return FreeStatus::Free;
             }
-            // If the record's row was damaged, the acceptor may have missed the deletion.
+            // If the record's row was corrupt, the acceptor may have missed the deletion.
             let is_tombstone = |vote: &Accepted| {
                 (vote.record.state, vote.record.version) == (RecordState::Free, version)
             };
@@ -212,7 +218,8 @@ impl AcceptorClient {
         }
     }
 
-    /// Forgets names that are still free; returns how many. `None`: the store takes no more writes.
+    /// Collects the tombstones of the names that are still free. Returns the count, or `None` if
+    /// the store rejects writes.
     pub(super) async fn collect_local(self: &Arc<Self>, names: Vec<KeyVersion>) -> Option<usize> {
         if self.is_gc_paused() {
             return Some(0);
@@ -235,12 +242,13 @@ impl AcceptorClient {
         self.run_detached(removal).await.flatten()
     }
 
-    /// Takes over records that another node reports as decided. One that is not known here and not above
-    /// the floor may be of a name that was forgotten since: its homes are asked first. If most of them are
-    /// lost and given up, the report is the best evidence that is left.
+    /// Learns records that another node reports as decided. A record that is unknown locally and
+    /// not above the floor may have been collected since, so it is confirmed with its acceptors
+    /// first. If most of them were declared lost, the report is the best remaining evidence.
     ///
     /// # Errors
-    /// As the store says; [`ChangeError::NoQuorum`] when the homes do not answer.
+    /// Returns [`ChangeError::NoQuorum`] if the acceptors do not respond, or an error if the write
+    /// fails.
     pub(super) async fn learn_reported(
         self: &Arc<Self>,
         records: Vec<NamedRecord>,
@@ -252,7 +260,7 @@ impl AcceptorClient {
                 && self.has_surviving_quorum(key)
         };
         let (suspect, trusted): (Vec<_>, Vec<_>) = records.into_iter().partition(may_be_collected);
-        // Their homes are asked: a name may have ended since, and this node may have forgotten that.
+        // The name may have been deleted since, and this node may have collected the tombstone.
         let live = suspect.into_iter().filter(|(_, record)| record.state != RecordState::Free);
         let confirmations = live.map(|(key, _)| {
             let client = Arc::clone(self);
@@ -277,12 +285,12 @@ mod tests {
     use tertulia_protocol::record::{ApiKey, Value};
     use tertulia_protocol::register::Floor;
 
-    /// On one thread: what is under way goes on only where this test waits.
+    /// Runs on a single thread, so background work only progresses when the test awaits.
     #[tokio::test]
     async fn f28_skipped_tombstone_is_collected_on_retry() {
         let nodes = TestCluster::default();
         let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
-        // A name that the other member has to clean up.
+        // Pick a name that the other member is responsible for collecting.
         let belongs_to_node1 = |name: &String| node1.is_cleanup_owner(&queue(name).0);
         let name = (0..).map(|n| format!("q{n}")).find(belongs_to_node1).unwrap();
         let (key, draft) = queue(&name);
@@ -326,7 +334,7 @@ mod tests {
         Draft { generation: draft.generation, state: RecordState::Free, value: Value::Empty }
     }
 
-    /// API keys that never expire were once remembered for ever.
+    /// Regression test: the tombstones of API keys without an expiry used to be kept forever.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn f28_deleted_api_key_is_collected_and_not_resurrected() {
         let nodes = TestCluster::default();
@@ -339,7 +347,8 @@ mod tests {
             collected += registers.collect_tombstones(&mut TombstoneGcCursor::default()).await;
         }
         assert_eq!(collected, 1);
-        // One node receives an old report of the key; another one was no member when it was deleted.
+        // One node receives a stale report of the key. Another was not a member when the key was
+        // deleted.
         node2.client.learn_reported(vec![(key.clone(), live.clone())]).await.unwrap();
         let new_node = nodes.start(NodeId(3));
         new_node.catalog().publish(&key, live);
@@ -348,7 +357,8 @@ mod tests {
         assert_eq!(new_node.catalog().live(&key), None);
     }
 
-    /// A node does not store the deletion of a name that it never knew if its floor is above that version.
+    /// A node does not store the tombstone of a name that it never knew if its floor is above that
+    /// version.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn f3_stale_report_does_not_resurrect_deleted_record() {
         let nodes = TestCluster::default();

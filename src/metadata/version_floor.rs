@@ -1,5 +1,5 @@
-//! The floor: all that this node remembers of names that it has forgotten [F28], which is the greatest
-//! version and the greatest ballot that any of them had.
+//! The floor: the highest version and the highest ballot of any name whose tombstone this node has
+//! collected. It is all that remains of those names [F28].
 
 use super::registers::RegistersOpenError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,12 +7,12 @@ use tertulia_protocol::record::Kind;
 use tertulia_protocol::register::Floor;
 use tertulia_store::{Row, RowOp, Store, Table};
 
-/// The row of [`Table::Node`] that holds the floor.
+/// Key of the floor's row in [`Table::Node`].
 pub(super) const KEY: &[u8] = b"names-floor";
-/// The only format so far.
+/// Version of the row format.
 const FORMAT: u8 = 1;
 
-/// The floor of this node's names.
+/// The in-memory copy of this node's floor.
 #[derive(Default)]
 pub(super) struct SharedFloor(Mutex<Floor>);
 
@@ -30,8 +30,8 @@ impl SharedFloor {
         *self.lock()
     }
 
-    /// Raises the floor in memory, and returns the row to write in the very commit that removes the names.
-    /// The row has to be handed to the store before the floor is raised again.
+    /// Raises the floor in memory, and returns the row to write in the same commit that removes the
+    /// names. The row must be submitted to the store before the floor is raised again.
     pub(super) fn raise(&self, to: Floor) -> RowOp {
         let mut floor = self.lock();
         *floor = floor.join(to);
@@ -39,7 +39,7 @@ impl SharedFloor {
     }
 }
 
-/// A floor from its row.
+/// Decodes a floor from its row. A missing row yields the default floor.
 pub(super) fn read(row: Option<Row>) -> Result<Floor, RegistersOpenError> {
     let Some(row) = row else { return Ok(Floor::default()) };
     if row.tag != FORMAT {
@@ -48,7 +48,7 @@ pub(super) fn read(row: Option<Row>) -> Result<Floor, RegistersOpenError> {
     postcard::from_bytes(&row.bytes).map_err(|_| RegistersOpenError::Corrupt { kind: Kind::Queue })
 }
 
-/// The write that stores a floor.
+/// Returns the write that stores a floor.
 pub(super) fn put(floor: &Floor) -> RowOp {
     let bytes = postcard::to_stdvec(floor).expect("serializing a floor cannot fail");
     RowOp::Put { table: Table::Node, key: KEY.to_vec(), tag: FORMAT, bytes }

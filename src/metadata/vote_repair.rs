@@ -1,10 +1,10 @@
-//! Repairs a home that cannot read what it has promised and accepted for a name.
+//! Repairs an acceptor that cannot read what it promised and accepted for a name.
 //!
-//! Such a home does not vote on that name: its answer might contradict an earlier one [R8]. To vote again
-//! it runs a ballot of its own, in which so many of the other homes promise that one of them is in every
-//! majority. After that nothing of a lower ballot can be decided any more, and what was decided is among
-//! what they have accepted: the home accepts that. It may also have promised greater ballots: it waits
-//! until their proposers have given up.
+//! Such an acceptor does not vote on that name, because it might contradict an earlier vote [R8].
+//! To vote again, it runs a ballot of its own and collects promises from enough other acceptors to
+//! intersect every majority. After that, no lower ballot can succeed, and any decided record is
+//! among those they have accepted, so the acceptor accepts the latest one. It may also have
+//! promised higher ballots, so it first waits until their proposers have timed out.
 
 use super::client::AcceptorClient;
 use super::proposer::RoundResult;
@@ -16,13 +16,14 @@ use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::record::RecordKey;
 use tertulia_protocol::register::{Accepted, Acceptor, Ballot};
 
-/// After so long each proposer has given up that had a promise of this home before the damage was noticed.
+/// Time after which every proposer that obtained a promise before the corruption was detected has
+/// timed out.
 const PROPOSAL_EXPIRY: Duration =
     Duration::from_secs(PROPOSAL_TIMEOUT.as_secs() + REGISTER_CALL_TIMEOUT.as_secs() + 1);
 
 impl Registers {
-    /// Lets this node vote again on names for which it could not read its promises, as far as the other
-    /// homes answer. Called by a worker.
+    /// Repairs this node's unreadable acceptor states, where enough other acceptors respond. Called
+    /// by a background task.
     pub async fn repair_votes(&self) {
         let record_exists = |key: &RecordKey| self.catalog().get(key).is_some();
         for key in self.client.acceptors.corrupt_keys(PROPOSAL_EXPIRY, record_exists) {
@@ -41,7 +42,8 @@ impl AcceptorClient {
         }
         let ballot = Ballot { counter: self.next_counter(), proposer: self_id.0 };
         let latest = if view.replicas() == [self_id] {
-            // The only home decides and learns a record in one commit, so the catalog has what it accepted.
+            // A single acceptor decides and learns a record in one commit, so the catalog has the
+            // accepted record.
             let decided = self.deps.catalog.get(key);
             if decided.is_none() && self.deps.catalog.is_partial() {
                 return None;
@@ -75,7 +77,7 @@ mod tests {
         store.submit(admission, vec![RowOp::Put { table, key, tag: 1, bytes }]).await.unwrap();
     }
 
-    /// Both homes are needed: a majority of two is two.
+    /// With two acceptors, a majority needs both.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn r8_acceptor_with_corrupt_promise_votes_again_at_higher_ballot() {
         let nodes = TestCluster::default();
@@ -92,14 +94,14 @@ mod tests {
             "a proposer may still hold a promise from this acceptor"
         );
 
-        // The damaged home gets the record from the other one, which promises the same ballot.
+        // The corrupt acceptor gets the record from the other one, which promises the same ballot.
         node2.client.repair_vote(&key).await.unwrap();
         let (state, other) = (acceptors.read(&key).await, node1.client.acceptors.read(&key).await);
         let (state, other) = (state.unwrap(), other.unwrap());
         assert_eq!(state.accepted.unwrap().record, record);
         assert_eq!((state.promised, state.promised.proposer), (other.promised, MEMBERS[1].0));
         assert!(acceptors.corrupt_keys(Duration::ZERO, |_| true).is_empty());
-        // A state that can be read again is not replaced.
+        // A readable state is not replaced.
         let repaired = acceptors.read(&key).await.unwrap();
         acceptors.repair(&key, &Acceptor::default()).await.unwrap();
         assert_eq!(acceptors.read(&key).await.unwrap(), repaired);

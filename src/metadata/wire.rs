@@ -1,4 +1,4 @@
-//! Questions and answers between nodes about records. Encoded as postcard: variants are only appended.
+//! The metadata RPC messages. They are encoded with postcard, so variants may only be appended.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -7,74 +7,76 @@ use tertulia_protocol::layout::view::ViewId;
 use tertulia_protocol::record::{Record, RecordKey};
 use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Floor};
 
-/// The RPC kind of questions about records.
+/// The RPC kind of metadata requests.
 pub const RECORDS_CALL: u16 = 4;
 
-/// A record and its name.
+/// A record and its key.
 pub(super) type NamedRecord = (RecordKey, Arc<Record>);
 
-/// A name at a version.
+/// A record key and a version of that record.
 pub(super) type KeyVersion = (RecordKey, u64);
 
-/// A question about records to another node.
+/// A metadata request to another node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// To a home: promise this ballot.
+    /// Requests that an acceptor promise the ballot.
     Prepare(ViewId, RecordKey, Ballot),
-    /// To a home: accept this record in that ballot.
+    /// Requests that an acceptor accept the record in the ballot.
     Accept(ViewId, RecordKey, Ballot, Arc<Record>),
-    /// To a home: what has it accepted?
+    /// Reads the record that an acceptor has accepted.
     Read(ViewId, RecordKey),
-    /// These records are decided.
+    /// Announces decided records.
     Decided(Vec<NamedRecord>),
-    /// Which records have changed since this position in that feed? Each run of a node has its own feed.
+    /// Fetches the changes after a position in a changelog. Each incarnation of a node has its own
+    /// log.
     Changes { log_id: u64, after: u64 },
-    /// The digests of all buckets.
+    /// Fetches the digests of all buckets.
     Digests,
-    /// The versions of the records in one bucket.
+    /// Fetches the versions of the records in one bucket.
     Versions(u8),
-    /// These records.
+    /// Fetches the records with these keys.
     Pull(Vec<RecordKey>),
-    /// Are these names free at your node, at these versions, and has it dropped their data?
+    /// Checks whether these names are free on the receiver at these versions, with their data
+    /// deleted.
     CheckFree(Vec<KeyVersion>),
-    /// These names are free at all members: forget them.
+    /// Collects the tombstones of these names, which are free on all members.
     Collect(Vec<KeyVersion>),
-    /// What have you promised and accepted for the names that the node `to` has to copy, from the one after
-    /// `after`? Answered once your node has finished all that it began before that view.
+    /// Fetches the acceptor states that node `to` must copy, starting after the key `after`.
+    /// Succeeds only once the receiver has finished all requests from before `view`.
     Acceptors { view: ViewId, to: NodeId, after: Option<RecordKey> },
-    /// A notice for the listener at that node.
+    /// Delivers a notice to the receiver's listener.
     Notice(Vec<u8>),
 }
 
-/// Whether a name is free at a node; of several nodes' answers the greatest counts.
+/// Whether a name is free on a node. Across several nodes, the greatest status wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum FreeStatus {
-    /// It is free here, or forgotten.
+    /// The name is free, or its tombstone is already collected.
     Free,
-    /// The node's catalog says so, but its acceptor, as one of the name's homes, has missed the decision.
+    /// The name is free in the node's catalog, but the node's acceptor missed the decision.
     AcceptorBehind,
-    /// It is not free here, or its data is not dropped yet, or the node cannot tell.
+    /// The name is not free, its data is not deleted yet, or the node cannot determine its status.
     NotFree,
 }
 
-/// An answer.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Response {
-    /// Nothing was done: this node is no home in that view, or its store takes no more writes.
+    /// The request had no effect: the node is not an acceptor in that view, or its store is
+    /// rejecting writes.
     Rejected,
-    /// The ballot is promised; with the latest record that the home has accepted.
+    /// The ballot is promised. Contains the acceptor's latest accepted record.
     Promised(Option<Accepted>),
-    /// The record is accepted.
     Accepted,
-    /// A greater ballot was promised: this one.
+    /// The acceptor has already promised this higher ballot.
     Preempted(Ballot),
-    /// The latest record that the home has accepted, and the greatest version that it has forgotten.
+    /// The acceptor's latest accepted record, and the highest version that it has collected.
     State(Option<Accepted>, u64),
-    /// The records are durable here, or greater versions of them.
+    /// The records, or later versions of them, are durable on the node.
     Learned,
-    /// What changed, up to the position `upto`; `None`: the feed does not go back far enough, compare
-    /// digests. `clocks`: what the wall clocks of the node and of
-    /// the members that it cannot reach show, in ms.
+    /// The changes up to `next_position`. If `changed` is `None`, the changelog does not go back
+    /// far enough and the caller must compare digests. `clocks` contains the wall times in ms of
+    /// the node and of the members that it cannot reach.
     Changes {
         log_id: u64,
         next_position: u64,
@@ -85,19 +87,24 @@ pub(super) enum Response {
     Digests(Vec<u64>),
     /// The versions of the records in the bucket.
     Versions(Vec<KeyVersion>),
-    /// Of the records asked for, as many as fit; at least one if any is there.
+    /// As many of the requested records as fit, and at least one if any exists.
     Records(Vec<NamedRecord>),
-    /// The ballot is promised. The home remembers nothing of the name: new versions begin above this one.
+    /// The ballot is promised, and the acceptor has no record for the name. New versions must
+    /// exceed this one.
     Vacant(u64),
-    /// One answer per name.
+    /// One status per requested name.
     FreeStatus(Vec<FreeStatus>),
-    /// How many names were forgotten.
+    /// The number of collected tombstones.
     Collected(usize),
-    /// Acceptor states in the order of names, and the name after which the next page begins, if any.
-    Acceptors { floor: Floor, states: Vec<(RecordKey, Acceptor)>, next: Option<RecordKey> },
-    /// The notice has arrived.
+    /// Acceptor states in key order, and the cursor for the next page, if any.
+    Acceptors {
+        floor: Floor,
+        states: Vec<(RecordKey, Acceptor)>,
+        next: Option<RecordKey>,
+    },
     NoticeReceived,
-    /// Nothing was read: the home has another version of the layout, or is still getting ready for this one.
+    /// Nothing was read: the acceptor has a different layout version, or is still preparing for
+    /// this one.
     ViewMismatch,
 }
 
@@ -110,7 +117,7 @@ mod tests {
     use tertulia_base::sizes::assert_size;
     use tertulia_protocol::record::Kind;
 
-    /// A member that compares everything asks for 256 digests, and for all versions where they differ.
+    /// A full comparison fetches 256 digests, then all versions in the buckets that differ.
     #[test]
     fn per_record_wire_size_is_small() {
         let bytes = |response: &Response| postcard::to_stdvec(response).unwrap().len();
@@ -123,7 +130,7 @@ mod tests {
         let record = |n| (key(n), queue.clone());
         let records = |count| Response::Records((0..count).map(record).collect());
         let record_bytes = (bytes(&records(1_100)) - bytes(&records(100))) / 1_000;
-        // The settings add some 5 bytes for each row of their table.
+        // Each row of the settings table adds about 5 bytes.
         let settings = postcard::to_stdvec(&queue.queue().unwrap().config).unwrap().len();
         assert_size("a queue without its settings", record_bytes - settings, 126);
     }

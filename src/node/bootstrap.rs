@@ -1,5 +1,5 @@
-//! The founding of the cluster, by the rules of `layout::bootstrap`: asks the seeds in rounds, makes each step
-//! durable before other nodes see it, and reports at `/readyz` what it waits for.
+//! Cluster bootstrap, following the rules in `layout::bootstrap`. Queries the seeds in rounds,
+//! persists each step before advertising it to peers, and reports any blockers at `/readyz`.
 
 use super::identity;
 use super::lifecycle::StartupState;
@@ -20,20 +20,21 @@ use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_store::{Store, WriteClass};
 use tokio::sync::watch;
 
-/// The kind of call by which a node asks another how far it has come. Kinds from 100 on are for nodes that
-/// are in no cluster yet.
+/// RPC kind that queries a node's bootstrap state. Kinds from 100 up are open to nodes that have
+/// not joined a cluster.
 pub(super) const BOOTSTRAP_CALL: u16 = 100;
-/// What a node that votes on nothing says at `/readyz`.
+/// The `/readyz` message of a node that is not a member.
 pub(super) const NOT_A_MEMBER: &str = "this node is not a member of the cluster: it stores no messages and does not vote (its data \
 directory is new or outdated)";
 
-/// Obstacles named at once.
+/// Maximum number of blockers listed in one message.
 const BLOCKERS_LISTED_MAX: usize = 8;
 
-/// What other nodes are told while this node asks its seeds: only what is durable.
+/// Bootstrap state advertised to peers during discovery. Contains only state that has been
+/// persisted.
 pub(super) type ReportSender = watch::Sender<BootstrapReport>;
 
-/// Does some work, and answers the calls of other nodes meanwhile.
+/// Runs `work` to completion while serving peer RPCs.
 pub(super) async fn serve_during<T>(
     server: PeerServer,
     endpoint: &PeerEndpoint,
@@ -46,11 +47,11 @@ pub(super) async fn serve_during<T>(
     }
 }
 
-/// Waits until a layout is in force: one that the seeds have already, or one that is voted for now. Answers
-/// it, and whether the node is a member.
+/// Waits for an active layout, either by learning it from the seeds or by voting for a new one.
+/// Returns the initial layout and whether this node is a member.
 ///
 /// # Errors
-/// [`StartError`].
+/// Returns [`StartError::Unusable`] if the bootstrap state cannot be persisted.
 pub(super) async fn run(
     (startup, advertised, server): (&StartupState, ReportSender, PeerServer),
     endpoint: &PeerEndpoint,
@@ -63,10 +64,11 @@ pub(super) async fn run(
     serve_during(server, endpoint, bootstrapper.run(seeds, rng)).await
 }
 
-/// Checks, for a node that is a cluster of its own, whether it has to give way to a cluster at its seeds.
+/// Checks whether a single-node cluster must yield to a cluster found at its seeds.
 ///
 /// # Errors
-/// [`StartError::StaleData`], [`StartError::Unused`].
+/// Returns [`StartError::StaleData`] if a seed has a newer layout, or [`StartError::Unused`] if the
+/// seeds' cluster takes precedence.
 pub(super) async fn check_seeds(
     (advertised, server): (&ReportSender, PeerServer),
     endpoint: &PeerEndpoint,
@@ -85,7 +87,7 @@ pub(super) async fn check_seeds(
     }
 }
 
-/// Answers how far this node has come.
+/// Returns the RPC handler that reports this node's bootstrap state.
 pub(super) fn handler(report: impl Fn() -> BootstrapReport + Send + Sync + 'static) -> Handler {
     Arc::new(move |_body, _timeout| {
         let response = postcard::to_stdvec(&report()).ok().map(Bytes::from);
@@ -95,14 +97,15 @@ pub(super) fn handler(report: impl Fn() -> BootstrapReport + Send + Sync + 'stat
 
 struct Bootstrapper<'a> {
     bootstrap: Bootstrap,
-    /// What other nodes are told: only what is durable.
+    /// The state advertised to peers. Updated only after it has been persisted.
     advertised: watch::Sender<BootstrapReport>,
     store: &'a Store,
     ready: &'a watch::Sender<Readiness>,
 }
 
 impl Bootstrapper<'_> {
-    /// Asks until a layout is in force; answers it, and whether this node is a member.
+    /// Queries the seeds until a layout is active. Returns that layout and whether this node is a
+    /// member.
     async fn run(
         mut self,
         seeds: &mut Seeds,
@@ -133,7 +136,7 @@ impl Bootstrapper<'_> {
         }
     }
 
-    /// Makes a step of the founding durable, and then shows it to other nodes.
+    /// Persists a new bootstrap state, then advertises it to peers.
     async fn persist_state(&mut self, state: BootstrapState) -> Result<(), StartError> {
         let unusable = |error: &dyn std::fmt::Display| StartError::Unusable(error.to_string());
         let row = identity::put_bootstrap_state(&state);
@@ -145,7 +148,7 @@ impl Bootstrapper<'_> {
         Ok(())
     }
 
-    /// Reports at `/readyz` what is waited for; answers whether that has changed.
+    /// Reports the blockers at `/readyz`. Returns whether the report changed.
     fn report_blockers(&self, blockers: &[Blocker]) -> bool {
         let listed = blockers.iter().take(BLOCKERS_LISTED_MAX);
         let mut reason = listed.map(ToString::to_string).collect::<Vec<_>>().join("; ");
@@ -162,7 +165,7 @@ impl Bootstrapper<'_> {
     }
 }
 
-/// Up to half shorter by chance, so that nodes do not ask in step.
+/// Shortens `backoff` by a random amount, up to half, so that nodes do not retry in lockstep.
 pub(super) fn jittered(backoff: Duration, rng: &dyn Rng) -> Duration {
     let half = backoff / 2;
     half + Duration::from_millis(rng.below(u64::try_from(half.as_millis()).unwrap_or(1)))

@@ -1,5 +1,5 @@
-//! The certificate that clients see, and the worker that keeps it fresh: it shows what the
-//! operator's files hold when they change, and issues another before the one it issued is old.
+//! The TLS certificate served to clients, and the task that reloads it. The task picks up changes
+//! to the operator's files, or renews a self-issued certificate before it expires.
 
 use super::deps::NodeDeps;
 use crate::config::{CertificateFiles, Settings};
@@ -17,53 +17,44 @@ use time::format_description::well_known::Rfc3339;
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
-/// How often the certificate is checked, give or take a tenth.
+/// Interval between certificate checks, with 10% jitter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Bytes of a file with a chain or a key: enough for any, and little to read.
+/// Maximum size of a certificate chain or key file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Why there is no certificate, or no other one.
+/// An error loading or issuing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    /// A file of the operator's cannot be read.
+    /// A configured file cannot be read.
     #[error("cannot read {}: {error}; check http.certificate_file and http.key_file", .path.display())]
-    Unreadable {
-        /// Which.
-        path: PathBuf,
-        /// What the operating system says.
-        error: io::Error,
-    },
-    /// The operator's files hold nothing that can serve.
+    Unreadable { path: PathBuf, error: io::Error },
+    /// The configured files do not contain a valid chain and matching key.
     #[error(
         "{} and {}: {error}; provide a PEM certificate chain (server certificate first) and the \
          matching PEM private key",
         .files.certificate_file.display(), .files.key_file.display()
     )]
-    Invalid {
-        /// The files.
-        files: CertificateFiles,
-        /// What is wrong.
-        error: TlsError,
-    },
-    /// None can be issued, or TLS cannot be served at all.
+    Invalid { files: CertificateFiles, error: TlsError },
+    /// Issuing a certificate or building the TLS configuration failed.
     #[error("TLS setup failed: {0}")]
     Tls(#[from] TlsError),
 }
 
-/// Where certificates come from.
+/// The source of the serving certificate.
 enum CertificateSource {
-    /// The operator's files; `loaded_digest` names what they held when it was shown.
+    /// The operator's files. `loaded_digest` is the digest of their contents when they were last
+    /// loaded.
     Files { files: CertificateFiles, loaded_digest: [u8; 32] },
-    /// The cluster's authority. It issues anew from `renew_at_ms` on, and when the clock was set back
-    /// so far that the certificate shown begins in its future.
+    /// The cluster CA. It issues a new certificate at `renew_at_ms`, or if the clock is set back so
+    /// far that the current one might not be valid yet.
     ClusterCa { ca: Box<ClientCa>, hosts: Vec<String>, issued_ms: u64, renew_at_ms: u64 },
 }
 
-/// How far a machine's clock may be set back before a certificate is issued anew, in ms: less than
-/// it is backdated.
+/// How far the clock may be set back before the certificate is reissued. Must be less than the time
+/// by which certificates are backdated.
 const CLOCK_SETBACK_MS_MAX: u64 = 30 * 60_000;
 
-/// Worker: keeps the certificate fresh.
+/// Background task that reloads or renews the serving certificate.
 pub(super) struct CertReloader {
     serving_cert: Arc<ServingCert>,
     config: Arc<rustls::ServerConfig>,
@@ -71,15 +62,15 @@ pub(super) struct CertReloader {
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
     spawn: Arc<dyn Spawn>,
-    /// Why the last look changed nothing though it should have.
+    /// The error from the last check, if it failed.
     last_error: Option<String>,
 }
 
 impl CertReloader {
-    /// Takes the operator's certificate if the settings name one, else issues one for `hosts`.
+    /// Loads the operator's certificate if one is configured, and otherwise issues one for `hosts`.
     ///
     /// # Errors
-    /// [`CertificateError`].
+    /// Returns [`CertificateError`] if the certificate cannot be loaded or issued.
     pub(super) async fn new(
         deps: &NodeDeps,
         settings: &Settings,
@@ -113,13 +104,13 @@ impl CertReloader {
         Ok(reloader)
     }
 
-    /// For listeners: it shows whatever certificate is the current one.
+    /// Returns a TLS configuration that always serves the current certificate.
     pub(super) fn config(&self) -> Arc<rustls::ServerConfig> {
         self.config.clone()
     }
 
-    /// Checks the certificate at intervals, for ever, and at once on request. The requester is notified
-    /// when that is done.
+    /// Checks the certificate periodically, and immediately on request. Notifies the requester when
+    /// the check is complete.
     pub(super) async fn run(
         mut self,
         mut requests: mpsc::Receiver<oneshot::Sender<()>>,
@@ -135,14 +126,14 @@ impl CertReloader {
             task.finish_run(0, self.last_error.clone());
             match request {
                 Ok(Some(reply)) => drop(reply.send(())),
-                // All senders are gone, and so is the node.
+                // All senders were dropped, so the node has stopped.
                 Ok(None) => return,
                 Err(_) => {}
             }
         }
     }
 
-    /// Checks the certificate once. Whatever is wrong, the one shown so far stays.
+    /// Checks the certificate once. On any error, the current certificate stays in use.
     async fn reload(&mut self) {
         match self.load_next().await {
             Ok(Some(next)) => {
@@ -154,7 +145,7 @@ impl CertReloader {
             Ok(None) => self.last_error = None,
             Err(error) => {
                 let message = error.to_string();
-                // Logged once, not at every check.
+                // Log each error once, not on every check.
                 if self.last_error.as_ref() != Some(&message) {
                     tracing::warn!(
                         error = message,
@@ -167,7 +158,7 @@ impl CertReloader {
         }
     }
 
-    /// Another certificate, if it is time for one.
+    /// Returns a new certificate if the files changed or renewal is due.
     async fn load_next(&mut self) -> Result<Option<Certificate>, CertificateError> {
         match &mut self.source {
             CertificateSource::Files { files, loaded_digest } => {
@@ -193,7 +184,7 @@ impl CertReloader {
         }
     }
 
-    /// Reports to operators when the certificate expires.
+    /// Logs the certificate's expiry time and exports it as a metric.
     fn report_expiry(&self, certificate: &Certificate) {
         let not_after_ms = certificate.not_after_ms();
         metrics::gauge!("tertulia_certificate_expiry_timestamp_seconds")
@@ -217,7 +208,7 @@ fn format_timestamp(at_ms: u64) -> String {
     time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_else(|| format!("{at_ms} ms"))
 }
 
-/// A certificate, and when to issue the next one: at half of its life.
+/// Issues a certificate. Also returns its renewal time, which is halfway through its lifetime.
 fn issue(
     ca: &ClientCa,
     hosts: &[String],
@@ -230,14 +221,14 @@ fn issue(
     Ok((certificate, now_ms + half_ms))
 }
 
-/// What the operator's files hold.
+/// The contents of the operator's certificate and key files.
 struct PemFiles {
     chain: Zeroizing<Vec<u8>>,
     key: Zeroizing<Vec<u8>>,
 }
 
 impl PemFiles {
-    /// Names the content: files are judged by it, not by their dates.
+    /// Hashes the contents. Changes are detected by content, not by modification time.
     fn digest(&self) -> [u8; 32] {
         let chain_bytes = (self.chain.len() as u64).to_be_bytes();
         let hash = Sha256::new().chain_update(chain_bytes);
@@ -267,7 +258,7 @@ async fn read_pem_files(
 fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, CertificateError> {
     let mut bytes = Zeroizing::new(Vec::new());
     let result = File::open(path).and_then(|file| {
-        // Reserved at once: growing would leave copies of a key behind.
+        // Allocate once, because reallocating would leave copies of the key in memory.
         let len = file.metadata()?.len();
         if len > FILE_BYTES_MAX {
             return Err(io::Error::other(format!(

@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used)]
-//! Over real sockets, with a whole node: what handshakes are shown.
+//! Tests which certificate a full node serves in TLS handshakes over real sockets.
 
 use super::super::Node;
 use super::*;
@@ -15,7 +15,7 @@ use tokio_rustls::client::TlsStream;
 const NOW_MS: u64 = 1_780_000_000_000;
 const DAY_MS: u64 = 86_400_000;
 
-/// A wall clock that only the test moves.
+/// A wall clock that the test sets manually.
 #[derive(Debug)]
 struct ManualClock(AtomicU64);
 
@@ -38,7 +38,7 @@ impl rustls::time_provider::TimeProvider for ManualClock {
     }
 }
 
-/// A node in a folder of its own.
+/// A running node with its own temporary directory.
 struct TestNode {
     node: Node,
     dir: tempfile::TempDir,
@@ -54,7 +54,7 @@ fn files(dir: &Path) -> CertificateFiles {
     CertificateFiles { certificate_file: dir.join("tls.crt"), key_file: dir.join("tls.key") }
 }
 
-/// Another certificate for `localhost` and its key, as PEM.
+/// Generates a self-signed certificate for `localhost` and its key, both as PEM.
 fn generate_cert() -> (String, String) {
     let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     (generated.cert.pem(), generated.signing_key.serialize_pem())
@@ -115,7 +115,7 @@ impl TestNode {
         connector.connect("localhost".try_into().unwrap(), tcp).await.unwrap()
     }
 
-    /// The certificate that a new connection gets.
+    /// Returns the certificate served to a new connection.
     async fn served_cert(&self) -> CertificateDer<'static> {
         let tls = self.connect().await;
         tls.get_ref().1.peer_certificates().unwrap()[0].clone()
@@ -147,7 +147,7 @@ async fn invalid_files_are_not_served() {
     let (first, second) = (generate_cert(), generate_cert());
     let mut test_node = start(Some(&first)).await;
     test_node.trusted_certs.push(der(&second.0));
-    // Files that do not match or are half written; then a missing one; then one that is too large.
+    // Try mismatched and half-written files, then a missing file, then an oversized one.
     for (chain, key) in [
         (second.0.as_str(), first.1.as_str()),
         (&first.0, &second.1),
@@ -165,7 +165,7 @@ async fn invalid_files_are_not_served() {
     test_node.write_files(&"#\n".repeat(1 << 20), &second.1);
     test_node.node.reload_certificate().await;
     assert_eq!(test_node.served_cert().await, der(&first.0));
-    // Now both files match.
+    // Now the certificate and the key match.
     test_node.write_files(&second.0, &second.1);
     test_node.node.reload_certificate().await;
     assert_eq!(test_node.served_cert().await, der(&second.0));
@@ -191,7 +191,7 @@ async fn issued_certificate_is_renewed_at_half_its_lifetime() {
         second,
         "renewal is timed from when the certificate was issued"
     );
-    // A wrong clock is set back: the certificate begins in the future now.
+    // The clock is set back, so the certificate is not valid yet.
     reload_at(NOW_MS).await;
     assert_ne!(test_node.served_cert().await, second);
     test_node.node.stop().await;
@@ -222,7 +222,7 @@ async fn reload_error_names_files_and_clears_when_fixed() {
     for fragment in ["tls.crt", "tls.key", "matching PEM private key"] {
         assert!(error.contains(fragment), "{error}");
     }
-    // The earlier certificate is back, so nothing is wrong any more.
+    // Restoring the original files clears the error.
     write_files(&first.0, &first.1);
     reloader.reload().await;
     assert_eq!(reloader.last_error, None);

@@ -1,4 +1,5 @@
-//! The data folder: made with care, accepted if empty or ours, never tidied.
+//! The data directory. An existing directory is accepted only if it is empty or holds Tertulia
+//! data, and is never cleaned up automatically.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -9,46 +10,36 @@ use tertulia_security::ClusterSecret;
 use tertulia_store::{FileDisk, is_out_of_space};
 use zeroize::Zeroizing;
 
-/// The store's own folder within the data folder.
+/// The store's subdirectory.
 pub const STORE: &str = "store";
-/// The store of earlier versions, which is not read.
+/// The store file of earlier versions, which is no longer supported.
 const OLD_STORE: &str = "tertulia.redb";
-/// What clients trust.
+/// The CA certificate that clients trust.
 pub const CA: &str = "ca.pem";
-/// The cluster secret, where none is configured.
+/// The generated cluster secret, used if none is configured.
 pub const SECRET: &str = "secret";
-/// The token with which the first administrator registers; it is there only until then.
+/// The token for registering the first administrator. Exists only until that registration.
 pub const SETUP_TOKEN: &str = "setup-token";
-/// The decimal id of the serving process.
+/// The process id of the running node, in decimal.
 pub const PID: &str = "pid";
 
-/// Why a data folder cannot be used.
+/// An error accessing the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// The operating system says no.
+    /// An I/O operation failed.
     #[error("{path}: {error}; check that the path is correct and writable")]
-    Io {
-        /// Where.
-        path: PathBuf,
-        /// What it said.
-        error: io::Error,
-    },
-    /// It holds other things.
+    Io { path: PathBuf, error: io::Error },
+    /// The directory contains unrelated files.
     #[error("{0} is not empty and contains no Tertulia data; empty it or choose another data_dir")]
     Foreign(PathBuf),
-    /// It is of an earlier version.
+    /// The store was created by an earlier version.
     #[error(
         "{0} uses an unsupported pre-release store format; empty the data directory or choose another data_dir"
     )]
     OldFormat(PathBuf),
-    /// The secret cannot be used.
+    /// The cluster secret is missing or invalid.
     #[error("{path}: {reason}")]
-    Secret {
-        /// Where.
-        path: PathBuf,
-        /// Why.
-        reason: String,
-    },
+    Secret { path: PathBuf, reason: String },
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
@@ -56,10 +47,11 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     move |error| DataDirError::Io { path, error }
 }
 
-/// Makes the folder (mode 0700) or accepts one that is empty or ours.
+/// Creates the directory with mode 0700, or accepts an existing one that is empty or holds Tertulia
+/// data.
 ///
 /// # Errors
-/// [`DataDirError`].
+/// Returns [`DataDirError`] if the directory is inaccessible or has other contents.
 pub fn prepare(dir: &Path) -> Result<(), DataDirError> {
     match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -71,13 +63,13 @@ pub fn prepare(dir: &Path) -> Result<(), DataDirError> {
             if names.iter().any(|name| name == OLD_STORE) {
                 return Err(DataDirError::OldFormat(dir.join(OLD_STORE)));
             }
-            // A folder in which a start was cut short, or that was prepared with settings or a
-            // secret, is ours too.
+            // Also accept a directory left by an interrupted start, or provisioned with a config
+            // file or secret.
             let known_files = [CA, SECRET, SETUP_TOKEN, PID, "tertulia.toml"];
             let has_tertulia_data =
                 names.iter().any(|name| known_files.iter().any(|k| *name == **k))
                     || is_store(&dir.join(STORE));
-            // A disk of its own has this in its root.
+            // The root of a dedicated file system contains `lost+found`.
             let is_empty = names.iter().all(|name| name == "lost+found");
             if is_empty || has_tertulia_data {
                 return make_private(dir).map_err(io_error(dir));
@@ -87,8 +79,9 @@ pub fn prepare(dir: &Path) -> Result<(), DataDirError> {
     }
 }
 
-/// Closes a folder to other users. One that belongs to another user, like a volume that is shared by a group, stays as
-/// it is: the secrets and the store in it are private by themselves.
+/// Restricts a directory to its owner. A directory owned by another user, such as a group-shared
+/// volume, is left unchanged, because the secrets and the store in it have private permissions of
+/// their own.
 fn make_private(dir: &Path) -> io::Result<()> {
     let metadata = fs::metadata(dir)?;
     if metadata.uid() != rustix::process::geteuid().as_raw() || metadata.mode() & 0o777 == 0o700 {
@@ -97,23 +90,25 @@ fn make_private(dir: &Path) -> io::Result<()> {
     fs::set_permissions(dir, Permissions::from_mode(0o700))
 }
 
-/// Whether a folder holds a store's files and nothing else: other programs have folders of that name too.
+/// Returns whether a directory contains only store files. Other programs also use directories named
+/// `store`.
 fn is_store(path: &Path) -> bool {
     let names = || FileDisk::FILES.into_iter().chain([FileDisk::BALLAST]);
     let is_store_file = |entry: fs::DirEntry| names().any(|name| entry.file_name() == name);
     fs::read_dir(path).is_ok_and(|entries| entries.flatten().all(is_store_file))
 }
 
-/// Writes a file so that a reader sees the old one or the whole new one, and a crash leaves one
-/// of the two.
+/// Replaces a file atomically and durably. Readers see either the old or the complete new contents,
+/// even after a crash.
 ///
 /// # Errors
-/// [`DataDirError`].
+/// Returns [`DataDirError::Io`] if writing fails.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), DataDirError> {
     write_and_rename(path, bytes, mode, File::sync_all)
 }
 
-/// Writes a file beside `path` and renames it. `sync` gets the file, and then its directory.
+/// Writes a temporary file and renames it to `path`. Calls `sync` on the file, then on its
+/// directory.
 fn write_and_rename(
     path: &Path,
     bytes: &[u8],
@@ -136,16 +131,17 @@ fn write_and_rename(
     result.inspect_err(|_| drop(fs::remove_file(&temp_path))).map_err(io_error(path))
 }
 
-/// Writes a small file that tells people and programs about the node, if it does not say that already. A full disk
-/// is no reason not to start: then the old file is overwritten in place, or the lack is logged.
+/// Writes a small informational file about the node, unless it is already up to date. A full disk
+/// must not prevent startup, so in that case the file is overwritten in place, or the failure is
+/// logged.
 ///
 /// # Errors
-/// [`DataDirError`].
+/// Returns [`DataDirError::Io`] for any other write error.
 pub fn publish(path: &Path, text: &str, mode: u32) -> Result<(), DataDirError> {
     if fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());
     }
-    // Not synced: each start writes the file again, and a slow disk must not delay the listener.
+    // Skip the fsync: every start rewrites the file, and a slow disk must not delay the listener.
     match write_and_rename(path, text.as_bytes(), mode, |_| Ok(())) {
         Err(DataDirError::Io { error, .. }) if is_out_of_space(&error) => {
             let overwrite_result =
@@ -162,30 +158,31 @@ pub fn publish(path: &Path, text: &str, mode: u32) -> Result<(), DataDirError> {
     }
 }
 
-/// Whether the folder has a store that is not empty.
+/// Returns whether the directory contains a non-empty store.
 fn has_data(dir: &Path) -> bool {
     let has_bytes = |name| dir.join(STORE).join(name).metadata().is_ok_and(|file| file.len() > 0);
     FileDisk::FILES.into_iter().any(has_bytes)
 }
 
-/// Renames the store, so that the next start creates a new one.
+/// Moves the store to `target`, so that the next start creates a new one.
 ///
 /// # Errors
-/// [`DataDirError`].
+/// Returns [`DataDirError::Io`] if the rename fails.
 pub fn set_aside(dir: &Path, target: &Path) -> Result<(), DataDirError> {
     let store = dir.join(STORE);
     let result = fs::rename(&store, target).and_then(|()| File::open(dir)?.sync_all());
     result.map_err(io_error(&store))?;
-    // The next store needs the room more.
+    // Free the ballast, because the new store needs the disk space.
     let _ = fs::remove_file(target.join(FileDisk::BALLAST));
     Ok(())
 }
 
-/// The cluster secret: from `configured` text (`TERTULIA_SECRET`), else from `file`, else from
-/// the folder, where one is made if there is none.
+/// Loads the cluster secret from `configured` (`TERTULIA_SECRET`), `file` or the data directory, in
+/// that order. Generates one in the data directory if none exists.
 ///
 /// # Errors
-/// [`DataDirError::Secret`] says what is wrong with it and never shows it.
+/// Returns [`DataDirError::Secret`] if the secret is missing or invalid. The error never includes
+/// the secret.
 pub fn load_secret(
     dir: &Path,
     configured: Option<Zeroizing<String>>,
@@ -234,7 +231,7 @@ mod tests {
         prepare(&missing).unwrap();
         assert_eq!(fs::metadata(&missing).unwrap().permissions().mode() & 0o777, 0o700);
         prepare(&missing).unwrap();
-        // The root of a disk that was made for it.
+        // Simulate the root of a dedicated file system.
         fs::create_dir(missing.join("lost+found")).unwrap();
         prepare(&missing).unwrap();
         fs::write(missing.join("notes.txt"), "mine").unwrap();

@@ -1,4 +1,4 @@
-//! The seams, bundled: what a node needs of the world.
+//! The external dependencies of a node, bundled so that tests can replace them.
 
 use std::sync::Arc;
 use tertulia_api::Readiness;
@@ -11,49 +11,45 @@ use tertulia_base::rng::SystemRng;
 use tertulia_security::ClusterSecret;
 use tokio::sync::watch;
 
-/// scrypt's cost in production: N = 2^15, 32 MiB. With p = 3 OWASP rates that like N = 2^17 with p = 1, which would
-/// not fit into a small container.
+/// The production scrypt cost: N = 2^15, which uses 32 MiB. With p = 3, OWASP rates this as
+/// equivalent to N = 2^17 with p = 1, which would not fit in a small container.
 pub const PASSWORD_COST_LOG2: u8 = 15;
 
-/// What a node is started with beside its settings.
+/// Everything a node needs to start, apart from its settings.
 pub struct NodeDeps {
-    /// The network.
     pub net: Arc<dyn Net>,
-    /// The files under the store.
+    /// The files backing the store.
     pub disk: Arc<dyn Disk>,
-    /// The clocks.
     pub clock: Arc<dyn Clock>,
-    /// Entropy.
     pub rng: Arc<dyn Rng>,
-    /// Tasks and threads.
     pub spawn: Arc<dyn Spawn>,
-    /// What every key of the cluster is derived from.
+    /// The secret from which all cluster keys are derived.
     pub secret: ClusterSecret,
-    /// The first administrator's password, when one is configured.
+    /// The first administrator's password, if configured.
     pub admin_password: Option<zeroize::Zeroizing<String>>,
-    /// scrypt's cost; only tests lower it.
+    /// The scrypt cost. Only tests lower it.
     pub password_cost_log2: u8,
-    /// How the memory is shared out that the process may use.
+    /// How the process's memory budget is divided.
     pub memory: MemoryPlan,
     /// Renders the metrics.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
-    /// Whether nodes speak TLS with each other. Only a simulation turns it off.
+    /// Whether peer connections use TLS. Only simulations disable it.
     pub peer_tls: bool,
-    /// The member whose damaged store this node's store has replaced. The node joins that cluster in its place, and
-    /// never bootstraps one.
+    /// The member whose corrupt store was replaced by this node's store. If set, the node joins the
+    /// cluster as that member's replacement and never bootstraps a new one.
     pub replaces: Option<NodeId>,
-    /// Called once the store is known to be this node's, before the API answers; with whether the node
-    /// knows of no administrator.
+    /// Called after the store is verified to belong to this node and before the API starts serving.
+    /// The argument is true if the node knows of no administrator.
     pub before_serving: Option<Hook>,
-    /// Gets the node's readiness, from the beginning of its start.
+    /// Receives the node's readiness from the moment startup begins.
     pub readiness: watch::Sender<Readiness>,
 }
 
-/// Something that is done once, and may fail with a reason.
+/// A one-shot callback that can fail with an error message.
 pub type Hook = Box<dyn FnOnce(bool) -> Result<(), String> + Send + Sync>;
 
 impl NodeDeps {
-    /// The operating system's parts around a disk and a secret.
+    /// Creates dependencies backed by the operating system, with the given disk and secret.
     #[must_use]
     pub fn system(
         disk: Arc<dyn Disk>,

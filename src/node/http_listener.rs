@@ -1,5 +1,5 @@
-//! The HTTP listener for clients. It opens first of all: a node that reads its store, or waits for other nodes,
-//! has to answer probes and say what it does.
+//! The HTTP listener for clients. It opens before anything else, so that the node can respond to
+//! probes and report progress while it opens its store or waits for peers.
 
 use super::certificate::CertReloader;
 use super::deps::NodeDeps;
@@ -19,37 +19,37 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-/// The open HTTP listener, and all that ends with the node.
+/// The open HTTP listener, plus the handles used to stop the node's tasks.
 pub(super) struct HttpListener {
-    /// Where clients connect.
     pub local_addr: SocketAddr,
-    /// Whether the node takes requests.
+    /// Whether the node is ready to serve requests.
     pub ready: watch::Sender<Readiness>,
-    /// Answers clients before the API is there.
+    /// Handles requests until the API is available.
     pub starting: Arc<StartupEndpoint>,
-    /// Cancelled to end the work for clients.
+    /// Cancelled to stop serving clients.
     pub stopping: CancellationToken,
-    /// Cancelled to end the workers.
+    /// Cancelled to stop the background tasks.
     pub stop_tasks: CancellationToken,
-    /// The workers.
+    /// Tracks the background tasks.
     pub tasks: TaskTracker,
-    /// The server.
+    /// Tracks the HTTP server task.
     pub server: TaskTracker,
-    /// Spawns tasks that end with the workers.
+    /// Spawns tasks that stop along with the background tasks.
     pub spawn: Arc<dyn Spawn>,
-    /// The memory that clients make this node hold.
+    /// Accounts for memory allocated on behalf of clients.
     pub memory: Memory,
-    /// The state of each worker.
+    /// The status of each background task.
     pub task_registry: Arc<TaskRegistry>,
-    /// Asks the worker of the certificate to look now; empty where there is none.
+    /// Requests an immediate certificate check. `None` if TLS is disabled.
     pub cert_reload: Option<mpsc::Sender<oneshot::Sender<()>>>,
 }
 
 impl HttpListener {
-    /// Listens and answers that the node is starting.
+    /// Binds the listener and starts responding that the node is starting.
     ///
     /// # Errors
-    /// [`StartError::Certificate`], [`StartError::Listen`].
+    /// Returns [`StartError::Certificate`] if there is no usable certificate, or
+    /// [`StartError::Listen`] if binding fails.
     pub(super) async fn open(
         deps: &NodeDeps,
         settings: &Settings,
@@ -127,7 +127,7 @@ impl HttpListener {
         })
     }
 
-    /// Guards that end all that runs when they are dropped.
+    /// Returns guards that stop the server and all tasks when dropped.
     pub(super) fn drop_guards(&self) -> [DropGuard; 2] {
         [self.stopping.clone().drop_guard(), self.stop_tasks.clone().drop_guard()]
     }

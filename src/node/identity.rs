@@ -1,4 +1,5 @@
-//! What a data directory remembers of its node: its id, and how far it came.
+//! The rows that a node stores about itself: its identity, bootstrap state, start history and peer
+//! addresses.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -14,31 +15,30 @@ const TAG: u8 = 1;
 const IDENTITY: &[u8] = b"identity";
 const STAMP: &[u8] = b"stamp";
 
-/// Minted with the directory: an empty disk is a new node [R1].
+/// Generated along with the data directory, so an empty disk always yields a new node [R1].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
-    /// The node.
     pub node: NodeId,
-    /// Names the cluster secret its data is sealed under.
+    /// Identifies the cluster secret that the data is encrypted with.
     pub secret_id: u32,
-    /// The cluster's name when the directory was made: it salts every key.
+    /// The cluster name when the directory was created. It salts every key.
     pub cluster_name: String,
 }
 
-/// Written with every commit.
+/// Counters and clock values that are written with every commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
-    /// How often the node was started.
+    /// Increases with every start of the node.
     pub incarnation: Incarnation,
-    /// Commits so far [R4].
+    /// The number of commits so far [R4].
     pub commit: u64,
     /// The service clock [F11].
     pub service: ServiceStamp,
-    /// The hybrid clock.
+    /// The hybrid logical clock.
     pub hlc: Hlc,
 }
 
-/// A row of this file is damaged: the node does not know its own id.
+/// One of the rows defined in this module is corrupt, so the node cannot trust its identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the node identity in the data directory is corrupt; move the directory aside and start with an empty one"
@@ -46,111 +46,111 @@ pub struct Stamp {
 pub struct CorruptIdentity;
 
 impl NodeIdentity {
-    /// Where it is stored.
+    /// The row key.
     pub const KEY: &'static [u8] = IDENTITY;
 
-    /// The write that stores it.
+    /// Returns the write that stores this identity.
     #[must_use]
     pub fn put(&self) -> RowOp {
         put(IDENTITY, self)
     }
 
-    /// Reads it back.
+    /// Decodes an identity row.
     ///
     /// # Errors
-    /// [`CorruptIdentity`].
+    /// Returns [`CorruptIdentity`] if the row is malformed.
     pub fn read(row: &Row) -> Result<Self, CorruptIdentity> {
         postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
     }
 }
 
 impl Stamp {
-    /// Where it is stored.
+    /// The row key.
     pub const KEY: &'static [u8] = STAMP;
 
-    /// The write that stores it.
+    /// Returns the write that stores this stamp.
     #[must_use]
     pub fn put(&self) -> RowOp {
         put(STAMP, self)
     }
 
-    /// Reads it back.
+    /// Decodes a stamp row.
     ///
     /// # Errors
-    /// [`CorruptIdentity`].
+    /// Returns [`CorruptIdentity`] if the row is malformed.
     pub fn read(row: &Row) -> Result<Self, CorruptIdentity> {
         postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
     }
 }
 
-/// Where it is stored how far the node has come with founding or joining its cluster.
+/// Row key of the node's bootstrap state.
 pub const BOOTSTRAP_STATE_KEY: &[u8] = b"standing";
 
-/// The write that stores how far the node has come with its cluster.
+/// Returns the write that stores the bootstrap state.
 #[must_use]
 pub fn put_bootstrap_state(state: &BootstrapState) -> RowOp {
     put(BOOTSTRAP_STATE_KEY, state)
 }
 
-/// Reads how far the node has come with its cluster.
+/// Decodes the bootstrap state.
 ///
 /// # Errors
-/// [`CorruptIdentity`].
+/// Returns [`CorruptIdentity`] if the row is malformed.
 pub fn read_bootstrap_state(row: &Row) -> Result<BootstrapState, CorruptIdentity> {
     postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
 }
 
-/// Where the node's own starts are stored.
+/// Row key of this node's start history.
 pub const STARTS_KEY: &[u8] = b"starts";
 
-/// The write that stores the node's own starts.
+/// Returns the write that stores this node's start history.
 #[must_use]
 pub fn put_starts(starts: &StartHistory) -> RowOp {
     put(STARTS_KEY, starts)
 }
 
-/// Reads the node's own starts.
+/// Decodes this node's start history, which is empty if there is no row.
 ///
 /// # Errors
-/// [`CorruptIdentity`].
+/// Returns [`CorruptIdentity`] if the row is malformed.
 pub fn read_starts(row: Option<Row>) -> Result<StartHistory, CorruptIdentity> {
     let Some(row) = &row else { return Ok(StartHistory::default()) };
     postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
 }
 
-/// Where the last start of another node is stored.
+/// Returns the row key of a peer's last start.
 #[must_use]
 pub fn start_key(node: NodeId) -> Vec<u8> {
     [b"start/".as_slice(), &node.0.to_be_bytes()].concat()
 }
 
-/// The write that stores the last start of another node.
+/// Returns the write that stores a peer's last start.
 #[must_use]
 pub fn put_start(node: NodeId, start: &NodeStart) -> RowOp {
     put(&start_key(node), start)
 }
 
-/// Reads the last start of another node.
+/// Decodes a peer's last start.
 ///
 /// # Errors
-/// [`CorruptIdentity`].
+/// Returns [`CorruptIdentity`] if the row is malformed.
 pub fn read_start(row: &Row) -> Result<NodeStart, CorruptIdentity> {
     postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
 }
 
-/// Where the addresses of the other members are stored.
+/// Row key of the other members' addresses.
 pub const ADDRESSES_KEY: &[u8] = b"addresses";
 
-/// The write that stores the addresses of the other members.
+/// Returns the write that stores the other members' addresses.
 #[must_use]
 pub fn put_addresses(addresses: &BTreeMap<NodeId, SocketAddr>) -> RowOp {
     put(ADDRESSES_KEY, addresses)
 }
 
-/// Reads the addresses of the other members.
+/// Decodes the other members' addresses. Returns an empty map if there is no row.
 ///
 /// # Errors
-/// [`CorruptIdentity`].
+/// Returns [`CorruptIdentity`] if the row is malformed.
 pub fn read_addresses(row: Option<Row>) -> Result<BTreeMap<NodeId, SocketAddr>, CorruptIdentity> {
     let Some(row) = &row else { return Ok(BTreeMap::new()) };
     postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)

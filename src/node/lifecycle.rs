@@ -1,4 +1,4 @@
-//! A node from its start to its end.
+//! Node startup and shutdown.
 
 use super::deps::NodeDeps;
 use super::http_listener::HttpListener;
@@ -34,8 +34,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Waits for a part of the start, unless the store fails: a failed store keeps nothing any more, neither
-/// for this node nor for the others, so the start would wait for ever [R7].
+/// Awaits a startup step, but returns an error if the store fails first. A failed store persists
+/// nothing for this node or its peers, so the step would never finish [R7].
 async fn abort_on_store_failure<T>(
     mut failed: watch::Receiver<bool>,
     start: impl Future<Output = Result<T, StartError>>,
@@ -57,22 +57,21 @@ pub struct Node {
     pub(super) broker: Arc<Broker>,
     pub(super) registers: Arc<Registers>,
     pub(super) replication: Replication,
-    /// Where other nodes connect, if that port was free.
+    /// The peer listener's address, if the port was free at startup.
     pub(super) peers_addr: Option<SocketAddr>,
-    /// See [`Parts::replaces`].
+    /// See [`NodeDeps::replaces`].
     pub(super) replaces: Option<NodeId>,
-    /// Where other nodes were last seen.
+    /// The last known peer addresses.
     pub(super) addresses: watch::Receiver<Addresses>,
-    /// The members that seem alive.
     pub(super) gossip: Membership,
-    /// Cancelled when another process has started as this node.
+    /// Cancelled when another process starts with this node's identity.
     pub(super) superseded: CancellationToken,
     pub(super) ready: watch::Sender<Readiness>,
-    /// Cancelled to end the work for clients: long polls answer, connections end.
+    /// Cancelled to stop serving clients: long polls return and connections close.
     pub(super) stopping: CancellationToken,
-    /// Cancelled to end the workers, after the last client.
+    /// Cancelled to stop the background tasks, after the last client has disconnected.
     pub(super) stop_tasks: CancellationToken,
-    /// Asks the worker of the certificate to look now; empty where there is none.
+    /// Requests an immediate certificate check. `None` if TLS is disabled.
     pub(super) cert_reload: Option<mpsc::Sender<oneshot::Sender<()>>>,
     pub(super) tasks: TaskTracker,
     pub(super) server: TaskTracker,
@@ -81,43 +80,43 @@ pub struct Node {
 /// Whether a node could rejoin its cluster with a new store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    /// It is one of several members.
+    /// The node is one of several members.
     Clustered(MemberFile),
-    /// It is the only member, or has left.
+    /// The node is the only member, or has left the cluster.
     Standalone,
-    /// It is not a member yet, or has no peer addresses.
+    /// The node is not a member yet, or has no peer addresses.
     Pending,
 }
 
-/// What is known of the node once its store is open.
+/// The node's state after its store is opened, used for the rest of startup.
 pub(super) struct StartupState {
     pub identity: NodeIdentity,
-    /// Its folder was made just now.
+    /// Whether the store was created by this start.
     pub is_fresh: bool,
-    /// See [`Parts::replaces`].
+    /// See [`NodeDeps::replaces`].
     pub replaces: Option<NodeId>,
-    /// Something is missing that was durable once, and that others may count on.
+    /// Whether previously durable data that peers may rely on is missing.
     pub has_data_loss: bool,
-    /// This start.
+    /// The current start.
     pub start: NodeStart,
-    /// The starts that the others may know of.
+    /// The starts that peers may know about.
     pub starts: StartHistory,
-    /// How far it has come with its cluster.
     pub bootstrap_state: BootstrapState,
     pub incarnation: Incarnation,
     pub store: Store,
-    /// The decided records, as the store has them.
+    /// The committed records in the local store.
     pub catalog: Arc<Catalog>,
     pub service_clock: Arc<ServiceClock>,
     /// The wall time that the members agree on.
     pub clock: Arc<ClusterClock>,
     pub hlc: Arc<HlcClock>,
-    /// The streams whose rows are damaged on its disk.
+    /// Tracks the streams that are corrupt on this node's disk.
     pub corruption: Arc<CorruptionTracker>,
 }
 
 impl StartupState {
-    /// Reads the node's own rows, counts the boot, and starts the store. Also returns the rows that record the boot.
+    /// Reads the node's own rows, advances the incarnation and starts the store. Also returns the
+    /// rows that record the new incarnation.
     fn new(
         (open, catalog): (OpenStore, Arc<Catalog>),
         (deps, system_clock, clock): (&NodeDeps, Arc<dyn Clock>, Arc<ClusterClock>),
@@ -146,8 +145,8 @@ impl StartupState {
             Some(row) => Some(Stamp::read(&row)?),
             None => None,
         };
-        // Not only the next number: a folder restored from a copy has forgotten some boots, and receipts
-        // and ids from then would fit new messages.
+        // Incrementing is not enough: a directory restored from a backup would reuse incarnations,
+        // and old receipts and ids would match new messages.
         let next = last.map_or(0, |stamp| stamp.incarnation.0) + 1;
         let incarnation = Incarnation(next.max(system_clock.wall_ms() / 1_000));
         let start = NodeStart { incarnation, nonce: (*deps.rng).u64(), commit: 0 };
@@ -187,10 +186,10 @@ impl StartupState {
         Ok((startup, rows))
     }
 
-    /// Makes rows durable.
+    /// Durably writes `rows`.
     ///
     /// # Errors
-    /// [`StartError::Unusable`].
+    /// Returns [`StartError::Unusable`] if the write fails.
     pub(super) async fn put(&self, rows: Vec<RowOp>) -> Result<(), StartError> {
         let unusable = |error: &dyn std::fmt::Display| StartError::Unusable(error.to_string());
         let bytes = rows.iter().map(RowOp::bytes).sum();
@@ -201,25 +200,28 @@ impl StartupState {
 }
 
 impl Node {
-    /// Starts a node: listens, opens the store, makes its boot durable, serves.
+    /// Starts a node: binds the listener, opens the store, persists the new incarnation and starts
+    /// serving.
     ///
     /// # Errors
-    /// [`StartError`]; nothing is served then.
+    /// Returns [`StartError`] if any step fails, in which case nothing is served.
     pub fn start(
         deps: NodeDeps,
         settings: Settings,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        // Boxed, or each test program would compile the whole start of a node again.
+        // Boxed so that each test binary does not recompile the entire startup future.
         Box::pin(Self::start_with_cancel(std::future::pending(), deps, settings))
     }
 
-    /// Starts a node like [`Node::start`], but gives up once `cancel` is done: a start may wait for other
-    /// nodes for as long as it takes. If it fails, the store is closed when this returns, and its
-    /// file can be opened again. Only a store that is still being opened is not waited for: ending the process
-    /// then is as safe as a kill.
+    /// Starts a node like [`Node::start`], but aborts when `cancel` completes, since startup can
+    /// wait for peers indefinitely.
+    ///
+    /// On failure, the store is closed before this returns, so it can be reopened. The exception is
+    /// a store that is still being opened: exiting the process at that point is as safe as killing
+    /// it.
     ///
     /// # Errors
-    /// [`StartError`]; nothing is served then.
+    /// Returns [`StartError`] if startup fails or is cancelled, in which case nothing is served.
     pub async fn start_with_cancel(
         cancel: impl Future<Output = ()>,
         mut deps: NodeDeps,
@@ -231,7 +233,7 @@ impl Node {
         let mut store = None;
         let start = async {
             let listener = HttpListener::open(&deps, &settings, &keys).await?;
-            // Ends all that runs if the start fails from here on, or is dropped.
+            // Stop all tasks if startup fails or is dropped after this point.
             let guards = listener.drop_guards();
             let store_and_catalog = open_store(&deps, &settings).await?;
             let (startup, rows) = StartupState::new(
@@ -241,7 +243,7 @@ impl Node {
                 &keys,
             )?;
             store = Some(startup.store.clone());
-            // The boot is fsynced before the node does anything else [R10].
+            // The incarnation is fsynced before the node does anything else [R10].
             startup.put(rows).await?;
             tracing::info!(node = %startup.identity.node, boot = startup.incarnation.0, "opened the store");
             let node = Self::finish_startup(deps, settings, keys, (startup, listener)).await?;
@@ -249,7 +251,7 @@ impl Node {
             Ok(node)
         };
         let result = tokio::select! {
-            // A start that is given up at the moment it succeeds counts as given up.
+            // Cancellation wins if startup completes at the same time.
             biased;
             () = cancel => Err(StartError::Cancelled),
             result = start => result,
@@ -260,7 +262,7 @@ impl Node {
         result
     }
 
-    /// All of the start that comes after the store is open.
+    /// Runs the startup steps that follow opening the store.
     async fn finish_startup(
         mut deps: NodeDeps,
         settings: Settings,
@@ -286,7 +288,7 @@ impl Node {
             starts::verify_start(&deps, &mut startup, &listener, &peers),
         )
         .await?;
-        // A node that is alone can make its first administrator now: no other node has to agree.
+        // A single node needs no quorum, so it can create the first administrator immediately.
         let is_single_node = peers.layouts.is_single_node();
         let starting = listener.starting.clone();
         let node = wiring::assemble(&deps, &settings, keys, startup, listener, peers)?;
@@ -310,48 +312,48 @@ impl Node {
         Ok(node)
     }
 
-    /// This node.
+    /// Returns the node id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// How often it was started.
+    /// Returns the incarnation, which increases with every start.
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
-    /// Where clients connect.
+    /// Returns the address of the HTTP listener.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// Whether it takes requests, and if not, why.
+    /// Returns whether the node is ready to serve requests, and if not, why.
     #[must_use]
     pub fn readiness(&self) -> Readiness {
         self.ready.borrow().clone()
     }
 
-    /// Returns when it takes requests, or is known never to, or this time has passed.
+    /// Waits until the node is ready or is known not to be a member, for at most `timeout`.
     pub async fn wait_until_ready(&self, timeout: Duration) {
         let mut ready = self.ready.subscribe();
         let is_known = |readiness: &Readiness| {
             matches!(readiness, Readiness::Ready | Readiness::NotAMember(_))
         };
-        // After a timeout, `readiness` says why it takes no requests.
+        // After a timeout, callers get the reason from `readiness`.
         let _ = tokio::time::timeout(timeout, ready.wait_for(is_known)).await;
     }
 
-    /// Whether the cluster still waits for its first administrator, as far as this node knows.
+    /// Returns whether the cluster has no administrator yet, as far as this node knows.
     #[must_use]
     pub fn needs_first_admin(&self) -> bool {
         self.broker.access.needs_first_admin()
     }
 
-    /// Checks now, and not only at the next interval, whether clients are to see another certificate.
-    /// Returns when new connections see it.
+    /// Checks for a new certificate immediately instead of at the next interval. Returns once new
+    /// connections get the result.
     pub async fn reload_certificate(&self) {
         let (reply, response) = oneshot::channel();
         if let Some(requests) = &self.cert_reload
@@ -361,23 +363,23 @@ impl Node {
         }
     }
 
-    /// Turns true when the store has failed: the process must end [R7].
+    /// Returns a flag that becomes true when the store fails. The process must then exit [R7].
     #[must_use]
     pub fn failed(&self) -> watch::Receiver<bool> {
         self.store.failed()
     }
 
-    /// Returns why the process must end, when it must.
+    /// Waits for a condition that requires the process to exit, and returns its description.
     pub async fn wait_for_fatal_error(&self) -> &'static str {
         let mut failed = self.store.failed();
         let gossip_failed = self.gossip.failed();
         tokio::select! {
-            // Nothing that was written since the last fsync may be believed: end at once [R7].
+            // Nothing written since the last fsync can be trusted, so exit immediately [R7].
             _ = failed.wait_for(|failed| *failed) => "the store has failed; see the log",
             () = self.replication.coordinator.replica().corruption().restart_requested() => {
                 "found table corruption that can only be repaired by a restart"
             }
-            // The other members take this node for dead.
+            // Without gossip, the other members consider this node down.
             () = gossip_failed.cancelled() => "gossip has stopped; see the log",
             () = self.superseded.cancelled() => {
                 "another process started with a copy of this node's data directory, or this directory is an older copy"
@@ -385,13 +387,13 @@ impl Node {
         }
     }
 
-    /// Whether the tables have damaged pages, which the next start repairs.
+    /// Returns whether the tables have corrupt pages, which the next start repairs.
     #[must_use]
     pub fn has_corrupt_pages(&self) -> bool {
         self.store.pending_corruption().is_some()
     }
 
-    /// What the file `member` has to say.
+    /// Returns the state to record in the `member` file.
     #[must_use]
     pub fn member_state(&self) -> MemberState {
         let current = self.replication.coordinator.layouts().current();
@@ -409,44 +411,45 @@ impl Node {
         }
     }
 
-    /// The nodes that gossip knows of.
+    /// Returns the nodes known through gossip.
     #[must_use]
     pub fn members(&self) -> watch::Receiver<Members> {
         self.gossip.members()
     }
 
-    /// The product's rules, for code that uses a node without HTTP.
+    /// Returns the broker, for code that uses a node without HTTP.
     #[must_use]
     pub fn broker(&self) -> &Arc<Broker> {
         &self.broker
     }
 
-    /// The records, for code that uses a node without HTTP.
+    /// Returns the metadata registers, for code that uses a node without HTTP.
     #[must_use]
     pub fn registers(&self) -> &Arc<Registers> {
         &self.registers
     }
 
-    /// Its part in the replication of streams, for code that uses a node without HTTP.
+    /// Returns the stream replication layer, for code that uses a node without HTTP.
     #[must_use]
     pub fn replication(&self) -> &Replication {
         &self.replication
     }
 
-    /// Where other nodes connect; `None`: its port is not open yet.
+    /// Returns the peer listener's address, or `None` if the port was not bound at startup.
     #[must_use]
     pub fn peers_addr(&self) -> Option<SocketAddr> {
         self.peers_addr
     }
 
-    /// Stops at once and writes nothing more, like a process that crashes.
+    /// Stops immediately without further writes, as if the process had crashed.
     pub fn abort(self) {
         self.stopping.cancel();
         self.stop_tasks.cancel();
     }
 
-    /// Says that the node is not ready, and goes on answering for so long; `None`: for [`limits::SHUTDOWN_DELAY`] if
-    /// there are other members. A load balancer turns to the other nodes meanwhile.
+    /// Reports not ready but keeps serving for `delay`, so that load balancers can shift traffic to
+    /// other nodes. If `delay` is `None`, waits for [`limits::SHUTDOWN_DELAY`], or not at all on a
+    /// single node.
     pub async fn announce_shutdown(&self, delay: Option<Duration>) {
         let is_single_node = self.replication.coordinator.layouts().is_single_node();
         let delay =
@@ -461,8 +464,8 @@ impl Node {
         }
     }
 
-    /// Drains: not ready, no new connections, long polls answer with what they have, running
-    /// requests get the grace period; then the last commit.
+    /// Shuts down gracefully. Reports not ready, stops accepting connections, completes long polls,
+    /// gives in-flight requests the grace period, and then makes the final commit.
     pub async fn stop(self) {
         self.ready.send_replace(Readiness::Stopping);
         self.stopping.cancel();
@@ -475,7 +478,7 @@ impl Node {
         tracing::info!("stopped");
     }
 
-    /// Persists the service clock when nothing else is written [F11].
+    /// Persists the service clock periodically while the store is otherwise idle [F11].
     pub(super) async fn persist_service_clock(
         store: Store,
         identity: NodeIdentity,

@@ -1,5 +1,6 @@
-//! The file `member` in the data directory: which member this directory belongs to, and where the others are. It is
-//! outside the store, so that a node whose store is unusable can still rejoin its cluster [R59].
+//! The `member` file in the data directory, which records the member id and the peer addresses. It
+//! is kept outside the store so that a node whose store is unusable can still rejoin its
+//! cluster [R59].
 
 use super::data_dir::{self, DataDirError};
 use std::collections::BTreeSet;
@@ -9,20 +10,20 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use tertulia_base::ids::NodeId;
 
-/// The name of the file. Its first line is the node id, and each further line the address of another member.
+/// The file name. The first line of the file is the node id, and each remaining line is a peer
+/// address.
 pub const NAME: &str = "member";
 
-/// A member of a cluster of several nodes.
+/// The contents of the `member` file, which exists only in multi-node clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberFile {
-    /// Its id.
     pub node: NodeId,
-    /// Where the other members were last seen. Never empty.
+    /// The last known addresses of the other members. Never empty.
     pub peers: BTreeSet<SocketAddr>,
 }
 
 impl MemberFile {
-    /// Reads the file; `None`: it is missing or damaged.
+    /// Reads the file. Returns `None` if it is missing or corrupt.
     #[must_use]
     pub fn read(data_dir: &Path) -> Option<Self> {
         let text = fs::read_to_string(data_dir.join(NAME)).ok()?;
@@ -32,10 +33,10 @@ impl MemberFile {
         (!peers.is_empty()).then_some(Self { node, peers })
     }
 
-    /// Replaces the file durably, unless it is up to date. Blocks on the disk.
+    /// Durably replaces the file unless it is up to date. Blocks on disk I/O.
     ///
     /// # Errors
-    /// [`DataDirError`].
+    /// Returns [`DataDirError`] if writing fails.
     pub fn write(&self, data_dir: &Path) -> Result<(), DataDirError> {
         if Self::read(data_dir).as_ref() == Some(self) {
             return Ok(());
@@ -45,19 +46,21 @@ impl MemberFile {
         data_dir::replace(&data_dir.join(NAME), text.as_bytes(), 0o644)
     }
 
-    /// Removes the file of a node that is alone, or no longer a member.
+    /// Removes the file. Used when the node is the only member or has left the cluster.
     pub fn remove(data_dir: &Path) {
-        // A file that stays only matters if the store is damaged later, and then the store is kept.
+        // A leftover file matters only if the store later becomes corrupt, and even then the store
+        // is preserved.
         let _ = fs::remove_file(data_dir.join(NAME));
     }
 
-    /// Where this member's store is kept once it is unusable.
+    /// Returns the path that this member's store is moved to if it becomes unusable.
     #[must_use]
     pub fn corrupt_store_path(&self, data_dir: &Path) -> PathBuf {
         data_dir.join(format!("{}.damaged-{}", data_dir::STORE, self.node))
     }
 
-    /// The member whose store was set aside here, if no new node has taken its place yet.
+    /// Returns the member whose store was set aside in this directory, unless a new node has
+    /// already replaced it.
     #[must_use]
     pub fn awaiting_replacement(data_dir: &Path) -> Option<Self> {
         Self::read(data_dir).filter(|member| member.corrupt_store_path(data_dir).exists())

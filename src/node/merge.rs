@@ -1,11 +1,13 @@
-//! Merges the stores of other members into a recovered cluster [G17]. When a majority is lost, each copy
-//! that is left may lack something that another one has; so the copy that was made a cluster of its own
-//! takes in the others.
+//! Merges other members' stores into a recovered cluster [G17]. After the loss of a majority, each
+//! surviving copy may lack data that another one has, so the recovered copy imports from the
+//! others.
 //!
-//! Each of the other stores counts as one more replica that was away for a while: repair compares with it.
+//! Each source store is treated as a replica that has been offline, and is compared using the
+//! normal repair protocol.
 //!
-//! A node that runs alone soon forgets deleted names and the keys of settled messages. A store that is merged
-//! after that brings them back: nothing tells them from names and messages that this copy has missed.
+//! A single node soon garbage-collects tombstones and the deduplication keys of settled messages.
+//! Merging a store after that resurrects those names and messages, because they are
+//! indistinguishable from ones that this copy missed.
 
 use super::deps::NodeDeps;
 use super::identity::{NodeIdentity, Stamp};
@@ -41,30 +43,32 @@ use tertulia_store::StoreSettings;
 use tertulia_store::{OpenStore, Store, StoreOptions, Table};
 use tokio::time::Instant;
 
-/// How long subscriptions have to begin, and how often that is looked at.
+/// How long to wait for subscriptions to become active, and how often to check.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(30);
 const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Why a store is not taken in.
+/// The error message for a store from a different cluster.
 pub const WRONG_CLUSTER: &str = "the store belongs to another cluster";
 
-/// What was taken in.
+/// The result of a merge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MergeReport {
-    /// Users, API keys, queues, topics and subscriptions of which this copy knew nothing, or something older.
+    /// The number of users, API keys, queues, topics and subscriptions that were missing or
+    /// outdated in this copy.
     pub names: usize,
-    /// Messages that its queues and topics have more than before.
+    /// The number of messages added to queues and topics.
     pub messages: u64,
-    /// What could not be taken in, and why: that copy is still needed.
+    /// The items that could not be merged, with reasons. Their source stores are still needed.
     pub skipped: Vec<String>,
-    /// What has ended according to another copy, and is still here: the operator decides.
+    /// Resources that were deleted in another copy but still exist here. The operator decides
+    /// whether to delete them.
     pub deleted_elsewhere: Vec<String>,
 }
 
-/// Another member's store, and what people call it.
+/// Another member's store, with a display name.
 pub type NamedStore = (String, Arc<dyn Disk>);
 
-/// Records as a store has them.
+/// The records read from a store.
 type StoredRecords = [(RecordKey, Arc<Record>)];
 
 /// Deleted names, each with the generation that was deleted.
@@ -78,11 +82,12 @@ struct SourceStore {
     source: RepairSource,
 }
 
-/// A replica that answers repair requests only.
+/// A replica that serves only repair requests.
 #[derive(Clone)]
 struct RepairSource {
     replica: Arc<Replica>,
-    /// The store has lost a write: a message that is missing there need not be settled [R13].
+    /// Whether the store lost a write. If so, a message missing from it is not necessarily
+    /// settled [R13].
     has_data_loss: bool,
 }
 
@@ -119,7 +124,7 @@ impl Peer for RepairSource {
     }
 }
 
-/// What is needed to open another member's store.
+/// The dependencies needed to open another member's store.
 struct StoreOpener<'a> {
     keys: Keys,
     settings: &'a Settings,
@@ -143,10 +148,10 @@ fn read_identity(
     Ok((identity, stamp))
 }
 
-/// The node that a store belongs to, if this node could take it in.
+/// Returns the id of the node that owns a store, after checking that this node can merge it.
 ///
 /// # Errors
-/// What is wrong with it, for people.
+/// Returns a human-readable message if the store cannot be merged.
 pub fn store_owner(
     deps: &NodeDeps,
     settings: &Settings,
@@ -159,7 +164,8 @@ pub fn store_owner(
 }
 
 impl StoreOpener<'_> {
-    /// Opens the store of another member. `known`: the records of the node that takes it in.
+    /// Opens another member's store. `target_catalog` holds the records of the node being merged
+    /// into.
     fn open(
         &self,
         disk: Arc<dyn Disk>,
@@ -187,7 +193,7 @@ impl StoreOpener<'_> {
             hlc: Arc::new(HlcClock::new(clock.clone(), node, Some(stamp.hlc))),
             spawn: spawn.clone(),
             timers: Timers::new(service_clock),
-            // All that the store has is evidence.
+            // Act as a single node, so that everything in the store counts as evidence.
             layouts: Layouts::initial(node, &InitialLayout::single_node(node), true),
             streams_max: limits::STREAMS_LOADED_MAX,
             corruption: CorruptionTracker::open(&store)?,
@@ -196,11 +202,12 @@ impl StoreOpener<'_> {
     }
 }
 
-/// Has a node that is alone, and is not running, take in what other members' stores have. Doing it again takes
-/// nothing twice, except what this node has forgotten in between.
+/// Merges other members' stores into a stopped single node. Repeating a merge imports nothing
+/// twice, except for data that this node has garbage-collected in between.
 ///
 /// # Errors
-/// [`StartError`] when the node does not start. What is wrong with another store is told as left out.
+/// Returns [`StartError`] if the node fails to start. Problems with a source store are reported in
+/// [`MergeReport::skipped`].
 pub async fn merge_stores(
     deps: NodeDeps,
     settings: &Settings,
@@ -210,7 +217,7 @@ pub async fn merge_stores(
     let (clock, spawn) = (deps.clock.clone(), deps.spawn.clone());
     let opener = StoreOpener { keys, settings, clock, spawn };
     Store::open(deps.disk.clone(), &settings.store)?.find_corrupt_pages();
-    // Read before the node starts, because it forgets them then.
+    // Read the tombstones first, because the node collects them once it starts.
     let deleted = read_tombstones(deps.disk.clone(), &settings.store)?;
     let node = Node::start(deps, isolated_settings(settings)).await?;
     let (mut report, mut deletions) = (MergeReport::default(), Vec::new());
@@ -240,13 +247,14 @@ pub async fn merge_stores(
             Err(error) => report.skipped.push(format!("{name}: {}", error.cause())),
         }
     }
-    // Last, because one store may have brought a name that an earlier one knows to be deleted.
+    // Apply deletions last, because a later store may add a name that an earlier one recorded as
+    // deleted.
     merge_deletions(node.registers(), &deletions, &mut report).await;
     node.stop().await;
     Ok(report)
 }
 
-/// The deletions that a store remembers.
+/// Reads the tombstones in a store.
 fn read_tombstones(
     disk: Arc<dyn Disk>,
     settings: &StoreSettings,
@@ -259,7 +267,7 @@ fn read_tombstones(
     Ok(free.map(|(key, record)| (key, record.generation)).collect())
 }
 
-/// The settings of a node that neither clients nor other nodes find.
+/// Returns settings that make the node unreachable to clients and peers.
 fn isolated_settings(settings: &Settings) -> Settings {
     let mut settings = settings.clone();
     let ephemeral = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -271,8 +279,8 @@ fn isolated_settings(settings: &Settings) -> Settings {
     settings
 }
 
-/// Creates the names that this node does not know, and updates those of which the other copy has a later
-/// version. `deleted`: the names that were deleted here.
+/// Creates the records that this node lacks, and updates those that are newer in the other copy.
+/// `deleted` holds this node's tombstones.
 async fn merge_records(
     registers: &Registers,
     records: &StoredRecords,
@@ -288,7 +296,8 @@ async fn merge_records(
         }
         match registers.catalog().get(key) {
             None => import_record(registers, key, 0, record, report).await,
-            // Versions of a name never start again, so a later one was made after the deletion [F8].
+            // Versions of a name never restart, so a higher version was created after the
+            // deletion [F8].
             Some(existing) if existing.state == RecordState::Free => {
                 if existing.generation != record.generation && recovery::is_newer(record, &existing)
                 {
@@ -302,7 +311,8 @@ async fn merge_records(
                 ));
             }
             Some(existing) if existing.state != RecordState::Live => {}
-            // Topics and subscriptions are put into force anew.
+            // Subscriptions and their topics' reader sets are activated again instead of being
+            // copied.
             Some(_) if matches!(key.kind, Kind::Readers | Kind::Subscription) => {}
             Some(existing)
                 if existing.value != record.value && recovery::is_newer(record, &existing) =>
@@ -314,8 +324,8 @@ async fn merge_records(
     }
 }
 
-/// Revokes the API keys that other copies know to be revoked, and reports the users, queues and topics that
-/// they know to be deleted. `ended`: the records of those copies that are sealed or free.
+/// Revokes the API keys that were revoked in other copies, and reports the users, queues and topics
+/// that were deleted there. `deletions` holds the sealed and free records of those copies.
 async fn merge_deletions(
     registers: &Registers,
     deletions: &StoredRecords,
@@ -323,7 +333,7 @@ async fn merge_deletions(
 ) {
     for (key, record) in deletions {
         let Some(existing) = registers.catalog().get(key) else { continue };
-        // A seal may have been lifted since; a deletion is final, whatever the versions say.
+        // A seal may have been lifted since, but a deletion is final regardless of versions.
         let is_newer = record.state == RecordState::Free || recovery::is_newer(record, &existing);
         if !is_newer
             || existing.state != RecordState::Live
@@ -341,7 +351,7 @@ async fn merge_deletions(
     }
 }
 
-/// Replaces that version of a name by another copy's record.
+/// Replaces the given version of a record with the record from another copy.
 async fn import_record(
     registers: &Registers,
     key: &RecordKey,
@@ -359,7 +369,7 @@ async fn import_record(
     }
 }
 
-/// A name for people.
+/// Formats a record key for display.
 fn display_key(RecordKey { kind, name }: &RecordKey) -> String {
     match std::str::from_utf8(name) {
         Ok(name) => format!("{kind:?} {name}"),
@@ -367,7 +377,7 @@ fn display_key(RecordKey { kind, name }: &RecordKey) -> String {
     }
 }
 
-/// Waits until the new subscriptions are in force: before that, a topic keeps nothing for them.
+/// Waits until new subscriptions are active. Until then, a topic retains no messages for them.
 async fn wait_for_subscriptions(node: &Node, report: &mut MergeReport) {
     let deadline = Instant::now() + ACTIVATION_TIMEOUT;
     while let [(key, _), ..] = &node.registers().catalog().starting_subscriptions()[..] {
@@ -382,7 +392,8 @@ async fn wait_for_subscriptions(node: &Node, report: &mut MergeReport) {
     }
 }
 
-/// Either copy of a stream may be damaged, and still have the only intact copy of a message.
+/// Salvages both replicas of a stream. Either may be corrupt and still hold the only intact copy of
+/// a message.
 async fn salvage_both(
     repairer: &Repairer,
     stream: &StreamRef,
@@ -395,7 +406,7 @@ async fn salvage_both(
     repairer.salvage_target(stream, other.node).await
 }
 
-/// Compares every queue and topic with the other copy, and takes in what this one lacks.
+/// Compares every queue and topic with the other copy, and imports the missing messages.
 async fn merge_messages(replication: &Replication, other: &SourceStore, report: &mut MergeReport) {
     let Replication { coordinator, repairer, .. } = replication;
     coordinator.peers().clone().insert(other.node, Arc::new(other.source.clone()));
@@ -444,7 +455,7 @@ mod tests {
     use tertulia_metadata::testing::{queue, single_node_registers};
     use tertulia_store::{FileDisk, scratch, scratch_at, small_settings};
 
-    /// The records of a copy that has one queue.
+    /// Returns the records of a copy that contains one queue.
     fn copy_with_queue(version: u64, updated_ms: u64) -> [(RecordKey, Arc<Record>); 1] {
         let (key, Draft { generation, state, mut value }) = queue("q");
         if let Value::Queue(queue) = &mut value {

@@ -1,5 +1,4 @@
-//! A node's connections to the others: where it finds them, where they find it, and what layout is in
-//! force.
+//! A node's connections to its peers: address discovery, the peer listener and the active layout.
 
 use super::bootstrap::{self, BOOTSTRAP_CALL, NOT_A_MEMBER};
 use super::deps::NodeDeps;
@@ -38,30 +37,29 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// What answers calls, by kind.
+/// RPC handlers by call kind.
 type Handlers = BTreeMap<u16, Handler>;
 
-/// What a node knows of its cluster before its other parts are built.
+/// The node's cluster state and peer connectivity, set up before its other components.
 pub(super) struct PeerNetwork {
-    /// The layout that the cluster was born with.
+    /// The layout that the cluster was bootstrapped with.
     pub(super) initial: InitialLayout,
-    /// The layout in force, and whether the node votes.
+    /// The active layout and this node's voting status.
     pub(super) layouts: Arc<Layouts>,
     pub(super) local: LocalIdentity,
     pub(super) endpoint: PeerEndpoint,
     pub(super) tls: Option<PeerTls>,
-    /// Where nodes are reached, as far as that is known.
+    /// The known peer addresses.
     pub(super) addresses: watch::Receiver<Addresses>,
-    /// Handlers for calls of nodes that are in no cluster yet.
+    /// Handlers for calls from nodes that have not joined a cluster.
     non_member_handlers: Handlers,
 }
 
 impl PeerNetwork {
-    /// Opens the port for other nodes, and waits until a layout is in force. Calls to replicas are not
-    /// served yet.
+    /// Opens the peer port and waits for an active layout. Does not serve replica calls yet.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// Returns [`StartError`] if the port cannot be opened or bootstrap fails.
     pub(super) async fn connect(
         deps: &NodeDeps,
         settings: &Settings,
@@ -208,7 +206,7 @@ impl PeerNetwork {
         })
     }
 
-    /// Callers to the other nodes; `me` is what this node says of itself.
+    /// Creates a pool of RPC clients that identify this node to peers as `local`.
     pub(super) fn client_pool(
         &self,
         local: LocalIdentity,
@@ -229,7 +227,8 @@ impl PeerNetwork {
         })
     }
 
-    /// Serves other nodes while this node may not know yet whether it may vote.
+    /// Returns a server with only the non-member handlers, for use before this node knows whether
+    /// it may vote.
     pub(super) fn non_member_server(
         &self,
         local: LocalIdentity,
@@ -247,7 +246,7 @@ impl PeerNetwork {
         }
     }
 
-    /// Serves the other nodes until this node's workers are stopped.
+    /// Serves peer RPCs until the node's background tasks are stopped.
     pub(super) fn serve(
         self,
         replication: &Replication,
@@ -269,13 +268,13 @@ impl PeerNetwork {
         let task = task_registry.register("orphan_leases");
         spawn.task(Box::pin(replication.maintenance.clone().run_grant_checks(task)));
         let server = PeerServer { handlers: Arc::new(handlers), ..server };
-        // Owns the port: it closes with the node.
+        // This task owns the port, so the port closes when the node stops.
         spawn.task(Box::pin(self.endpoint.serve(server)));
     }
 }
 
-/// Finds the layout that the cluster was founded with, and the one in force: from the node's folder, or
-/// from its seeds.
+/// Returns the initial and the active layout, either from the data directory or by querying the
+/// seeds.
 async fn resolve_layouts(
     (startup, settings): (&StartupState, &Settings),
     stored: Option<(InitialLayout, Arc<Layouts>)>,
@@ -306,7 +305,7 @@ async fn resolve_layouts(
     Ok((initial, layouts))
 }
 
-/// The layout in force, as the node's folder has it.
+/// Loads the active layout from the store.
 fn open_layouts(
     startup: &StartupState,
     initial: &InitialLayout,
@@ -317,7 +316,8 @@ fn open_layouts(
         .map_err(|error| StartError::Records(error.to_string()))
 }
 
-/// Handlers for calls of nodes that are in no cluster yet, or do not know yet whether they may vote.
+/// Builds the handlers for calls from nodes that have not joined a cluster or do not yet know
+/// whether they may vote.
 fn build_non_member_handlers(
     settings: &Settings,
     (initial, layouts): (&InitialLayout, &Arc<Layouts>),
@@ -341,7 +341,8 @@ fn build_non_member_handlers(
     ]))
 }
 
-/// Worker: stores the addresses of the other members, so that the node can start without seeds.
+/// Background task that persists the other members' addresses, so that the node can restart without
+/// seeds.
 async fn persist_addresses(
     store: Store,
     mut addresses: watch::Receiver<Addresses>,
@@ -368,7 +369,7 @@ async fn persist_addresses(
     }
 }
 
-/// Spawns tasks that are cancelled when the node stops, and waited for.
+/// Spawns tasks that are cancelled and awaited when the node stops.
 pub(super) struct TaskSpawner {
     pub(super) spawn: Arc<dyn Spawn>,
     pub(super) tasks: TaskTracker,

@@ -1,5 +1,5 @@
-//! Where other nodes connect to this one. If the port is taken, a node that does not need the others starts
-//! without it, and opens it as soon as it is free.
+//! The ports that peers connect to. If a port is in use, a node that does not depend on peers
+//! starts without it and binds it once it becomes free.
 
 use super::bootstrap::jittered;
 use super::start_error::StartError;
@@ -12,37 +12,39 @@ use tertulia_base::limits;
 use tertulia_net::membership::{Membership, MembershipDeps};
 use tertulia_net::rpc::PeerServer;
 
-/// The open ports.
+/// The bound RPC and gossip sockets.
 struct Ports {
     rpc_listener: Box<dyn Listener>,
     /// `None` once gossip has taken the socket.
     gossip_socket: Option<Box<dyn DatagramSocket>>,
-    /// The address of both sockets, as other nodes are told it.
+    /// The address of both sockets, as advertised to peers.
     advertised: SocketAddr,
 }
 
-/// What gossip is started with, once there is a socket for it and an address that others are told.
+/// Builds the gossip dependencies once the socket and the advertised address are available.
 pub(super) type GossipFactory =
     Box<dyn FnOnce(Box<dyn DatagramSocket>, SocketAddr) -> MembershipDeps + Send + Sync>;
 
-/// How other nodes reach this one.
+/// The endpoint at which peers reach this node.
 pub(super) struct PeerEndpoint {
     net: Arc<dyn Net>,
     rng: Arc<dyn Rng>,
     settings: Settings,
-    /// The members that seem alive: none before gossip starts.
+    /// Gossip membership. Empty until gossip starts.
     membership: Membership,
-    /// `None`: they are not open yet.
+    /// `None` until the ports are bound.
     ports: Option<Ports>,
-    /// Gossip that starts once the ports are open.
+    /// Set while gossip is waiting for the ports to be bound.
     gossip: Option<GossipFactory>,
 }
 
 impl PeerEndpoint {
-    /// Opens the ports. `is_required`: the node can do nothing before others reach it.
+    /// Binds the ports. If `is_required` is false, a failure is only logged, and [`Self::serve`]
+    /// retries later.
     ///
     /// # Errors
-    /// [`StartError::ListenPeers`] and [`StartError::Advertise`], if it is needed.
+    /// Returns [`StartError::ListenPeers`] or [`StartError::Advertise`] if binding fails and
+    /// `is_required` is true.
     pub(super) async fn open(
         (net, rng): (Arc<dyn Net>, Arc<dyn Rng>),
         settings: &Settings,
@@ -60,20 +62,20 @@ impl PeerEndpoint {
         Ok(Self { net, rng, settings, membership, ports, gossip: None })
     }
 
-    /// Where calls come in; `None`: nowhere yet.
+    /// Returns the RPC listener, or `None` if the port is not bound yet.
     pub(super) fn listener(&self) -> Option<&dyn Listener> {
         self.ports.as_ref().map(|ports| &*ports.rpc_listener)
     }
 
-    /// The members that seem alive, now and later.
+    /// Returns the live view of gossip membership.
     pub(super) fn membership(&self) -> &Membership {
         &self.membership
     }
 
-    /// Starts gossip, now or as soon as there is a socket for it.
+    /// Starts gossip, or defers it until the socket is bound.
     ///
     /// # Errors
-    /// [`StartError::Gossip`].
+    /// Returns [`StartError::Gossip`] if gossip fails to start.
     pub(super) async fn start_gossip(
         &mut self,
         gossip: GossipFactory,
@@ -90,7 +92,7 @@ impl PeerEndpoint {
         Ok(())
     }
 
-    /// Serves other nodes for ever; if the ports are not open yet, opens them first.
+    /// Serves peer RPCs indefinitely. If the ports are not bound yet, first retries until they are.
     pub(super) async fn serve(mut self, server: PeerServer) {
         while self.ports.is_none() {
             tokio::time::sleep(jittered(limits::PEER_BIND_RETRY_INTERVAL, &*self.rng)).await;
@@ -139,7 +141,8 @@ impl Ports {
     }
 }
 
-/// Which of a node's own addresses reaches it from elsewhere.
+/// Selects the local address that peers can reach, preferring the listener's IP family. Loopback
+/// qualifies only if the listener is on loopback.
 fn select_advertised_addr(listen: IpAddr, addresses: &[SocketAddr]) -> Option<SocketAddr> {
     let mut candidates =
         addresses.iter().filter(|addr| listen.is_loopback() || !addr.ip().is_loopback());
@@ -147,8 +150,8 @@ fn select_advertised_addr(listen: IpAddr, addresses: &[SocketAddr]) -> Option<So
     candidates.find(|addr| addr.is_ipv4() == listen.is_ipv4()).or(first).copied()
 }
 
-/// This node's address for others, where its own name stands for loopback, as on many machines: the one
-/// from which it reaches the other seeds.
+/// Returns the local address used to reach the seeds, or `fallback` if there is none. Needed
+/// because the host name resolves to loopback on many machines.
 async fn local_addr_for_seeds(
     net: &dyn Net,
     settings: &Settings,

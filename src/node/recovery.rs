@@ -1,5 +1,5 @@
-//! Recovery when the majority of a cluster is gone: the copy that one member has becomes a cluster of its
-//! own, with another id and another node. The old members and the new cluster refuse each other.
+//! Recovery from the loss of a majority. One member's data becomes a new single-node cluster, with
+//! a new cluster id and node id. The old members and the new cluster reject each other.
 
 use super::deps::NodeDeps;
 use super::identity::{self, ADDRESSES_KEY, BOOTSTRAP_STATE_KEY, NodeIdentity, STARTS_KEY, Stamp};
@@ -23,11 +23,11 @@ use tertulia_store::{
 };
 use tokio::sync::watch;
 
-/// By how much a recovery raises the version of the layout: the lost members may have decided layouts that
-/// this one does not know.
+/// The amount by which recovery increases the layout version. The lost members may have committed
+/// layouts that this node never saw.
 const VERSION_JUMP: u64 = 1_000;
 
-/// A member's copy, while its node is stopped.
+/// The data of a surviving member, opened while its node is stopped.
 pub struct SurvivingCopy {
     store: OpenStore,
     identity: NodeIdentity,
@@ -38,19 +38,19 @@ pub struct SurvivingCopy {
     addresses: BTreeMap<NodeId, SocketAddr>,
 }
 
-/// Why a copy cannot be made a cluster of its own.
+/// The reason a member's data cannot be recovered as a new cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// The store does not open, or is another's.
+    /// The store cannot be opened or belongs to another cluster.
     #[error(transparent)]
     Unusable(#[from] StartError),
     /// There is nothing to recover.
     #[error("{0}")]
     NotAMember(&'static str),
-    /// It is a cluster of its own already.
+    /// The node is already a single-node cluster.
     #[error("this node is the only member, so there is nothing to recover; start it normally")]
     SingleNode,
-    /// The old cluster can go on.
+    /// The old cluster still has a majority.
     #[error(
         "{responders} of the other members responded, so a majority of the {members} members is \
          available including this node; start it instead of recovering, and replace lost members \
@@ -58,51 +58,52 @@ pub enum RecoveryError {
          recover from the most recent copy"
     )]
     MajorityAvailable {
-        /// How many of the others answer.
+        /// The number of other members that responded.
         responders: usize,
-        /// How many members there are.
+        /// The total number of members.
         members: usize,
     },
-    /// That was done before.
+    /// The cluster was already recovered on another node.
     #[error(
         "node {node} of another cluster responded at a member's address, so the cluster was \
          already recovered there; start this node with an empty data directory and add it to that \
          cluster"
     )]
     AlreadyRecovered {
-        /// The node that answers.
+        /// The node that responded.
         node: NodeId,
     },
-    /// Another copy is better.
+    /// Another member has more recent data.
     #[error("node {node} has a newer layout; recover from that node's data instead")]
     NewerCopy {
-        /// The node that answers.
+        /// The node that responded.
         node: NodeId,
     },
 }
 
-/// What a copy has, and what it may lack.
+/// A summary of what a surviving copy contains and may be missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopySummary {
     /// The node that the copy belongs to.
     pub node: NodeId,
-    /// When the latest message that the copy knows of was sent, in ms since 1970; 0: there was none.
+    /// When the newest message known to this copy was sent, in Unix milliseconds, or 0 if there was
+    /// none.
     pub last_sent_ms: u64,
-    /// The other members, and where they were, if that is known.
+    /// The other members and their last known addresses.
     pub others: BTreeMap<NodeId, Option<SocketAddr>>,
-    /// Users in it.
+    /// The number of users.
     pub users: usize,
-    /// Queues and topics in it.
+    /// The number of queues and topics.
     pub streams: usize,
-    /// Queues and topics of which this member had no complete copy, by name.
+    /// The names of the queues and topics for which this member had no complete replica.
     pub missing_streams: Vec<String>,
 }
 
 impl SurvivingCopy {
-    /// Opens the store of a node that is stopped.
+    /// Opens the store of a stopped node.
     ///
     /// # Errors
-    /// [`RecoveryError`].
+    /// Returns [`RecoveryError`] if the store is unusable or there is nothing to recover.
     pub fn open(deps: &NodeDeps, settings: &Settings) -> Result<Self, RecoveryError> {
         let keys = Keys::derive(&deps.secret, &settings.cluster.name);
         let store = Store::open(deps.disk.clone(), &settings.store);
@@ -127,7 +128,7 @@ impl SurvivingCopy {
                 "the cluster never finished bootstrapping; empty the data directory",
             ));
         };
-        // Unreadable rows are left out here; `recover` names them.
+        // Skip unreadable rows here; `recover` reports them.
         let is_readable = |(_, row): &ScannedRow| row.is_ok();
         let catalog = Catalog::open(|table, from, to, limit| {
             store
@@ -156,20 +157,20 @@ impl SurvivingCopy {
         Ok(Self { store, identity, stamp, initial, layout, catalog, addresses })
     }
 
-    /// Whether a node was a member with this one.
+    /// Returns whether `node` is a current or former member of this copy's cluster.
     #[must_use]
     pub fn knows_member(&self, node: NodeId) -> bool {
         self.layout.is_participant(node) || self.layout.former_members.contains(&node)
     }
 
-    /// What the copy has, and what it may lack.
+    /// Summarizes what the copy contains and may be missing.
     #[must_use]
     pub fn summary(&self) -> CopySummary {
         let local = self.identity.node;
         let with_address = |node: NodeId| (node, self.addresses.get(&node).copied());
         let placement = Placement::new(&self.layout);
         let streams = self.catalog.replication_factors();
-        // A member that was just coming back had only begun to copy.
+        // A rejoining member had not finished copying its replicas.
         let is_rejoining = self.layout.rejoining() == Some(local);
         let is_missing = |(stream, replication_factor): &(_, usize)| {
             is_rejoining
@@ -199,10 +200,12 @@ impl SurvivingCopy {
         }
     }
 
-    /// Makes sure that the old cluster cannot go on: else there would be two.
+    /// Verifies that the old cluster cannot continue, because recovery would otherwise create a
+    /// second one.
     ///
     /// # Errors
-    /// [`RecoveryError::MajorityAvailable`], [`RecoveryError::NewerCopy`], [`RecoveryError::AlreadyRecovered`].
+    /// Returns [`RecoveryError::MajorityAvailable`], [`RecoveryError::NewerCopy`] or
+    /// [`RecoveryError::AlreadyRecovered`].
     pub async fn check_peers(
         &self,
         deps: &NodeDeps,
@@ -225,7 +228,8 @@ impl SurvivingCopy {
         let round = Seeds::new(seeds, dialer, addresses).query_all().await;
         let is_same_cluster = |state: &BootstrapState| matches!(state, BootstrapState::Active { layout, .. } if *layout == self.initial);
         let mut remote: Vec<_> = round.into_values().flatten().collect();
-        // A node that this copy was recovered from has the older data, and does not count.
+        // Ignore members of a cluster that this copy was recovered from, because their data is
+        // older.
         let is_other_cluster = |remote: &&BootstrapReport| {
             self.layout.len() > 1
                 && !self.layout.former_members.contains(&remote.node)
@@ -252,11 +256,11 @@ impl SurvivingCopy {
         }
     }
 
-    /// Makes the copy a cluster of its own, in one commit. Answers the new node, and the names that could
-    /// not be read.
+    /// Turns the copy into a new single-node cluster in one commit. Returns the new node id and the
+    /// names of the unreadable records.
     ///
     /// # Errors
-    /// [`StartError`]; nothing has changed then.
+    /// Returns [`StartError`] on failure, in which case nothing has changed.
     pub async fn recover(self, deps: &NodeDeps) -> Result<(NodeId, Vec<String>), StartError> {
         let Self { store, identity, stamp, layout: old_layout, .. } = self;
         let node = NodeId((*deps.rng).u64());
@@ -269,7 +273,7 @@ impl SurvivingCopy {
         ops.push(NodeIdentity { node, ..identity }.put());
         ops.push(identity::put_bootstrap_state(&BootstrapState::single_node(node)));
         ops.push(clear_data_loss());
-        // The stored starts and addresses are about nodes that are no members any more.
+        // The stored starts and addresses refer to nodes that are no longer members.
         let starts = layout.former_members.iter().map(|node| identity::start_key(*node));
         let stale_keys = starts.chain([ADDRESSES_KEY.to_vec(), STARTS_KEY.to_vec()]);
         ops.extend(stale_keys.map(|key| RowOp::Delete { table: Table::Node, key }));
@@ -277,7 +281,7 @@ impl SurvivingCopy {
         let options = StoreOptions { reserve_bytes: 0, stamp: stamp_row };
         let store = store.start(&*deps.spawn, options, stamp.commit);
         let unusable = |error: &dyn std::fmt::Display| StartError::Unusable(error.to_string());
-        // All in one commit, however large: nothing else writes.
+        // Use a single commit regardless of size, since there are no other writers.
         let admission = store.admit(WriteClass::Reserve, 0);
         let result = store.submit(admission.map_err(|error| unusable(&error))?, ops).await;
         store.close().await;
@@ -286,8 +290,8 @@ impl SurvivingCopy {
     }
 }
 
-/// The layout whose only member is the new node. Fences rise above all that the old members may have
-/// granted.
+/// Builds a layout whose only member is the new node. Its fencing tokens exceed any that the old
+/// members may have issued.
 fn single_node_layout(previous: &Layout, old: NodeId, node: NodeId) -> Layout {
     let version = previous.version + VERSION_JUMP;
     let zone = previous.member(old).and_then(|member| member.zone);

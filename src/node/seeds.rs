@@ -1,5 +1,5 @@
-//! Asks the seeds: before the cluster is founded, how far each of them has come; later, for members whose
-//! addresses are unknown.
+//! Queries the seeds: for their bootstrap state before the cluster exists, and afterwards to
+//! discover members whose addresses are unknown.
 
 use super::bootstrap::{BOOTSTRAP_CALL, jittered};
 use bytes::Bytes;
@@ -16,14 +16,14 @@ use tertulia_protocol::layout::bootstrap::{BootstrapReport, BootstrapRound};
 use tertulia_protocol::layout::view::ViewId;
 use tokio::sync::watch;
 
-/// Where nodes are reached.
+/// Peer addresses by node id.
 pub(super) type Addresses = BTreeMap<NodeId, PeerAddress>;
 
 const DUPLICATE_CLUSTER: &str = "gossip reached another cluster with the same cluster.name and secret. If one was \
     recovered from the other, keep the recovered cluster, restart the old nodes with empty data \
     directories and add them to it. Otherwise, give each cluster its own name and secret";
 
-/// The other seeds, each with the connection over which it was asked last.
+/// The seeds other than this node, each with its most recent connection.
 pub(super) struct Seeds {
     connections: BTreeMap<String, Option<SeedConnection>>,
     dialer: Dialer,
@@ -46,12 +46,12 @@ impl Seeds {
         Self { connections, dialer, addresses }
     }
 
-    /// Whether there are no other seeds.
+    /// Returns whether there are no other seeds.
     pub(super) fn is_empty(&self) -> bool {
         self.connections.is_empty()
     }
 
-    /// Asks them all at once; ends within [`limits::BOOTSTRAP_CALL_TIMEOUT`].
+    /// Queries all seeds concurrently. Returns within [`limits::BOOTSTRAP_CALL_TIMEOUT`].
     pub(super) async fn query_all(&mut self) -> BootstrapRound {
         let dialer = &self.dialer;
         let queries = self.connections.iter_mut().map(|(seed, connection)| async move {
@@ -78,8 +78,8 @@ impl Seeds {
         round
     }
 
-    /// Worker: takes from gossip where nodes are, and warns of another cluster of the same name. `initial`:
-    /// the layout that this cluster was founded with.
+    /// Returns a background task that updates peer addresses from gossip and reports another
+    /// cluster with the same name. `initial` identifies this cluster's initial layout.
     pub(super) fn track_gossip(
         &self,
         mut members: watch::Receiver<Members>,
@@ -97,7 +97,7 @@ impl Seeds {
                 });
                 for (node, member) in &current {
                     let peer_layout = member.layout.unwrap_or(initial);
-                    // Two clusters were founded with one name and secret [F13].
+                    // Two clusters were bootstrapped with the same name and secret [F13].
                     if peer_layout.version == initial.version
                         && peer_layout != initial
                         && warned.insert(*node)
@@ -112,17 +112,17 @@ impl Seeds {
         }
     }
 
-    /// Worker: looks at the seeds for members whose addresses are not known.
+    /// Background task that queries the seeds while any member's address is unknown.
     pub(super) async fn discover(mut self, layouts: Arc<Layouts>, rng: Arc<dyn Rng>) {
         let mut backoff = limits::BOOTSTRAP_BACKOFF_MIN;
         let mut known = self.addresses.subscribe();
         loop {
-            // A member that has been replaced meanwhile is not looked for.
+            // Reload the layout, so that members replaced in the meantime are skipped.
             let layout = layouts.current();
             let has_all_peers =
                 |known: &Addresses| layout.peers.iter().all(|node| known.contains_key(node));
             if self.connections.is_empty() || has_all_peers(&known.borrow()) {
-                // These connections are not needed for long.
+                // Discovery is rare, so close the connections.
                 self.connections.values_mut().for_each(|connection| *connection = None);
                 layouts.wait_for_newer(layout.layout.version).await;
                 backoff = limits::BOOTSTRAP_BACKOFF_MIN;
@@ -136,9 +136,9 @@ impl Seeds {
     }
 }
 
-/// Takes over the addresses of nodes that seem alive, and of those that had none yet. A node that is
-/// neither in gossip nor `participants` by the layout is forgotten: else it would be dialled for ever. Answers
-/// whether anything has changed.
+/// Copies addresses from gossip for nodes that are alive or had no address. Removes nodes that are
+/// in neither gossip nor `participants`, which would otherwise be dialed forever. Returns whether
+/// anything changed.
 fn update_addresses(
     known: &mut Addresses,
     members: &Members,
@@ -159,7 +159,8 @@ fn update_addresses(
     has_changed
 }
 
-/// Asks one seed, over the connection that is there or a new one. The error is for people.
+/// Queries one seed, reusing its connection if it is still open. The error is a human-readable
+/// message.
 async fn query_seed(
     dialer: &Dialer,
     seed: &str,
@@ -176,7 +177,7 @@ async fn query_seed(
         postcard::take_from_bytes::<BootstrapReport>(&bytes).map_err(|_| {
             "cannot decode the response; the node may be running an incompatible version".to_owned()
         })?;
-    // A node speaks only for itself: for the one that its certificate names.
+    // A node may only report on itself, as identified by its certificate.
     if report.node != active.node {
         return Err("the node id in the response does not match the peer's certificate".to_owned());
     }

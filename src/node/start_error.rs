@@ -1,4 +1,4 @@
-//! Why a node does not start, in words that say what to do.
+//! Startup errors. Each message states the cause, then the remedy after a semicolon.
 
 use super::certificate::CertificateError;
 use super::identity::CorruptIdentity;
@@ -11,93 +11,79 @@ use tertulia_net::membership::GossipError;
 use tertulia_security::TlsError;
 use tertulia_store::{OpenError, ReadError};
 
-/// What to do if most members are lost.
+/// The remedy for the loss of a majority of members.
 pub(super) const RECOVERY_HINT: &str = "If a majority of members is permanently lost, stop this node and run \
 `tertulia cluster recover` to turn its data into a new single-node cluster";
 
-/// Why a node does not start.
+/// An error that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The store does not open.
+    /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] OpenError),
     /// The store cannot be read or written.
     #[error("cannot use the store in the data directory: {0}")]
     Unusable(String),
-    /// A row that a start needs is damaged.
+    /// A row required for startup is corrupt.
     #[error(
         "the store is corrupt ({0}); restore a backup, or move it aside and start with an empty store"
     )]
     Unreadable(ReadError),
-    /// The data is sealed under another secret or cluster name.
+    /// The data is encrypted with a different secret or cluster name.
     #[error(
         "the data was created with a different {setting}; use the original value, or choose another data_dir"
     )]
     WrongSecret {
-        /// What differs.
+        /// The setting that differs.
         setting: &'static str,
     },
-    /// The node does not know its own id.
+    /// The node's identity is corrupt.
     #[error(transparent)]
     Identity(#[from] CorruptIdentity),
-    /// Records cannot be read.
+    /// The metadata records cannot be read.
     #[error("cannot read metadata records: {0}")]
     Records(String),
-    /// Another version of the program wrote a record.
+    /// A record was written by an incompatible version.
     #[error("{0}; start the version that wrote it")]
     UnknownRecord(RegistersOpenError),
-    /// The certificate cannot be used.
+    /// The certificate cannot be loaded or issued.
     #[error("certificate error: {0}")]
     Certificate(#[from] CertificateError),
-    /// The address cannot be listened at.
+    /// The HTTP listener cannot be bound.
     #[error(
         "cannot bind http.listen {addr}: {error}; choose another address or stop the process that is using it"
     )]
-    Listen {
-        /// The address.
-        addr: SocketAddr,
-        /// What the operating system says.
-        error: std::io::Error,
-    },
-    /// The address for other nodes cannot be listened at.
+    Listen { addr: SocketAddr, error: std::io::Error },
+    /// The peer listener cannot be bound.
     #[error(
         "cannot bind cluster.listen {addr}: {error}; choose another address or stop the process that is using it"
     )]
-    ListenPeers {
-        /// The address.
-        addr: SocketAddr,
-        /// What the operating system says.
-        error: std::io::Error,
-    },
-    /// Other nodes cannot be told where this one is.
+    ListenPeers { addr: SocketAddr, error: std::io::Error },
+    /// The address to advertise to peers does not resolve.
     #[error(
         "cannot resolve cluster.advertise {host_port}: {error}; use an IP address or a name that resolves on this machine"
     )]
-    Advertise {
-        /// What is to be told.
-        host_port: String,
-        /// What the operating system says.
-        error: std::io::Error,
-    },
-    /// Without gossip, other nodes would not know that this one is alive.
+    Advertise { host_port: String, error: std::io::Error },
+    /// Gossip failed to start, so peers would not know that this node is alive.
     #[error(transparent)]
     Gossip(#[from] GossipError),
-    /// The settings do not fit a node that has no cluster yet.
+    /// The settings are not valid for bootstrapping a cluster.
     #[error(transparent)]
     BootstrapSettings(#[from] SettingsError),
-    /// The node has voted for a cluster with others, and the settings name none.
+    /// The node has voted to bootstrap a multi-node cluster, but the settings list no other seeds.
     #[error(
         "this node has already voted to bootstrap a cluster with other nodes; restore the previous \
          cluster.seeds and cluster.bootstrap_expect, or choose another data_dir"
     )]
     SeedsMissing,
-    /// The node was started before, but has no user and no queue.
+    /// The existing store cannot be used as it is, but contains no users or queues.
     #[error("{reason}, and this node has no users or queues")]
     Unused {
-        /// Why it is of no use as it is.
+        /// Why the store cannot be used.
         reason: &'static str,
     },
-    /// Others remember more of the node than its folder does, or a part of that is damaged.
+    /// Peers remember a later state of this node than its data directory contains, or part of that
+    /// state is corrupt.
     #[error(
         "the data of node {node} is an older copy, or has a corrupt journal entry or metadata page, \
          so acknowledged writes are missing; the data was left in place. If a majority of members \
@@ -105,26 +91,20 @@ pub enum StartError {
          cluster replace OLD NEW` (`tertulia cluster status` shows both ids). Otherwise, run \
          `tertulia cluster recover` on the most recent copy to create a new single-node cluster"
     )]
-    StaleData {
-        /// The node.
-        node: NodeId,
-    },
-    /// Another node has its place by now.
+    StaleData { node: NodeId },
+    /// The node has been replaced by another one.
     #[error("node {node} has been replaced by another node, and its data is outdated")]
-    Replaced {
-        /// The node.
-        node: NodeId,
-    },
-    /// Other nodes cannot be talked to.
+    Replaced { node: NodeId },
+    /// TLS for peer connections cannot be set up.
     #[error("cannot set up peer TLS: {0}")]
     PeerTls(#[from] TlsError),
-    /// The first administrator cannot be made.
+    /// The first administrator cannot be created.
     #[error(
         "cannot create auth.admin_username: {0}; if the user already exists, \
          auth.admin_password_file must contain that user's password"
     )]
     Admin(BrokerError),
-    /// The start was given up; see [`super::Node::start_with_cancel`].
+    /// Startup was cancelled; see [`super::Node::start_with_cancel`].
     #[error("shutdown was requested before startup completed")]
     Cancelled,
 }
@@ -150,7 +130,7 @@ impl From<RegistersOpenError> for StartError {
 }
 
 impl StartError {
-    /// Whether the store has lost something that only other members can supply.
+    /// Returns whether the store has lost data that only other members can supply.
     #[must_use]
     pub fn is_data_loss(&self) -> bool {
         matches!(
@@ -162,7 +142,7 @@ impl StartError {
         )
     }
 
-    /// What is wrong, without the advice on what to do about it.
+    /// Returns the error message without the remedy, which follows the first semicolon.
     #[must_use]
     pub fn cause(&self) -> String {
         let text = self.to_string();

@@ -1,5 +1,6 @@
-//! Asks the other members, before the node votes on anything, whether its folder is an older copy of
-//! itself, and remembers their starts for them in turn. The rules are in `layout::starts` [R4, F14].
+//! Detects a data directory that was restored from an older copy. Before voting, a node checks its
+//! start history against what the other members recorded, and it records their starts in turn. The
+//! rules are in `layout::starts` [R4, F14].
 
 use super::bootstrap::{jittered, serve_during};
 use super::deps::NodeDeps;
@@ -25,27 +26,27 @@ use tertulia_store::{Store, Table, WriteClass};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The kind of call by which a node asks what another remembers of it, and tells of its start. Nodes that
-/// are in no cluster may make it too: until a node has the answer, it is in none.
+/// RPC kind that queries a peer's record of this node's last start and reports the current one.
+/// Open to non-members, because a node does not act as a member until it has the response.
 pub(super) const STARTS_CALL: u16 = 101;
 
-/// What a node says of itself. Only appended to.
+/// A node's query or report about its own start. New fields may only be appended.
 #[derive(Debug, Serialize, Deserialize)]
 struct StartRequest {
     node: NodeId,
-    /// `None`: it only asks.
+    /// `None` for a query that reports nothing.
     start: Option<NodeStart>,
 }
 
-/// What another node answers.
+/// The peer's record of the requesting node.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct StartResponse {
     start: Option<NodeStart>,
-    /// The node has lost its seat: that is decided.
+    /// Whether a committed layout has removed the requesting node.
     is_removed: bool,
 }
 
-/// What this node remembers of the starts of the other members.
+/// This node's record of the other members' last starts.
 pub(super) struct PeerStarts {
     store: Store,
     layouts: Arc<Layouts>,
@@ -55,15 +56,15 @@ pub(super) struct PeerStarts {
 #[derive(Clone, Copy)]
 struct PeerStart {
     start: NodeStart,
-    /// The start as it is on disk, where it outlasts a restart of this node.
+    /// The start as persisted on disk.
     durable: Option<NodeStart>,
 }
 
 impl PeerStarts {
-    /// Reads from the store what is remembered.
+    /// Loads the recorded starts from the store.
     ///
     /// # Errors
-    /// When a row cannot be read.
+    /// Returns an error if a row cannot be read.
     pub(super) fn open(store: Store, layouts: Arc<Layouts>) -> Result<Arc<Self>, StartError> {
         let mut entries = BTreeMap::new();
         for node in layouts.current().layout.participants() {
@@ -76,8 +77,8 @@ impl PeerStarts {
         Ok(Arc::new(Self { store, layouts, entries: Mutex::new(entries) }))
     }
 
-    /// Answers what is remembered of a node, after it has told of its start. `None`: that could not be made
-    /// durable, or the node is no member.
+    /// Records the reported start, if any, and returns the node's last known start. Returns `None`
+    /// if the start could not be persisted or the node is not a current or former member.
     async fn record(&self, request: StartRequest) -> Option<StartResponse> {
         let layout = &self.layouts.current().layout;
         if !layout.is_participant(request.node) {
@@ -96,13 +97,13 @@ impl PeerStarts {
             known.insert(request.node, entry);
             entry
         };
-        // The start is durable before it is answered: else the other node's folder could be replaced by an
-        // older copy, unnoticed once this node has restarted.
+        // Persist the start before responding. Otherwise, after this node restarts, the peer's
+        // directory could be replaced by an older copy without being detected.
         if entry.durable != Some(entry.start) {
             let row = identity::put_start(request.node, &entry.start);
             let admission = self.store.admit(WriteClass::Reserve, row.bytes()).ok()?;
-            // A greater number of commits alone is noted without counting as a commit that others have to
-            // know: else two idle nodes would tell each other of new commits for ever.
+            // If only the commit count changed, use an internal write, which is not reported to
+            // peers. Otherwise two idle nodes would report new commits to each other forever.
             let is_same = entry.durable.is_some_and(|durable| durable.is_same(&entry.start));
             let write = match is_same {
                 true => self.store.submit_internal(admission, vec![row]),
@@ -117,7 +118,7 @@ impl PeerStarts {
         Some(response_for(Some(entry.start)))
     }
 
-    /// Answers the others.
+    /// Returns the handler for [`STARTS_CALL`].
     pub(super) fn handler(self: &Arc<Self>) -> Handler {
         let peer_starts = self.clone();
         Arc::new(move |body, _timeout| {
@@ -131,19 +132,19 @@ impl PeerStarts {
     }
 }
 
-/// The answers of the nodes that answer in time.
+/// The combined responses of the peers that responded in time.
 struct StartResponses {
-    /// The nodes that answered.
     responders: BTreeSet<NodeId>,
-    /// What each of them remembers of the node.
+    /// The last start of this node that each responder recorded.
     starts: Vec<NodeStart>,
-    /// How many of them are members: a newcomer remembers nothing yet.
+    /// The number of responders that are members. A joining node has no records yet.
     members: usize,
-    /// One of them says that the node has lost its seat.
+    /// Whether any responder reported that this node was removed.
     is_removed: bool,
 }
 
-/// Asks some of the others what they remember of `node`, and tells them of `start`.
+/// Reports `start`, if any, to the peers selected by `should_query`, and collects their records of
+/// `node`.
 async fn query_peers(
     (clients, layouts): (&ClientPool, &Layouts),
     node: NodeId,
@@ -169,12 +170,12 @@ async fn query_peers(
     StartResponses { responders, starts, members, is_removed }
 }
 
-/// Finds out whether the node may vote: asks a majority of the members what they remember of it, and tells
-/// as many of this start. Waits for them as long as it takes, and answers their calls meanwhile. Members
-/// that do not answer now are asked later, by [`StartReporter`].
+/// Verifies that this node may vote: checks its start history against a majority of members, then
+/// reports the current start to a majority. Waits indefinitely, and serves peer calls in the
+/// meantime. [`StartReporter`] later checks the members that did not respond.
 ///
 /// # Errors
-/// [`StartError::StaleData`], [`StartError::Replaced`]: it may not, ever again.
+/// Returns [`StartError::StaleData`] or [`StartError::Replaced`] if the node must never vote again.
 pub(super) async fn verify_start(
     deps: &NodeDeps,
     startup: &mut StartupState,
@@ -184,7 +185,7 @@ pub(super) async fn verify_start(
     if peers.layouts.is_data_dir_stale() {
         return Err(StartError::StaleData { node: startup.identity.node });
     }
-    // A new node has nothing to forget, and without other members there is none to ask.
+    // A new node cannot have lost any state, and a single node has no peers to query.
     if !peers.layouts.is_voter() || peers.layouts.is_single_node() || startup.is_fresh {
         return Ok(());
     }
@@ -202,7 +203,7 @@ struct StartCheck<'a> {
     startup: &'a mut StartupState,
     clients: ClientPool,
     layouts: &'a Layouts,
-    /// How many of the others make a majority with this node.
+    /// The number of peers that form a majority together with this node.
     required: usize,
     ready: &'a tokio::sync::watch::Sender<Readiness>,
     rng: &'a dyn Rng,
@@ -213,8 +214,8 @@ impl StartCheck<'_> {
         let node = self.startup.identity.node;
         let (mut verified, mut backoff) = (BTreeSet::new(), limits::BOOTSTRAP_BACKOFF_MIN);
         loop {
-            // A node that is told of this start forgets the one before, so it is asked about that one
-            // first.
+            // Reporting this start overwrites a peer's record of the previous one, so query that
+            // record first.
             let remote = self.query(None, |peer| !verified.contains(peer)).await?;
             if remote.starts.iter().any(|remote| self.startup.starts.is_behind(remote)) {
                 return Err(StartError::StaleData { node });
@@ -232,7 +233,7 @@ impl StartCheck<'_> {
                     self.startup.put(vec![identity::put_starts(&self.startup.starts)]).await?;
                 }
                 let remote = self.query(Some(start), |peer| verified.contains(peer)).await?;
-                // Another process was faster, with another copy of this folder.
+                // Another process started first, using a copy of this data directory.
                 if remote.starts.iter().any(|remote| !remote.is_same(&start)) {
                     return Err(StartError::StaleData { node });
                 }
@@ -271,20 +272,20 @@ impl StartCheck<'_> {
     }
 }
 
-/// Tells the others how far this start has come, so that they notice when its folder is replaced by an
-/// older copy.
+/// Reports this node's commit count to its peers, so that they can detect if its data directory is
+/// replaced by an older copy.
 pub(super) struct StartReporter {
     node: NodeId,
     start: NodeStart,
-    /// The starts that the others may know of.
+    /// The starts that peers may know about.
     starts: StartHistory,
     store: Store,
-    /// Cancelled when a later start of this node is under way elsewhere.
+    /// Cancelled when a later start of this node is detected elsewhere.
     superseded: CancellationToken,
 }
 
 impl StartReporter {
-    /// Of a node whose folder knows of these starts; the last one is under way.
+    /// Creates a reporter for the current `start`, given the stored history `starts`.
     pub(super) fn new(
         node: NodeId,
         (start, starts): (NodeStart, StartHistory),
@@ -293,8 +294,8 @@ impl StartReporter {
         Self { node, start, starts, store, superseded }
     }
 
-    /// Worker: runs for ever, or until it hears that a later start of this node is under way elsewhere.
-    /// Pauses while the node has no vote, or there are no other members.
+    /// Runs until a later start of this node is detected elsewhere. Pauses while the node is not a
+    /// voter or is the only member.
     pub(super) async fn run(mut self, clients: ClientPool, layouts: Arc<Layouts>) {
         let mut verified = BTreeSet::new();
         loop {
@@ -311,14 +312,15 @@ impl StartReporter {
                 continue;
             }
             let current = NodeStart { commit: self.store.last_external_commit(), ..self.start };
-            // A slow member must not delay the next report to the others: an older copy that is newer than
-            // the last report goes unnoticed.
+            // A slow member must not delay the next report to the others, because a restored copy
+            // that is newer than the last report goes undetected.
             let (interval, started_at) = (limits::COMMIT_REPORT_INTERVAL, Instant::now());
             let cluster = (&clients, &*layouts);
             let should_query = |peer: &NodeId| verified.contains(peer);
             let (remote, unverified) = tokio::join!(
                 query_peers(cluster, self.node, Some(current), (interval, should_query)),
-                // A member that was away when this node started may know that its folder is an older copy.
+                // A member that was offline when this node started may know that its data is an
+                // older copy.
                 query_peers(
                     cluster,
                     self.node,
@@ -334,7 +336,8 @@ impl StartReporter {
                 return self.shut_down();
             }
             if !unverified.responders.is_empty() {
-                // They are told of this start at once, not only after the next period.
+                // Report this start to the new responders immediately instead of after the next
+                // interval.
                 verified.extend(unverified.responders);
                 continue;
             }
@@ -342,7 +345,7 @@ impl StartReporter {
         }
     }
 
-    /// Ends the node: its folder is not the latest one.
+    /// Signals the node to exit because its data directory is not the latest copy.
     fn shut_down(&self) {
         tracing::error!(
             "another process started with a copy of this node's data directory, or this directory is an older copy"
@@ -350,8 +353,8 @@ impl StartReporter {
         self.superseded.cancel();
     }
 
-    /// Makes this start durable before any member is told of it. A node that became a member just now has
-    /// not done that yet.
+    /// Persists this start before it is reported to any member. A node that has just become a
+    /// member has not done so yet. Returns whether the start is durable.
     async fn persist_start(&mut self) -> bool {
         if self.starts.contains(&self.start) {
             return true;

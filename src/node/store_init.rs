@@ -1,4 +1,4 @@
-//! How a node opens its store, and what it checks and mends there before it starts.
+//! Opens the store, and validates and repairs it before the node starts.
 
 use super::deps::NodeDeps;
 use super::identity::NodeIdentity;
@@ -20,10 +20,11 @@ use tertulia_security::Keys;
 use tertulia_store::{LostRange, OpenStore, RowOp, Store, clear_data_loss};
 use tokio::time::{Instant, timeout};
 
-/// How often the log says what a start that takes long is doing.
+/// Interval between progress logs during a slow start.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Opens the store and reads its records, on a thread for such work: the node answers probes and signals meanwhile.
+/// Opens the store and loads its records on a blocking thread, so that the node keeps responding to
+/// probes and signals.
 pub(super) async fn open_store(
     deps: &NodeDeps,
     settings: &Settings,
@@ -49,8 +50,8 @@ pub(super) async fn open_store(
     }
 }
 
-/// Checks that the data was made with this secret and cluster name. [`StartError::Unused`] if not, and the
-/// data is of no use yet.
+/// Checks that the data was created with this secret and cluster name. On a mismatch, returns
+/// [`StartError::Unused`] if the data is not in use yet, and [`StartError::WrongSecret`] otherwise.
 pub(super) fn check_keys(
     identity: &NodeIdentity,
     settings: &Settings,
@@ -67,7 +68,7 @@ pub(super) fn check_keys(
     };
     let is_in_cluster = match state {
         BootstrapState::Waiting => false,
-        // Other nodes count on its vote.
+        // Other nodes rely on this node's vote.
         BootstrapState::Voted(_) => true,
         BootstrapState::Active { layout, .. } => {
             *layout != InitialLayout::single_node(identity.node)
@@ -79,8 +80,8 @@ pub(super) fn check_keys(
     Err(StartError::Unused { reason: "the cluster secret or name has changed" })
 }
 
-/// How far a node has come with its cluster, as it starts with these settings. A node without seeds that
-/// has not voted yet is a cluster of its own.
+/// Returns the bootstrap state to start with, given the stored state and the settings. A node that
+/// has no seeds and has not voted becomes a single-node cluster.
 pub(super) fn initial_state(
     state: BootstrapState,
     node: NodeId,
@@ -98,17 +99,19 @@ pub(super) fn initial_state(
     }
 }
 
-/// What is left to do about damage that was found while the store was opened.
+/// Follow-up work for corruption found while opening the store.
 #[derive(Default)]
 pub(super) struct DataLoss {
-    /// Something is lost that other nodes may count on, and that they cannot supply.
+    /// Data was lost that other nodes may rely on and cannot supply.
     pub(super) has_data_loss: bool,
-    /// Streams that may have lost rows. Their marks must be in the same commit as the other rows of the start.
+    /// Streams that may have lost rows. They must be marked corrupt in the same commit as the other
+    /// startup rows.
     pub(super) streams: Vec<Generation>,
 }
 
-/// Adds the `rows` by which a node that is alone goes on with what it has, where something is damaged. In a
-/// cluster, the other members supply damaged records and streams.
+/// Handles corruption found at startup. For a single node, appends the `rows` needed to continue
+/// with the remaining data. In a cluster, corrupt records and streams are repaired from the other
+/// members.
 pub(super) fn handle_corruption(
     node: NodeId,
     open: &OpenStore,
@@ -141,11 +144,11 @@ pub(super) fn handle_corruption(
         let streams = affected_streams(catalog, ranges.as_deref());
         return Ok(DataLoss { has_data_loss: false, streams });
     }
-    // Only a complete catalog names all streams that may have had rows in a range.
+    // Only a complete catalog lists all streams that may have had rows in a range.
 
     let ranges = ranges.filter(|it| !catalog.is_partial() && it.iter().all(has_stream_rows));
     catalog.clear_partial();
-    // No other node counts on anything that a node outside the cluster has.
+    // If this node is not a member, no other node relies on its data.
     if !has_data_loss || (ranges.is_none() && members.contains(&node)) {
         return Ok(DataLoss { has_data_loss, streams: Vec::new() });
     }
@@ -154,7 +157,7 @@ pub(super) fn handle_corruption(
     Ok(DataLoss { has_data_loss: false, streams })
 }
 
-/// The nodes that the layout involves.
+/// Returns the participants of the current layout.
 fn participants(catalog: &Catalog, state: &BootstrapState) -> BTreeSet<NodeId> {
     match (catalog.get(&RecordKey::layout()).as_deref().map(|it| &it.value), state) {
         (Some(Value::Layout(layout)), _) => layout.participants(),
@@ -163,7 +166,8 @@ fn participants(catalog: &Catalog, state: &BootstrapState) -> BTreeSet<NodeId> {
     }
 }
 
-/// The streams that may have had rows in the lost ranges; all of them if these are not known.
+/// Returns the streams that may have had rows in the lost ranges, or all streams if the ranges are
+/// unknown.
 fn affected_streams(catalog: &Catalog, ranges: Option<&[LostRange]>) -> Vec<Generation> {
     let mut streams = catalog.streams();
     streams.retain(|stream| {

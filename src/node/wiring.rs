@@ -1,4 +1,4 @@
-//! Builds the parts of a node and connects them.
+//! Constructs the node's components and connects them.
 
 use super::bootstrap::NOT_A_MEMBER;
 use super::deps::NodeDeps;
@@ -33,13 +33,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// How often ended sessions and keys are freed.
+/// Interval between removals of expired sessions and API keys.
 const CREDENTIAL_GC_INTERVAL: Duration = Duration::from_secs(30);
-/// How often a node checks whether it hears from the others.
+/// Interval between readiness checks.
 const READINESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The names under which a client may reach this node, as far as the cluster's authority may speak for them:
-/// one other name would make the whole certificate invalid.
+/// Returns the host names for this node's certificate. Includes only names that the cluster CA
+/// permits, because a single other name would invalidate the whole certificate.
 pub(super) fn certificate_hosts(settings: &Settings) -> Vec<String> {
     let mut hosts = vec!["localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()];
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -47,7 +47,7 @@ pub(super) fn certificate_hosts(settings: &Settings) -> Vec<String> {
     let advertised = settings.http.advertise.as_ref().map(|a| a.host.clone());
     let listen_host = (!listen.is_unspecified()).then(|| listen.to_string());
     for host in [Some(hostname), listen_host, advertised].into_iter().flatten() {
-        // A machine may have a name that fits no certificate; clients cannot use it either.
+        // Skip a host name that is not valid in a certificate; clients could not use it anyway.
         let is_valid = rustls_pki_types::ServerName::try_from(host.as_str()).is_ok();
         if is_valid && settings.http.ca_permitted_names.contains(&host) && !hosts.contains(&host) {
             hosts.push(host);
@@ -56,7 +56,8 @@ pub(super) fn certificate_hosts(settings: &Settings) -> Vec<String> {
     hosts
 }
 
-/// What an operator has to be told if clients cannot verify this node under the host that they are to use.
+/// Returns a warning for the operator if the certificate is not valid for the host that clients
+/// connect to.
 #[must_use]
 pub fn certificate_warning(settings: &Settings) -> Option<String> {
     let http = &settings.http;
@@ -168,7 +169,7 @@ fn scrubber_task(
     Box::pin(async move { repairer.run_scrubber(settings, task).await })
 }
 
-/// Starts the broker's workers.
+/// Starts the broker's background tasks.
 fn spawn_broker_tasks(
     spawn_task: impl Fn(TaskFuture),
     broker: &Arc<Broker>,
@@ -214,7 +215,7 @@ fn password_hasher(deps: &NodeDeps) -> Passwords {
         .with_concurrency(deps.memory.hash_concurrency)
 }
 
-/// What the broker may tell of the cluster.
+/// Builds the cluster information that the broker exposes.
 fn cluster_deps(settings: &Settings, peers: &PeerNetwork, listener: &HttpListener) -> ClusterDeps {
     ClusterDeps {
         node: peers.local.node,
@@ -225,13 +226,13 @@ fn cluster_deps(settings: &Settings, peers: &PeerNetwork, listener: &HttpListene
     }
 }
 
-/// The host and port where clients connect.
+/// Returns the host and port that clients connect to.
 pub(super) fn client_address(settings: &Settings, listener: &HttpListener) -> String {
     let advertised = settings.http.advertise.as_ref().map(ToString::to_string);
     advertised.unwrap_or_else(|| listener.local_addr.to_string())
 }
 
-/// Joins this node's records and its replica with those of the other members.
+/// Connects this node's metadata registers and replica to those of the other members.
 fn connect_replication(
     (deps, listener, clock): (&NodeDeps, &HttpListener, Arc<ClusterClock>),
     peers: PeerNetwork,
@@ -272,7 +273,7 @@ fn connect_replication(
 
 type TaskFuture = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Runs a worker until it ends or the node's workers are stopped.
+/// Spawns a background task that runs until it finishes or `stop` is cancelled.
 pub(super) fn spawn_background(
     deps: &NodeDeps,
     tasks: &TaskTracker,
@@ -289,7 +290,7 @@ pub(super) fn spawn_background(
     deps.spawn.task(Box::pin(tasks.track_future(cancellable)));
 }
 
-/// Whether a node takes requests.
+/// Computes the node's current readiness.
 pub(super) fn readiness(node: &Node) -> Readiness {
     compute_readiness(
         &node.registers,
@@ -333,8 +334,8 @@ fn compute_readiness(
     }
 }
 
-/// Worker: keeps up to date whether this node takes requests. It does not while it is cut off from a
-/// majority of the others.
+/// Spawns a background task that keeps the node's readiness up to date. A node that is cut off from
+/// the majority is not ready.
 pub(super) fn watch_readiness(node: &Node, deps: &NodeDeps) {
     let (registers, ready) = (node.registers.clone(), node.ready.clone());
     let layouts = node.replication.coordinator.layouts().clone();
@@ -351,7 +352,8 @@ pub(super) fn watch_readiness(node: &Node, deps: &NodeDeps) {
                     false => tracing::warn!("{}", problems.join("; ")),
                 }
                 last_problems = problems;
-                // Receivers that wait here may have to wait at another node now, or can wait here again.
+                // Wake waiting consumers, which may now have to wait on another node or be able to
+                // wait here again.
                 coordinator.replica().loaded_cells().iter().for_each(|cell| cell.notify_all());
             }
             let current = compute_readiness(&registers, &layouts, &broker, replaces);
@@ -369,7 +371,7 @@ pub(super) fn watch_readiness(node: &Node, deps: &NodeDeps) {
     spawn_background(deps, &node.tasks, &node.stop_tasks, Box::pin(watch));
 }
 
-/// Sets the metrics of what is wrong with the node.
+/// Exports the node's health as metrics.
 fn export_health(health: Health) {
     metrics::gauge!("tertulia_store_full").set(u8::from(health.is_disk_full));
     metrics::gauge!("tertulia_store_low").set(u8::from(health.is_disk_low));
@@ -382,7 +384,7 @@ fn export_health(health: Health) {
     metrics::gauge!("tertulia_clock_offset_seconds").set(health.clock_offset_seconds as f64);
 }
 
-/// Worker: makes the configured administrator once enough of the other nodes are there.
+/// Spawns a background task that creates the configured administrator once a quorum is available.
 pub(super) fn spawn_ensure_admin(
     node: &Node,
     deps: &NodeDeps,
@@ -407,7 +409,8 @@ pub(super) fn spawn_ensure_admin(
     spawn_background(deps, &node.tasks, &node.stop_tasks, Box::pin(ensure));
 }
 
-/// Worker: frees the records of ended sessions and keys, and ends surplus sessions of users with too many.
+/// Background task that removes expired sessions and API keys, and revokes the excess sessions of
+/// users over the limit.
 async fn run_credential_gc(broker: Arc<Broker>, task: Task) {
     let mut next_run = Instant::now() + CREDENTIAL_GC_INTERVAL;
     loop {
@@ -430,7 +433,7 @@ async fn run_credential_gc(broker: Arc<Broker>, task: Task) {
     }
 }
 
-/// Worker: forgets names that are free everywhere, and repairs damaged votes.
+/// Background task that collects tombstones present on all nodes and repairs corrupt votes.
 async fn run_tombstone_gc(registers: Arc<Registers>, task: Task) {
     let mut cursor = TombstoneGcCursor::default();
     loop {
@@ -442,7 +445,7 @@ async fn run_tombstone_gc(registers: Arc<Registers>, task: Task) {
     }
 }
 
-/// What the node answers requests with.
+/// Builds the HTTP API.
 pub(super) fn build_api(node: &Node, deps: &NodeDeps, settings: &Settings) -> App {
     let max_body_bytes = settings.http.max_body_bytes.min(deps.memory.body_bytes_max());
     if max_body_bytes < settings.http.max_body_bytes {

@@ -1,7 +1,8 @@
-//! Which messages a subscription wants: patterns of routing keys and attributes by equality.
+//! Subscription filters, which match routing keys by pattern and attributes by equality.
 //!
-//! A routing key is words joined by `.`; no key, like an empty one, has no words. In a pattern `*`
-//! stands for exactly one word and `#` for any number, none too; every other word for itself.
+//! A routing key consists of segments separated by `.`. A missing or empty key has no segments. In
+//! a pattern, `*` matches exactly one segment, `#` matches zero or more, and any other segment
+//! matches itself.
 
 use super::record::Filter;
 use crate::message::envelope::is_attribute_key;
@@ -11,27 +12,26 @@ use tertulia_base::limits::{
     ROUTING_KEY_CHARS_MAX,
 };
 
-/// Why a filter is invalid.
+/// The reason why a filter is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
     /// The pattern is empty or too long.
     #[error("the pattern must have 1 to {ROUTING_KEY_CHARS_MAX} characters")]
     PatternLength,
-    /// The pattern has too many words.
     #[error(
         "the pattern must have at most {PATTERN_SEGMENTS_MAX} segments; use '#' to match any number of segments"
     )]
     TooManySegments,
-    /// Two dots in a row, or one at an end.
+    /// The pattern has two consecutive dots, or starts or ends with a dot.
     #[error("the pattern must consist of non-empty segments separated by '.'")]
     EmptySegment,
-    /// `*` or `#` inside a word.
+    /// A segment contains `*` or `#` alongside other characters.
     #[error("'*' and '#' must each be a whole segment of the pattern")]
     Wildcard,
-    /// Too many attributes.
+    /// The filter has too many attributes.
     #[error("a filter must have at most {ATTRIBUTES_MAX} attributes")]
     Attributes,
-    /// An attribute that no message can have.
+    /// An attribute key is invalid, so no message can have it.
     #[error(
         "{0:?} is not a valid attribute key; use 1 to {ATTRIBUTE_KEY_CHARS_MAX} characters from A-Z a-z 0-9 . _ -"
     )]
@@ -39,7 +39,7 @@ pub enum FilterError {
         /// The key.
         String,
     ),
-    /// A value that no message can have.
+    /// An attribute value is too long, so no message can have it.
     #[error("the value of attribute {0:?} exceeds {ATTRIBUTE_VALUE_BYTES_MAX} bytes")]
     AttributeValue(
         /// The key.
@@ -48,7 +48,7 @@ pub enum FilterError {
 }
 
 impl FilterError {
-    /// The field of the filter that is at fault.
+    /// Returns the name of the invalid filter field.
     #[must_use]
     pub fn field(&self) -> &'static str {
         match self {
@@ -61,10 +61,10 @@ impl FilterError {
 }
 
 impl Filter {
-    /// Checks the pattern and the bounds of attributes, which are those of messages.
+    /// Validates the pattern and the attributes. Attributes have the same limits as in messages.
     ///
     /// # Errors
-    /// [`FilterError`]: the first thing that is wrong.
+    /// Returns the first [`FilterError`] found.
     pub fn check(&self) -> Result<(), FilterError> {
         if let Some(pattern) = &self.routing_key {
             check_pattern(pattern)?;
@@ -102,43 +102,48 @@ fn check_pattern(pattern: &str) -> Result<(), FilterError> {
     Ok(())
 }
 
-/// A set of positions in a pattern: bit `i` stands for its word `i`, or for "the first `i` words fit".
+/// A set of positions in a pattern. Bit `i` represents either segment `i` or the state "the first
+/// `i` segments match".
 type Positions = u32;
 
-/// What a filter asks for beside its literal words and its attributes, which the [`Matcher`] has by value.
+/// A filter's wildcards and sizes. Its literal segments and attributes are indexed by value in the
+/// [`Matcher`].
 #[derive(Clone, Copy, Debug, Default)]
 struct CompiledFilter {
     stars: Positions,
     hashes: Positions,
-    /// The position after the last word.
+    /// The position after the last segment.
     end: Positions,
-    /// How many attributes a message must have.
+    /// The number of attributes that a message must match.
     attributes: usize,
 }
 
 impl CompiledFilter {
-    /// Adds the position behind each `#` that is reached: it may stand for no word. No `#` follows another.
+    /// Adds the position after each reached `#`, which may match zero segments. Patterns have no
+    /// consecutive `#`.
     fn skip_hashes(&self, reached: Positions) -> Positions {
         reached | (reached & self.hashes) << 1
     }
 }
 
-/// Filters, compiled to be matched together. All ways through a pattern are followed at once, as bits of one
-/// number (the shift-and algorithm), so a key takes one step per word and filter, whatever the patterns are.
+/// A set of filters compiled for matching together. All paths through a pattern are tracked in
+/// parallel as the bits of one integer (the shift-and algorithm), so matching a key takes one step
+/// per segment and filter for any pattern.
 #[derive(Debug, Default)]
 pub struct Matcher {
     filters: Vec<CompiledFilter>,
-    /// For each literal word, the filters that have it, and where.
+    /// Maps each literal segment to the filters that contain it and its positions in them.
     segments: BTreeMap<String, BTreeMap<usize, Positions>>,
-    /// For each attribute's key and value, the filters that ask for it.
+    /// Maps each attribute key and value to the filters that require it.
     attributes: BTreeMap<String, BTreeMap<String, Vec<usize>>>,
 }
 
-/// The filters whose patterns fit, for each routing key that was matched already.
+/// Caches, for each routing key matched so far, the indexes of the filters whose patterns match it.
 pub type KeyCache<'a> = BTreeMap<&'a str, Vec<usize>>;
 
 impl Matcher {
-    /// Compiles filters. A pattern of more than [`PATTERN_SEGMENTS_MAX`] words fits no key.
+    /// Compiles the filters. A pattern with more than [`PATTERN_SEGMENTS_MAX`] segments matches no
+    /// key.
     pub fn new<'a>(filters: impl IntoIterator<Item = &'a Filter>) -> Self {
         let mut matcher = Self::default();
         filters.into_iter().for_each(|filter| matcher.add(filter));
@@ -174,8 +179,8 @@ impl Matcher {
         self.filters.push(compiled);
     }
 
-    /// The filters that a message passes, by their order in [`Matcher::new`]. A key that is in `cache` is not
-    /// matched again.
+    /// Returns the indexes of the filters that a message matches, in the order given to
+    /// [`Matcher::new`]. A key that is already in `cache` is not matched again.
     pub fn matches<'a>(
         &self,
         routing_key: Option<&'a str>,
@@ -195,7 +200,7 @@ impl Matcher {
             .collect()
     }
 
-    /// The filters whose patterns fit a key.
+    /// Returns the indexes of the filters whose patterns match `key`.
     fn match_key(&self, key: &str) -> Vec<usize> {
         let mut reached: Vec<Positions> = self.filters.iter().map(|it| it.skip_hashes(1)).collect();
         let mut literal: Vec<Positions> = vec![0; self.filters.len()];
@@ -219,7 +224,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// The definition, word by word and without regard to running time.
+    /// Matches segment by segment, straight from the definition and without regard to running time.
     fn naive(pattern: &[&str], key: &[&str]) -> bool {
         match (pattern, key) {
             ([], []) => true,

@@ -1,5 +1,5 @@
-//! Leases: the rules by which one replica grants a lease, and lets its holder settle.
-//! Pure: the replica's own service clock comes in as a number [F11].
+//! The rules by which a single replica grants a lease and lets the lease holder settle the message.
+//! The functions are pure: the replica's service clock is passed in as a number [F11].
 
 use super::op::{LeaseVote, SettleAction, SettleItem, SettleVote};
 use super::stream::Position;
@@ -9,111 +9,112 @@ use serde::{Deserialize, Serialize};
 use tertulia_base::ids::RequesterId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// Everything a replica remembers of a message that was leased and is not settled.
+/// A replica's state for a message that has been leased and is not yet settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// The message's place in the dispatch order.
+    /// The message's position in the dispatch order.
     pub position: Position,
-    /// The highest counter granted for it here. Outlives the lease: fences only rise [R24].
+    /// The highest counter that this replica has granted for the message. It outlives the lease,
+    /// because fencing tokens must only increase [R24].
     pub counter: u64,
-    /// The receive request that it was granted to.
+    /// The receive request that the lease was granted to.
     pub requester: RequesterId,
-    /// Leases so far.
+    /// The number of leases so far.
     pub receive_count: u32,
-    /// Failures so far; a lapse is counted when the next lease begins [F19].
+    /// The number of failures so far. An expired lease is counted when the next lease starts [F19].
     pub failure_count: u32,
-    /// The state of the lease.
     pub state: LeaseState,
-    /// When and why it died; stays while a dead message is leased.
+    /// When and why the message was dead-lettered. It remains set while a dead message is leased.
     pub dead_letter: Option<DeadLetterRecord>,
-    /// How often the message was redriven from the dead letters. Failures count from zero each time, so of
-    /// two replicas' counts the one with more redrives is newer.
+    /// The number of times the message was redriven. Each redrive resets the failure count, so the
+    /// replica with more redrives has the newer count.
     pub redrives: u32,
-    /// Wall time of the last redrive, in ms; 0: there was none.
+    /// The wall time of the last redrive in ms, or 0 if there was none.
     pub redriven_ms: u64,
     /// The delay that replaces the sender's, if the message was rescheduled.
     pub schedule: Option<Schedule>,
-    /// When it last died, was redriven or was rescheduled, in ms on this replica's service clock: see
-    /// [`Moment::service_ms`].
+    /// When the message was last dead-lettered, redriven or rescheduled, in ms on this replica's
+    /// service clock. See [`Moment::service_ms`].
     pub changed_ms: i64,
-    /// The broker holds this lease to move or reschedule the message.
+    /// Whether the broker took this lease to move or reschedule the message.
     pub is_move: bool,
 }
 
 /// The delay of a rescheduled message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Schedule {
-    /// The counter of the lease under which it was set. Of two schedules the one with the greater fence holds.
+    /// The counter of the lease under which the schedule was set. The schedule with the higher
+    /// fencing token wins.
     pub fence: u64,
-    /// When the delay began, in ms on the cluster clock.
+    /// When the delay started, in ms on the cluster clock.
     pub from_ms: u64,
-    /// In ms.
     pub delay_ms: u64,
 }
 
-/// The part of an attempt on which replicas converge by repair: the number of redrives, whether the message is dead,
-/// and the fence of its schedule (0: none). Of two fates the greater one is later.
+/// The part of an attempt that replicas converge on through repair: the number of redrives, whether
+/// the message is dead, and the fencing token of its schedule (0 if it has none). A greater value
+/// is more recent.
 pub type DeadLetterState = (u32, bool, u64);
 
 /// The state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseState {
-    /// Leased until this reading of the service clock, in ms; after it, lapsed.
+    /// The message is leased, or its lease has expired.
     Leased {
-        /// Service clock, ms.
+        /// The expiry time, in ms on the service clock.
         until_ms: u64,
     },
-    /// Given back; later requests under this lease are refused.
+    /// The lease was released. Later requests under this lease are rejected.
     Released {
-        /// Not due before this reading of the service clock, in ms.
+        /// The earliest time at which the message is due, in ms on the service clock.
         ready_ms: u64,
     },
-    /// The message is dead: leased without end, and to no consumer.
+    /// The message is dead, which acts as an indefinite lease without a consumer.
     Dead,
 }
 
-/// When and why a message died.
+/// When and why a message was dead-lettered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetterRecord {
-    /// Why.
     pub reason: DeadLetterReason,
-    /// Wall time at the replica, in ms, for people.
+    /// The wall time at the replica in ms, for display.
     pub dead_lettered_ms: u64,
 }
 
-/// A durable grant: one row per receive request.
+/// A persisted grant. There is one row per receive request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantRow {
     /// The request's counter.
     pub counter: u64,
-    /// The name of the user who asked.
+    /// The name of the user who sent the request.
     pub holder: String,
-    /// The messages.
+    /// One attempt per granted message.
     pub attempts: Vec<Attempt>,
-    /// The earlier attempts at those messages that had been leased before: they are restored if the grant is
-    /// withdrawn.
+    /// The previous attempts of the messages that had been leased before. They are restored if the
+    /// grant is withdrawn.
     pub previous: Vec<Attempt>,
 }
 
-/// The settings of a reader that matter for leases. They may change at any time.
+/// The reader settings that affect leases. They may change at any time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// Failures after which a message is dead; 0: never.
+    /// The number of failures after which a message is dead-lettered, or 0 for no limit.
     pub max_failures: u32,
-    /// The pause after the first failure, in ms; twice as long after each next one.
+    /// The backoff after the first failure, in ms. It doubles with each further failure.
     pub backoff_min_ms: u64,
-    /// The longest pause, in ms.
+    /// The maximum backoff, in ms.
     pub backoff_max_ms: u64,
-    /// How long a message is kept, in ms.
+    /// How long a message is retained, in ms.
     pub retention_ms: u64,
-    /// One message of a group at a time.
+    /// Whether only one message per group is delivered at a time.
     pub is_grouped: bool,
 }
 
 impl Rules {
-    /// The pause after the n-th failure of an attempt, in ms: never shorter than the settings say, and up to
-    /// a tenth longer, so that messages that failed together do not come back together. All replicas compute
-    /// the same value: the jitter is drawn from the attempt.
+    /// Returns the backoff after the given number of failures, in ms. It is never shorter than
+    /// configured, and jitter adds up to 10% so that messages that failed together are not
+    /// redelivered together. The jitter is derived from the attempt, so all replicas compute the
+    /// same value.
     #[must_use]
     pub fn backoff_ms(&self, failures: u32, attempt: &Attempt) -> u64 {
         if self.backoff_min_ms == 0 || failures == 0 {
@@ -128,7 +129,7 @@ impl Rules {
         backoff_ms + backoff_ms / 10 * (seed >> 54) / 1_024
     }
 
-    /// Whether so many failures are too many.
+    /// Returns whether `failures` has reached the limit.
     #[must_use]
     pub fn is_exhausted(&self, failures: u32) -> bool {
         self.max_failures > 0 && failures >= self.max_failures
@@ -136,7 +137,7 @@ impl Rules {
 }
 
 impl Attempt {
-    /// An attempt at a message that has no history.
+    /// Creates an attempt for a message without history.
     #[must_use]
     pub fn new(
         position: Position,
@@ -160,45 +161,47 @@ impl Attempt {
         }
     }
 
-    /// This attempt with the redrives and the schedule of the one before it.
+    /// Returns this attempt with the redrives and the schedule of the previous attempt.
     #[must_use]
     pub fn with_history(self, last: Option<&Self>) -> Self {
         let Self { redrives, redriven_ms, schedule, .. } = *last.unwrap_or(&self);
         Self { redrives, redriven_ms, schedule, ..self }
     }
 
-    /// Its [`DeadLetterState`].
+    /// Returns the attempt's [`DeadLetterState`].
     #[must_use]
     pub fn dead_letter_state(&self) -> DeadLetterState {
         (self.redrives, self.dead_letter.is_some(), self.schedule.map_or(0, |it| it.fence))
     }
 
-    /// Whether the message may live on in another queue once it is settled under this attempt [R58].
+    /// Returns whether the message may continue to exist in another queue once it is settled under
+    /// this attempt [R58].
     #[must_use]
     pub fn may_be_moved(&self) -> bool {
         self.is_move || self.dead_letter.is_some()
     }
 
-    /// Whether the lease runs.
+    /// Returns whether the lease is active.
     #[must_use]
     pub fn is_leased(&self, now_ms: u64) -> bool {
         matches!(self.state, LeaseState::Leased { until_ms } if until_ms > now_ms)
     }
 
-    /// Whether a settlement refers to this lease.
+    /// Returns whether a settlement refers to this lease.
     #[must_use]
     pub fn matches(&self, item: &SettleItem) -> bool {
         self.requester == item.requester && self.counter == item.counter
     }
 
-    /// This attempt under a ballot that no lease has. A replica stores that when it frees a message without
-    /// word from the holder: other replicas end their lease if they see its ballot given back [R29].
+    /// Returns this attempt under a ballot that no lease uses. A replica stores it when it frees a
+    /// message without a request from the lease holder, because other replicas end their lease when
+    /// they see its ballot released [R29].
     #[must_use]
     pub fn without_holder(self) -> Self {
         Self { requester: RequesterId([0; 16]), ..self }
     }
 
-    /// Whether a consumer's lease ran out.
+    /// Returns whether a consumer's lease has expired.
     #[must_use]
     pub fn is_lease_expired(&self, now_ms: u64) -> bool {
         rule_on(Rule::ExpiredLeasesCountAsFailures)
@@ -206,25 +209,28 @@ impl Attempt {
             && matches!(self.state, LeaseState::Leased { until_ms } if until_ms <= now_ms)
     }
 
-    /// Failures, a lapse included [F19].
+    /// Returns the number of failures, including an expired lease [F19].
     #[must_use]
     pub fn failures(&self, now_ms: u64) -> u32 {
         self.failure_count + u32::from(self.is_lease_expired(now_ms))
     }
 
-    /// Whether the message is dead. A dead message that was leased is dead again afterwards.
+    /// Returns whether the message is dead. A dead message that is leased becomes dead again when
+    /// the lease ends.
     #[must_use]
     pub fn is_dead(&self, now_ms: u64) -> bool {
         self.dead_letter.is_some() && !self.is_leased(now_ms)
     }
 
-    /// Whether the message has ever died, so that its time to live no longer applies [R35].
+    /// Returns whether the message was ever dead-lettered, in which case its TTL no longer
+    /// applies [R35].
     #[must_use]
     pub fn was_dead_lettered(&self) -> bool {
         (self.dead_letter.is_some() || self.redrives > 0) && rule_on(Rule::DeadLetteringClearsTtl)
     }
 
-    /// The latest death, redrive or rescheduling. The retention counts again from there [R35].
+    /// Returns when the message was last dead-lettered, redriven or rescheduled. Retention restarts
+    /// at that moment [R35].
     #[must_use]
     pub fn last_change(&self) -> Option<Moment> {
         let wall_ms = match self.dead_letter {
@@ -235,7 +241,7 @@ impl Attempt {
         Some(Moment { wall_ms, service_ms: self.changed_ms })
     }
 
-    /// When the message is due again, on the service clock, in ms.
+    /// Returns when the message is due again, in ms on the service clock.
     #[must_use]
     pub fn due_ms(&self, rules: &Rules) -> u64 {
         match self.state {
@@ -248,7 +254,8 @@ impl Attempt {
     }
 }
 
-/// May this requester have the message? `last` is what the replica remembers of it.
+/// Decides whether the requester may lease the message. `last` is the replica's latest attempt for
+/// the message.
 #[must_use]
 pub fn decide_lease(
     last: Option<&Attempt>,
@@ -260,7 +267,7 @@ pub fn decide_lease(
     let (mut receive_count, mut failure_count) = (0, 0);
     let mut above = floor;
     if let Some(last) = last {
-        // A repeated request is answered as before: the first answer may be lost.
+        // A repeated request gets the same vote, because the first response may have been lost.
         if last.requester == requester && last.counter == counter {
             return match last.state {
                 LeaseState::Leased { .. } => LeaseVote::Granted {
@@ -286,7 +293,8 @@ pub fn decide_lease(
     LeaseVote::Granted { receive_count: receive_count + 1, failure_count }
 }
 
-/// May this holder settle, extend or release the message? `is_present`: it is here and unsettled.
+/// Decides whether the lease holder may settle, extend or release the message. `is_present` means
+/// that the message is stored on this replica and unsettled.
 #[must_use]
 pub fn decide_settle(
     last: Option<&Attempt>,
@@ -297,8 +305,9 @@ pub fn decide_settle(
 ) -> SettleVote {
     let is_ack = matches!(item.action, SettleAction::Ack | SettleAction::Remove);
     if is_settled {
-        // A settled message is never granted again, so an ack counts, whichever lease settled it; but not
-        // while another lease runs here, as its holder may be about to get the message [F4].
+        // A settled message is never granted again, so an ack counts no matter which lease settled
+        // it. The exception is another active lease on this replica, whose holder may be about to
+        // receive the message [F4].
         let is_other_lease = |last: &Attempt| last.is_leased(now_ms) && !last.matches(item);
         return match item.action {
             SettleAction::Ack
@@ -311,44 +320,47 @@ pub fn decide_settle(
         };
     }
     match item.action {
-        // A deletion or a link removes a message whatever leases exist [R32].
+        // A deletion or a link removes a message regardless of leases [R32].
         SettleAction::Remove => return SettleVote::Accepted,
         SettleAction::Redrive => {
             let is_dead = is_present && last.is_some_and(|last| last.is_dead(now_ms));
             return if is_dead { SettleVote::Accepted } else { SettleVote::LeaseLost };
         }
-        // Counts whatever lease exists: this replica grants nothing under that ballot from now on.
+        // A withdrawal counts regardless of leases: this replica grants nothing more under that
+        // ballot.
         SettleAction::Withdraw => return SettleVote::Accepted,
         _ => {}
     }
     let Some(last) = last else {
-        // This replica took no part in the grant. An ack is evidence by itself [R12]; a lease
-        // needs the payload [R27].
+        // This replica did not take part in the grant. An ack is sufficient evidence [R12], but a
+        // lease needs the payload [R27].
         return if is_ack || is_present { SettleVote::Accepted } else { SettleVote::LeaseLost };
     };
     let is_same_lease = last.matches(item);
     let is_allowed = if is_same_lease {
         match (last.state, item.action) {
             (LeaseState::Leased { .. }, _) => true,
-            // A repeated release is answered as before; any other action under this lease comes too late.
+            // A repeated release gets the same vote. Any other action under this lease is too late.
             (LeaseState::Released { .. } | LeaseState::Dead, SettleAction::Release { .. })
             | (LeaseState::Released { .. }, SettleAction::Reschedule { .. }) => true,
             (LeaseState::Released { .. } | LeaseState::Dead, _) => false,
         }
     } else {
-        // Refused, and not stored, if a later lease has begun or another one runs [F4].
+        // The action is rejected and not stored if a later lease has started or another lease is
+        // active [F4].
         !rule_on(Rule::AckRequiresCurrentLease)
             || last.counter < item.counter && !last.is_leased(now_ms)
     };
     if is_allowed { SettleVote::Accepted } else { SettleVote::LeaseLost }
 }
 
-/// What a new replica remembers of a message after an old replica has reported its attempt; `None`: no
-/// change. Of two running leases the new replica keeps its own, until both have ended: it never grants what
-/// any old replica would refuse [R49].
+/// Merges the attempt reported by an old replica into a new replica's attempt. Returns `None` if
+/// nothing changes. If both leases are active, the new replica retains its own until both have
+/// expired, so it never grants a lease that any old replica would reject [R49].
 ///
-/// A running lease takes on a death or a redrive that only the other attempt knows of. The lease may be from a
-/// replica that missed its end; when it runs out, the message must not come back to life.
+/// An active lease inherits a dead-lettering or redrive that only the other attempt records. The
+/// lease may come from a replica that missed its end, and a dead message must not become ready when
+/// that lease expires.
 #[must_use]
 pub fn merge_attempts(local: Option<Attempt>, remote: Attempt, now_ms: u64) -> Option<Attempt> {
     let Some(local) = local else { return Some(remote) };
@@ -369,7 +381,8 @@ fn merge_dead_letter_state(local: Attempt, remote: Attempt, now_ms: u64) -> Opti
     Some(Attempt { dead_letter, redrives, redriven_ms, failure_count, ..chosen.unwrap_or(local) })
 }
 
-/// The attempt whose lease a new replica goes by; `None`: its own, unchanged.
+/// Returns the attempt whose lease a new replica should use, or `None` if its own attempt is
+/// unchanged.
 fn choose_lease(local: Attempt, remote: Attempt, now_ms: u64) -> Option<Attempt> {
     match (local.state, remote.state) {
         (LeaseState::Leased { until_ms }, LeaseState::Leased { until_ms: remote_ms })
@@ -478,7 +491,7 @@ mod tests {
         let ack = item(X, 5, SettleAction::Ack);
         assert_eq!(decide_settle(Some(&foreign), true, false, &ack, 50), SettleVote::LeaseLost);
         assert_eq!(decide_settle(Some(&foreign), true, false, &ack, 200), SettleVote::LeaseLost);
-        // A replica whose older grant to another requester has run out accepts the ack.
+        // A replica accepts the ack once its older grant to another requester has expired.
         let older = attempt(Y, 4, LeaseState::Leased { until_ms: 100 });
         assert_eq!(decide_settle(Some(&older), true, false, &ack, 50), SettleVote::LeaseLost);
         assert_eq!(decide_settle(Some(&older), true, false, &ack, 100), SettleVote::Accepted);
@@ -490,7 +503,8 @@ mod tests {
         let ack = item(X, 5, SettleAction::Ack);
         assert_eq!(decide_settle(Some(&expired), true, false, &ack, 500), SettleVote::Accepted);
         assert_eq!(decide_settle(None, false, true, &ack, 500), SettleVote::Accepted, "repeated");
-        // This replica granted the message to another requester before it learned that it was settled.
+        // This replica granted the message to another requester before it learned of the
+        // settlement.
         let other = attempt(Y, 6, LeaseState::Leased { until_ms: 600 });
         let vote = |now_ms| decide_settle(Some(&other), false, true, &ack, now_ms);
         assert_eq!((vote(599), vote(600)), (SettleVote::Abstained, SettleVote::Accepted));
@@ -604,7 +618,8 @@ mod tests {
         );
     }
 
-    /// One old replica has missed the end of a lease; the other one knows what became of the message.
+    /// One old replica has missed the end of a lease, while the other knows what happened to the
+    /// message.
     #[test]
     fn r49_stale_lease_does_not_hide_dead_lettering_or_redrive() {
         let until = |until_ms| LeaseState::Leased { until_ms };

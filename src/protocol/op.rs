@@ -1,5 +1,5 @@
-//! The requests to replicas and their answers. Sent between nodes as postcard: enums are only appended to,
-//! structs never change their fields.
+//! Requests to replicas and their responses. They are sent between nodes as postcard, so enum
+//! variants may only be appended and struct fields must not change.
 
 use super::lease::Attempt;
 use super::stream::{DeliveryMeta, Identity, Position, SubscriptionSet};
@@ -13,265 +13,255 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, RequesterId, SubscriptionId};
 
-/// How a write ended [R30].
+/// The outcome of a write [R30].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QuorumOutcome {
-    /// Durable on a majority.
+    /// The write is durable on a majority.
     Done,
-    /// Refused everywhere before any write: it will never take effect.
+    /// Every replica rejected the write before storing anything, so it will never take effect.
     NotStored,
-    /// No majority confirmed: it may or may not take effect.
+    /// No majority confirmed the write, so it may or may not take effect.
     Unknown,
 }
 
-/// The node that answers: part of every vote.
+/// Identifies the responding node. It is part of every vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voter {
-    /// The node.
     pub node: NodeId,
-    /// Its boot number, so that a node with a restored folder is detected [R4].
+    /// The node's incarnation, used to detect a restored data directory [R4].
     pub incarnation: Incarnation,
     /// The commit that made the vote durable [R6].
     pub commit: u64,
 }
 
-/// The part that all requests about a stream have.
+/// The fields common to all requests about a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpHeader {
-    /// The stream.
     pub stream: Generation,
-    /// The version of its record that the coordinator acted on [F20].
+    /// The version of the stream's record that the coordinator acted on [F20].
     pub record_version: u64,
     /// The view in which votes will be counted [R3].
     pub view: ViewId,
 }
 
-/// Store these messages.
+/// A request to store messages.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StoreOp {
-    /// Stream, record version, view.
     pub header: OpHeader,
     /// The messages, in the sender's order.
     pub envelopes: Vec<Arc<Envelope>>,
-    /// Numbers of copies that were never stored and never will be: they count as seen, so that contexts stay
-    /// small [F16].
+    /// Dots of copies that were never stored and never will be. They count as seen, so that
+    /// contexts stay small [F16].
     pub closed: DotSet,
 }
 
-/// Lease these messages to a requester.
+/// A request to lease messages to a requester.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LeaseOp {
-    /// Stream, record version, view.
     pub header: OpHeader,
     /// The reader that the messages are leased for.
     pub reader: SubscriptionId,
-    /// Fresh for each receive request [F9].
+    /// A unique id for each receive request [F9].
     pub requester: RequesterId,
-    /// The name of the user who asked; empty for the broker itself.
+    /// The name of the requesting user. It is empty for the broker's own leases.
     pub holder: String,
-    /// The purpose of the lease.
     pub purpose: Purpose,
-    /// The ballot's counter: the fence [R24].
+    /// The ballot's counter, which is the fencing token [R24].
     pub counter: u64,
-    /// How long, in ms. Never a deadline: only durations travel [R22].
+    /// The lease duration, in ms. Nodes exchange only durations, never deadlines [R22].
     pub duration_ms: u64,
-    /// The messages.
+    /// The messages to lease.
     pub dots: Vec<LeaseDot>,
-    /// For [`Purpose::DeadLetter`]: how often each message has failed, as far as the coordinator knows. A replica
-    /// that missed a failure would otherwise keep a message alive that is dead on the others.
+    /// For [`Purpose::DeadLetter`], the failure count of each message as known to the coordinator.
+    /// Without it, a replica that missed a failure would not dead-letter a message that is dead on
+    /// the other replicas.
     pub failures: Vec<Failures>,
 }
 
-/// How often a message was redriven from the dead letters, and how often it has failed since. Of two
-/// replicas' counts the greater one is newer.
+/// A message's number of redrives and its number of failures since the last one. When two replicas
+/// disagree, the greater value is newer.
 pub type Failures = (u32, u32);
 
-/// What a lease is for [F18].
+/// The purpose of a lease [F18].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
-    /// To hand ready messages out.
+    /// Delivers ready messages.
     Deliver,
-    /// To hand dead messages out.
+    /// Delivers dead messages.
     DeliverDead,
-    /// To mark messages as dead that failed too often: leased without end, and to no consumer.
+    /// Dead-letters messages that have failed too often, by leasing them indefinitely without a
+    /// consumer.
     DeadLetter,
-    /// To drop expired messages. A replica grants it only if they have expired by its own clock.
+    /// Drops expired messages. A replica grants the lease only if they have expired by its own
+    /// clock.
     Expire,
-    /// To mark expired messages as dead: granted like [`Self::Expire`], and held like [`Self::DeadLetter`].
+    /// Dead-letters expired messages. The lease is granted like [`Self::Expire`] and stored like
+    /// [`Self::DeadLetter`].
     DeadLetterExpired,
-    /// To move or reschedule messages, in any state but leased or expired.
+    /// Moves or reschedules messages that are neither leased nor expired.
     Move,
 }
 
 impl Purpose {
-    /// Whether a replica has to read the messages, to see that they have expired.
+    /// Returns whether a replica must read the messages to verify that they have expired.
     #[must_use]
     pub fn needs_expiry(self) -> bool {
         matches!(self, Self::Expire | Self::DeadLetterExpired)
     }
 }
 
-/// One message of a lease.
+/// One message in a lease request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LeaseDot {
-    /// Where it stands in the dispatch order.
+    /// The message's position in the dispatch order.
     pub position: Position,
     /// The message itself, for a replica that lacks it [R27].
     pub envelope: Option<Arc<Envelope>>,
-    /// For a message of a topic: the subscriptions for which it is unsettled at the sending replica.
-    /// Subscriptions that were added later are not named.
+    /// For a topic message, the subscriptions for which it is unsettled at the sending replica.
+    /// Subscriptions added later are not listed.
     pub pending: Vec<SubscriptionId>,
-    /// With `envelope`: see [`crate::time::Moment::retained_from_ms`].
+    /// Applies only with `envelope`. See [`crate::time::Moment::retained_from_ms`].
     pub retained_from_ms: u64,
 }
 
 impl LeaseDot {
-    /// A message that every replica should have.
+    /// Creates an entry for a message that every replica should already have.
     #[must_use]
     pub fn without_payload(position: Position) -> Self {
         Self { position, envelope: None, pending: Vec::new(), retained_from_ms: 0 }
     }
 }
 
-/// Settle, extend or release messages under a lease.
+/// A request to settle, extend or release leased messages.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SettleOp {
-    /// Stream, record version, view.
     pub header: OpHeader,
-    /// For which reader.
     pub reader: SubscriptionId,
-    /// Return the votes, but write nothing [F4].
+    /// Whether to return the votes without writing anything [F4].
     pub check_only: bool,
-    /// One per receipt.
+    /// One item per receipt.
     pub items: Vec<SettleItem>,
-    /// Why messages among them failed.
+    /// The failure reasons for any of the items.
     pub reasons: Reasons,
 }
 
-/// Why messages failed, by the message and the counter of the lease under which it failed. The reasons are
-/// sealed: replicas cannot read them.
+/// Failure reasons, keyed by message and by the counter of the lease under which it failed. The
+/// reasons are encrypted, so replicas cannot read them.
 pub type Reasons = BTreeMap<(Dot, u64), Bytes>;
 
-/// What a holder wants of one message.
+/// The action that a lease holder requests for one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettleItem {
-    /// The message.
     pub position: Position,
-    /// The holder.
+    /// The lease holder.
     pub requester: RequesterId,
     /// The lease's counter.
     pub counter: u64,
-    /// Leases of the message when this one began, itself included.
+    /// The message's lease count when this lease started, including this lease.
     pub receive_count: u32,
-    /// Failures of the message when this one began.
+    /// The message's failure count when this lease started.
     pub failure_count: u32,
-    /// What to do.
     pub action: SettleAction,
 }
 
-/// What to do with one message.
+/// An action on one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SettleAction {
-    /// The message is settled for ever.
+    /// Settles the message permanently.
     Ack,
-    /// The lease ends this long from now, in ms.
-    Extend {
-        /// In ms.
-        duration_ms: u64,
-    },
-    /// The lease is given back.
+    /// Sets the lease to expire `duration_ms` from now.
+    Extend { duration_ms: u64 },
+    /// Releases the lease.
     Release {
-        /// How the work on the message ended.
         outcome: ReleaseOutcome,
-        /// How long it is not due, in ms; none: at once, or the back-off after a failure.
+        /// The delay before the message is due again, in ms. `None` means no delay, or the backoff
+        /// after a failure.
         delay_ms: Option<u64>,
     },
-    /// Undo a grant whose message was never handed out.
+    /// Undoes a grant whose message was never delivered.
     Withdraw,
-    /// The message is settled, whatever leases exist [R32]: by a deletion, or by a link that has copied it.
+    /// Settles the message regardless of leases [R32]. It is used by deletions and by links that
+    /// have copied the message.
     Remove,
-    /// A dead message is ready again, as if it had never failed.
+    /// Makes a dead message ready again, as if it had never failed.
     Redrive,
-    /// The lease ends this long from now at the earliest. The broker asks for that on behalf of a consumer,
-    /// which may have extended the lease further through another node [R21].
-    Renew {
-        /// In ms.
-        duration_ms: u64,
-    },
-    /// The lease is given back, and the message gets a new delay in place of the sender's.
+    /// Extends the lease to at least `duration_ms` from now. The broker requests this on behalf of
+    /// a consumer, which may have extended the lease further through another node [R21].
+    Renew { duration_ms: u64 },
+    /// Releases the lease and replaces the sender's delay with a new one.
     Reschedule {
-        /// When the delay begins, in ms on the cluster clock.
+        /// When the delay starts, in ms on the cluster clock.
         from_ms: u64,
-        /// In ms.
         delay_ms: u64,
     },
 }
 
-/// How the work on a message ended that is given back.
+/// The processing outcome of a released message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReleaseOutcome {
-    /// The consumer did not work on it.
+    /// The consumer did not process the message.
     Requeue,
-    /// Working on it failed.
+    /// Processing failed.
     Failed,
-    /// It is dead at once.
+    /// The message is dead-lettered immediately.
     Poison,
 }
 
-/// Closes a stream to sends, or to everything, because a version of its record says so [F5].
+/// Closes a stream to sends or to all operations, as required by a version of its record [F5].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seal {
-    /// The record version that asked for it; a greater live version lifts it.
+    /// The record version that requested the seal. A higher live version lifts it.
     pub record_version: u64,
-    /// What it closes.
     pub scope: SealScope,
-    /// The queue's name, by which a restarted node finds the record and completes the deletion.
+    /// The queue's name, which a restarted node uses to find the record and complete the deletion.
     pub name: String,
 }
 
-/// What a seal closes.
+/// The operations that a seal blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SealScope {
-    /// Sends only: the stream drains.
+    /// Only sends are blocked, so that the stream drains.
     Sends,
-    /// Everything: the stream is being deleted.
+    /// All operations are blocked, because the stream is being deleted.
     All,
 }
 
 /// A request to a replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Store messages.
+    /// Stores messages.
     Store(StoreOp),
-    /// Lease messages.
+    /// Leases messages.
     Lease(LeaseOp),
-    /// Settle, extend, release.
+    /// Settles, extends or releases messages.
     Settle(SettleOp),
-    /// Close the stream.
+    /// Seals the stream.
     Seal(OpHeader, Seal),
-    /// How many messages are there?
+    /// Returns the number of messages.
     Stats(OpHeader),
-    /// Which dots were seen?
+    /// Returns the dots that the replica has seen.
     Context(OpHeader),
-    /// Change a reader, or the set of readers.
+    /// Changes a reader or the set of readers.
     Subscription(OpHeader, SubscriptionOp),
-    /// Refuse these ballots for ever, except those whose lease runs on this replica [F10].
+    /// Permanently rejects these ballots, except those whose lease is active on this replica [F10].
     RejectBallots(OpHeader, SubscriptionId, Vec<(RequesterId, u64)>),
-    /// Undo all grants of a request, whose answer was lost, and grant it nothing more [R25].
+    /// Undoes all grants of a request whose response was lost, and grants that request nothing
+    /// more [R25].
     Withdraw(OpHeader, SubscriptionId, RequesterId),
-    /// Which messages are leased to this request? [F26]
+    /// Returns the messages that are leased to this request [F26].
     ListLeases(OpHeader, SubscriptionId, RequesterId),
-    /// Several requests, none of which is a bundle: each gets an answer of its own.
+    /// Runs several requests, each with its own response. Batches cannot be nested.
     Batch(Vec<Request>),
-    /// Which consumer's lease runs on this message? Answered like [`Self::Held`] [R57].
+    /// Returns the active consumer lease on this message, in the same form as
+    /// [`Self::ListLeases`] [R57].
     FindLease(OpHeader, SubscriptionId, Dot),
 }
 
 impl Request {
-    /// Bytes that it takes when sent, about.
+    /// Returns the approximate encoded size, in bytes.
     #[must_use]
     pub fn size_hint(&self) -> usize {
-        /// Of a request beside its messages, and of what is said about one message.
+        /// The overhead per request and per message, excluding payloads.
         const OVERHEAD_BYTES: usize = 128;
         let payload_size = |dot: &LeaseDot| dot.envelope.as_ref().map_or(0, |it| it.size_hint());
         OVERHEAD_BYTES
@@ -287,211 +277,211 @@ impl Request {
     }
 }
 
-/// Changes to readers as a whole.
+/// An operation on readers as a whole.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum SubscriptionOp {
-    /// Settle exactly these for a reader, whatever grants exist [R32].
+    /// Settles exactly these messages for a reader, regardless of grants [R32].
     Purge(SubscriptionId, DotSet),
-    /// The next version of the set of subscriptions that read the topic.
+    /// Installs the next version of the topic's subscription set.
     Put(SubscriptionSet),
-    /// Messages that a new reader gets although they are older than it.
+    /// Adds messages to a new reader even though they predate it.
     Adopt(SubscriptionId, Vec<Position>),
 }
 
-/// What a replica answers.
+/// A replica's response together with its identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterResponse {
-    /// The node that answers.
     pub voter: Voter,
-    /// The answer.
     pub response: Response,
 }
 
-/// The answer to a request.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// Refused before any write.
+    /// The request was rejected before any write.
     Rejected(ReplicaError),
-    /// One verdict per message of the Store.
+    /// One vote per message of the store request.
     Stored(Vec<StoreVote>),
-    /// One verdict per message of the Lease.
+    /// One vote per message of the lease request.
     Leased(Vec<LeaseVote>),
-    /// One verdict per item of the Settle.
+    /// One vote per item of the settle request.
     Settled(Vec<SettleVote>),
-    /// The seal is durable here.
+    /// The seal is durable on this replica.
     Sealed,
-    /// Messages present, leased ones included; of a purge: messages taken out.
+    /// The number of stored messages, including leased ones. For a purge, it is the number of
+    /// messages removed.
     Count(u64),
-    /// The messages seen.
+    /// The dots that the replica has seen.
     Context(DotSet),
-    /// The set, or the adopted messages, are durable here.
+    /// The subscription set or the adopted messages are durable on this replica.
     Applied,
-    /// For each ballot, whether it is refused from now on.
+    /// For each ballot, whether it is rejected from now on.
     BallotsRejected(Vec<bool>),
-    /// The running leases that were asked for.
+    /// The requested active leases.
     Leases(Vec<Attempt>),
-    /// One answer per request.
+    /// One response per request.
     Batch(Vec<Response>),
 }
 
-/// Why a replica refuses a whole operation.
+/// The reason why a replica rejects an entire operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReplicaError {
-    /// Its layout is newer: the coordinator restarts the operation [R3].
+    /// The replica's layout is newer, so the coordinator restarts the operation [R3].
     #[error("the layout has changed")]
     ViewChanged,
-    /// The stream is closed to this.
+    /// A seal on the stream blocks this operation.
     #[error("the stream is sealed")]
     Sealed,
-    /// A known dot with other content [R11].
+    /// A known dot arrived with different content [R11].
     #[error("the message id is already in use with different content")]
     ContentConflict,
-    /// A Store from a boot below the highest seen of that node [R17].
+    /// A store request came from an incarnation below the highest one seen for that node [R17].
     #[error("the message comes from an earlier incarnation of its node")]
     StaleIncarnation,
-    /// A Store stamped more than 500 ms ahead [F24].
+    /// A store request has a timestamp more than 500 ms in the future [F24].
     #[error("the message timestamp is in the future")]
     ClockAhead,
-    /// Too many writes are waiting.
     #[error("too many writes are waiting for the disk")]
     Overloaded,
-    /// The disk's reserve is reached.
+    /// Only the reserved disk space is left.
     #[error("the disk is full except for its reserve")]
     DiskFull,
-    /// The replica is stopping.
     #[error("the node is stopping")]
     Stopping,
-    /// The subscription set has changed: the coordinator evaluates filters anew [R36].
+    /// The subscription set has changed, so the coordinator evaluates the filters again [R36].
     #[error("the subscriptions have changed")]
     StaleSet,
-    /// The stream holds as many bytes as it may.
+    /// The stream has reached its size limit.
     #[error("the stream is full")]
     Full,
-    /// The limit of remembered keys is reached; none is forgotten before its time [F1].
+    /// The limit on deduplication keys is reached. Keys are never dropped before they expire [F1].
     #[error("the stream has too many deduplication keys")]
     TooManyKeys,
-    /// The limit of messages with a delay, a time to live or a group is reached.
+    /// The limit on messages with a delay, TTL or group is reached.
     #[error("too many pending messages have a delay, TTL or group id")]
     DeliveryMetaLimit,
-    /// No such reader.
     #[error("the stream has no such reader")]
     NoReader,
-    /// The request is about messages that have not reached this replica yet.
+    /// The request refers to messages that have not reached this replica yet.
     #[error("the replica has not received the requested messages yet")]
     Behind,
-    /// The node is not among the stream's replicas: it has no vote [R1, F15].
+    /// The node is not a replica of the stream, so it has no vote [R1, F15].
     #[error("the node is not a replica of the stream")]
     NotMember,
-    /// Its rows of the stream are damaged, and it no longer knows all its answers about it [R8].
+    /// The replica's rows for the stream are corrupt, so it may have lost some of its earlier
+    /// votes [R8].
     #[error("the stream is corrupt on the node's disk")]
     Corrupt,
 }
 
-/// A replica's verdict on storing one message.
+/// A replica's vote on storing one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreVote {
-    /// Stored, durably.
+    /// The message was stored durably.
     Stored,
-    /// It was here already, or was settled.
+    /// The message was already stored or settled.
     Known,
-    /// Another message occupies its deduplication key [F2]: nothing was written.
+    /// Another message occupies the deduplication key [F2]. Nothing was written.
     KeyInUse {
         /// The other message.
         by: KeyedId,
-        /// Whether it has the same content.
+        /// Whether the other message has the same content.
         is_same_content: bool,
     },
-    /// A minted message was here already, or was settled. The number is the greatest that this replica has
-    /// seen of its origin: if the origin never drew it, the vote does not count [R14].
+    /// A sequenced message was already stored or settled. The value is the highest sequence number
+    /// that this replica has seen from its origin. If the origin never allocated that number, the
+    /// vote does not count [R14].
     KnownUpTo(u64),
 }
 
-/// A replica's verdict on leasing one message.
+/// A replica's vote on leasing one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseVote {
-    /// Granted, durably.
+    /// The lease was granted durably.
     Granted {
-        /// Leases so far, this one included.
+        /// The number of leases so far, including this one.
         receive_count: u32,
-        /// Failures so far.
+        /// The number of failures so far.
         failure_count: u32,
     },
-    /// The message is settled already.
+    /// The message is already settled.
     Settled,
-    /// Another requester's lease runs.
+    /// Another requester has an active lease.
     AlreadyLeased,
-    /// The counter is not above this one [R24].
+    /// The ballot's counter is too low [R24].
     LowBallot {
-        /// What it must be above.
+        /// The value that the counter must exceed.
         above: u64,
     },
-    /// The payload is not here: ask again with it [R27].
+    /// The replica lacks the payload, so the coordinator must retry with it [R27].
     NeedsPayload,
-    /// The message does not fit the lease's purpose: not due yet, dead, alive, or not expired [F11].
+    /// The message's state does not match the lease's purpose: it is not yet due, dead, not dead,
+    /// or not expired [F11].
     Ineligible {
-        /// In how many ms it will be due here; 0: another reason.
+        /// The time until the message is due on this replica in ms, or 0 if it is ineligible for
+        /// another reason.
         due_in_ms: u64,
     },
-    /// An older message of its group comes first [F25].
+    /// An older message in the same group must be delivered first [F25].
     Blocked,
-    /// The message failed too often, as this replica counts: it is to be marked as dead.
-    Exhausted {
-        /// How often.
-        failures: Failures,
-    },
-    /// Another message occupies its deduplication key here [F2].
+    /// By this replica's count the message has failed too often and must be dead-lettered.
+    Exhausted { failures: Failures },
+    /// Another message occupies the deduplication key on this replica [F2].
     ContentConflict,
 }
 
-/// A replica's verdict on one item of a settlement.
+/// A replica's vote on one item of a settlement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SettleVote {
-    /// Done, durably.
+    /// The action was applied durably.
     Accepted,
-    /// The lease was released, or another one has followed: nothing is stored [F4].
+    /// The lease was released or superseded. Nothing is stored [F4].
     LeaseLost,
-    /// The replica abstains, and stores nothing: it does not have the message yet, and cannot record the
-    /// action without it [F23]; or the message is settled, but another lease on it still runs here [F4].
+    /// The replica abstains and stores nothing. Either it does not have the message yet and cannot
+    /// record the action without it [F23], or the message is settled but another lease on it is
+    /// still active on this replica [F4].
     Abstained,
 }
 
-/// The rows of a stream that a decision changes; the replica writes them in one commit.
+/// A change to a stream's rows. The replica writes all changes from one decision in a single
+/// commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A message, as it is kept.
+    /// Stores an encoded message.
     PutMessage(Position, Vec<u8>),
-    /// No reader wants the message any more.
+    /// Deletes a message that no reader needs anymore.
     DeleteMessage(Position),
-    /// A message of a topic is unsettled for a reader.
+    /// Marks a topic message as pending for a reader.
     PutPending(SubscriptionId, Position),
-    /// The reader is done with it.
+    /// Marks a topic message as settled for a reader.
     DeletePending(SubscriptionId, Position),
-    /// A message's times and group.
+    /// Stores a message's delay, TTL and group.
     PutDeliveryMeta(Dot, DeliveryMeta),
-    /// They are not needed any more.
+    /// Deletes delivery metadata that is no longer needed.
     DeleteDeliveryMeta(Dot),
-    /// A keyed message's identity [F1].
+    /// Stores a keyed message's identity [F1].
     PutIdentity(KeyedId, Identity),
-    /// Its window is over and it is settled.
+    /// Deletes the identity of a settled message whose window has expired.
     DeleteIdentity(KeyedId),
-    /// A grant: one row per request.
+    /// Stores a grant, as one row per request.
     PutGrant(SubscriptionId, RequesterId, super::lease::GrantRow),
-    /// No message is left under the grant.
+    /// Deletes a grant that has no messages left.
     DeleteGrant(SubscriptionId, RequesterId),
-    /// One message's attempt, where it differs from its grant's row.
+    /// Stores a message's attempt when it differs from the one in its grant's row.
     PutAttempt(SubscriptionId, Dot, Attempt),
-    /// The attempt is over.
+    /// Deletes a finished attempt.
     DeleteAttempt(SubscriptionId, Dot),
-    /// Why a reader's message failed last, sealed; stays until it is settled or redriven.
+    /// Stores the encrypted reason for a message's last failure. It remains until the message is
+    /// settled or redriven.
     PutReason(SubscriptionId, Dot, Bytes),
-    /// The reason is not needed any more.
+    /// Deletes a reason that is no longer needed.
     DeleteReason(SubscriptionId, Dot),
-    /// Context and seal of the stream.
+    /// Stores the stream's context and seal.
     PutMeta,
-    /// Floor and purge of a reader.
+    /// Stores a reader's floor and purge state.
     PutReader(SubscriptionId),
-    /// The reader is gone.
+    /// Deletes a reader.
     DeleteReader(SubscriptionId),
-    /// The subscription set.
+    /// Stores the subscription set.
     PutSet,
 }

@@ -1,4 +1,5 @@
-//! Quorums: sets of voters, never counters [R18]. One function decides, for every operation.
+//! Quorums. A quorum is a set of voters, never a counter [R18], and all operations use the same
+//! function to check it.
 
 use super::op::QuorumOutcome;
 use crate::layout::view::View;
@@ -6,7 +7,7 @@ use std::collections::BTreeSet;
 use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// Whether the voters are a majority of *each* set of replicas that decides [R48].
+/// Returns whether the voters are a majority of *each* deciding replica set [R48].
 #[must_use]
 pub fn is_quorum(view: &View, voters: &BTreeSet<NodeId>) -> bool {
     is_majority(view, |node| voters.contains(&node))
@@ -19,15 +20,16 @@ fn is_majority(view: &View, is_voter: impl Fn(NodeId) -> bool) -> bool {
     })
 }
 
-/// How many replicas have to answer before any outcome can be certain: a majority that did it, or enough
-/// failures that the rest is no majority.
+/// Returns how many replicas must respond before any outcome can be certain. That takes either a
+/// majority of successes or enough failures to rule out a majority.
 #[must_use]
 pub fn min_responses(view: &View) -> usize {
     view.deciding_sets().iter().map(|set| set.len() - set.len() / 2).min().unwrap_or(1)
 }
 
-/// Whether the voters are a read quorum of *each* set of replicas that decides: N−M+1 of the set. Then every
-/// majority includes one of them, and they know whatever a majority has.
+/// Returns whether the voters are a read quorum of *each* deciding replica set, which is N−M+1
+/// nodes for a set of size N with majority M. Every majority then includes one of the voters, so
+/// together they know everything that a majority has stored.
 #[must_use]
 pub fn is_read_quorum(view: &View, voters: &BTreeSet<NodeId>) -> bool {
     view.deciding_sets().iter().all(|set| {
@@ -41,21 +43,21 @@ pub fn is_read_quorum(view: &View, voters: &BTreeSet<NodeId>) -> bool {
 enum Vote {
     Yes,
     No,
-    /// No answer, or none that can be counted.
+    /// The replica sent no response, or none that can be counted.
     Lost,
 }
 
-/// The votes of a view's replicas on one operation. A replica is counted once: its first answer stands, a
-/// late or repeated one changes nothing.
+/// The votes of a view's replicas on one operation. Only a replica's first vote counts, and late or
+/// repeated votes are ignored.
 #[derive(Clone, Debug)]
 pub struct Tally {
     view: View,
-    /// Each replica at most once. A list, because there are only a handful.
+    /// At most one entry per replica. A `Vec` suffices because there are only a few replicas.
     votes: Vec<(NodeId, Vote)>,
 }
 
 impl Tally {
-    /// A tally without answers.
+    /// Creates an empty tally.
     #[must_use]
     pub fn new(view: View) -> Self {
         Self { view, votes: Vec::new() }
@@ -75,47 +77,49 @@ impl Tally {
         self.votes.iter().any(|(_, vote)| *vote == expected)
     }
 
-    /// The replica did it, durably.
+    /// Records that the replica applied the operation durably.
     pub fn record_yes(&mut self, voter: NodeId) {
         self.record(voter, Vote::Yes);
     }
 
-    /// The replica refused before any write, or was certainly not asked.
+    /// Records that the replica rejected the operation before any write, or certainly never
+    /// received it.
     pub fn record_no(&mut self, voter: NodeId) {
         self.record(voter, Vote::No);
     }
 
-    /// No answer: the replica may or may not have done it.
+    /// Records that the replica did not respond, so it may or may not have applied the operation.
     pub fn record_lost(&mut self, voter: NodeId) {
         self.record(voter, Vote::Lost);
     }
 
-    /// How many replicas did it so far.
+    /// Returns the number of replicas that have applied the operation so far.
     #[must_use]
     pub fn yes_count(&self) -> usize {
         self.votes.iter().filter(|(_, vote)| *vote == Vote::Yes).count()
     }
 
-    /// Whether a majority did it.
+    /// Returns whether a majority has applied the operation.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         is_majority(&self.view, |node| self.vote_of(node) == Some(Vote::Yes))
     }
 
-    /// Whether a majority refused.
+    /// Returns whether a majority has rejected the operation.
     #[must_use]
     pub fn is_rejected(&self) -> bool {
         is_majority(&self.view, |node| self.vote_of(node) == Some(Vote::No))
     }
 
-    /// Whether every replica has answered or is given up.
+    /// Returns whether every replica has voted or been recorded as lost.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.view.sets().iter().flatten().all(|node| self.vote_of(*node).is_some())
     }
 
-    /// The outcome of a write as soon as it is certain; `None` while answers may change it.
-    /// Three-valued [R30]: `NotStored` only when *every* replica refused before any write.
+    /// Returns the outcome of a write as soon as it is certain, or `None` while further votes may
+    /// change it. The outcome is three-valued [R30]: it is `NotStored` only if *every* replica
+    /// rejected the write before storing anything.
     #[must_use]
     pub fn outcome(&self) -> Option<QuorumOutcome> {
         if self.has_quorum() {
@@ -212,7 +216,7 @@ mod tests {
                 replicas[..minimum - 1].iter().for_each(|node| record(&mut tally, *node));
                 assert_eq!(tally.outcome(), None, "{view:?}");
             }
-            // That few answers can make an outcome certain.
+            // The minimum number of responses is enough to make an outcome certain.
             let mut tally = Tally::new(view.clone());
             view.sets()[0].iter().take(minimum).for_each(|node| tally.record_lost(*node));
             assert_eq!(tally.outcome(), Some(QuorumOutcome::Unknown), "{view:?}");
@@ -238,7 +242,7 @@ mod tests {
             }
         }
 
-        /// A member that rested and returns votes before it has copied anything.
+        /// A rejoining member votes before it has copied anything.
         #[test]
         #[cfg_attr(debug_assertions, ignore = "slow")]
         fn g19_majority_with_rejoining_member_sees_earlier_decisions(
@@ -257,12 +261,13 @@ mod tests {
                 prop_assert!(!is_quorum(&new, &later) || later.iter().any(has_data));
                 prop_assert!(!is_read_quorum(&new, &queried) || queried.iter().any(has_data));
             }
-            // No quorum needs the returning member itself.
+            // No quorum depends on the rejoining member.
             prop_assert!(!is_quorum(&old, &later) || is_quorum(&new, &later));
         }
 
-        /// [R2, R48]: whatever was decided before, during or after a change is known to one node of every
-        /// majority afterwards, if each replica that has to copy has done so from a read quorum of the old ones.
+        /// [R2, R48]: after a change, every majority includes a node that knows each decision made
+        /// before or during the change, provided that each replica that must copy has done so from
+        /// a read quorum of the old replicas.
         #[test]
         #[cfg_attr(debug_assertions, ignore = "slow")]
         fn r48_majority_sees_decisions_from_before_a_change(
@@ -284,7 +289,7 @@ mod tests {
                 Placement::new(layout).copiers().iter().fold(layout.clone(), mark)
             };
             let copying = before.apply(command, |_| false).unwrap();
-            // The goal may change once more, also when all have copied.
+            // The target may change again, even after all nodes have copied.
             let other = LayoutCommand::Join { node: NodeId(98), weight: 1, zone: None };
             let copying = match follow_up {
                 _ if copying.change.is_none() => copying,
@@ -312,7 +317,7 @@ mod tests {
                 let has_data = |node: &NodeId| decided.contains(node) || mid.must_copy(*node);
                 prop_assert!(later.iter().any(has_data));
             }
-            // What is decided meanwhile needs both majorities.
+            // A decision during the joint phase needs both majorities.
             let during_change = pick(&mid, masks[0]);
             if is_quorum(&mid, &during_change) && is_quorum(&new, &later) {
                 prop_assert!(later.iter().any(|node| during_change.contains(node)));

@@ -1,5 +1,6 @@
-//! A record: what the cluster agrees on about one name. It changes only by compare-and-swap on its version,
-//! and spreads by merge: the greater version wins [F8].
+//! Records. A record is the state that the cluster agrees on for one name. It changes only by
+//! compare-and-swap on its version and propagates by merging, in which the higher version
+//! wins [F8].
 
 mod identity;
 
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{Generation, UserId};
 
-/// What is named. Only appended to: the numbers are persisted.
+/// The kind of a record. The discriminants are persisted, so variants may only be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Kind {
     /// A user, by name.
@@ -23,74 +24,71 @@ pub enum Kind {
     ApiKey,
     /// A queue, by name.
     Queue,
-    /// The cluster's first administrator: one register, so that two nodes make one.
+    /// The cluster's first administrator. A single register ensures that two nodes cannot each
+    /// create one.
     FirstAdmin,
     /// A topic, by name.
     Topic,
-    /// A subscription, by its topic's name, a slash and its own.
+    /// A subscription, by `topic/name`.
     Subscription,
     /// The set of a topic's subscriptions, by the topic's generation.
     Readers,
-    /// The layout, once it has changed since the cluster was founded: one register.
+    /// The layout, once it has changed since bootstrap. It is a single register.
     Layout,
 }
 
-/// Names one record: its kind, and the name's bytes (for sessions and API keys: the 32 bytes of
-/// the keyed hash; for the first administrator: nothing).
+/// Identifies a record by its kind and name. For sessions and API keys the name is the 32-byte
+/// keyed hash, and for the first administrator it is empty.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RecordKey {
-    /// The kind.
     pub kind: Kind,
-    /// The name.
     pub name: Vec<u8>,
 }
 
 impl RecordKey {
-    /// The key of a topic's subscription.
+    /// Returns the key of a topic's subscription.
     #[must_use]
     pub fn subscription(topic: &str, name: &str) -> Self {
         Self::new(Kind::Subscription, format!("{topic}/{name}"))
     }
 
-    /// The key of the layout.
+    /// Returns the key of the layout.
     #[must_use]
     pub fn layout() -> Self {
         Self::new(Kind::Layout, "")
     }
 
-    /// A key from its parts.
+    /// Creates a key from a kind and a name.
     #[must_use]
     pub fn new(kind: Kind, name: impl Into<Vec<u8>>) -> Self {
         Self { kind, name: name.into() }
     }
 }
 
-/// Where a record stands between creation and deletion [F5].
+/// The lifecycle state of a record [F5].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordState {
-    /// In use.
+    /// The record is in use.
     Live,
-    /// Being deleted: any node that reads the record completes the deletion.
+    /// The record is being deleted. Any node that reads it completes the deletion.
     Sealed,
-    /// The name may be taken again; the version runs on [F8].
+    /// The name may be reused. Its version keeps increasing [F8].
     Free,
 }
 
 /// One version of a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// This creation of the name [R39].
+    /// Identifies this particular creation of the name [R39].
     pub generation: Generation,
-    /// Starts at 1 and never restarts, not even by deletion and re-creation [F8].
+    /// The version starts at 1 and never resets, even if the name is deleted and recreated [F8].
     pub version: u64,
-    /// Live, sealed or free.
     pub state: RecordState,
-    /// What it says.
     pub value: Value,
 }
 
 impl Record {
-    /// The user it describes, if it is in use and describes one.
+    /// Returns the user, if this is a live user record.
     #[must_use]
     pub fn user(&self) -> Option<&User> {
         match (self.state, &self.value) {
@@ -99,7 +97,7 @@ impl Record {
         }
     }
 
-    /// The session it describes, if it is in use and describes one.
+    /// Returns the session, if this is a live session record.
     #[must_use]
     pub fn session(&self) -> Option<&Session> {
         match (self.state, &self.value) {
@@ -108,7 +106,7 @@ impl Record {
         }
     }
 
-    /// The API key it describes, if it is in use and describes one.
+    /// Returns the API key, if this is a live API key record.
     #[must_use]
     pub fn api_key(&self) -> Option<&ApiKey> {
         match (self.state, &self.value) {
@@ -117,7 +115,7 @@ impl Record {
         }
     }
 
-    /// The topic it describes, if it is in use and describes one.
+    /// Returns the topic, if this is a live topic record.
     #[must_use]
     pub fn topic(&self) -> Option<&Topic> {
         match (self.state, &self.value) {
@@ -126,7 +124,7 @@ impl Record {
         }
     }
 
-    /// The subscription it describes, if it is in use and describes one.
+    /// Returns the subscription, if this is a live subscription record.
     #[must_use]
     pub fn subscription(&self) -> Option<&Subscription> {
         match (self.state, &self.value) {
@@ -135,7 +133,7 @@ impl Record {
         }
     }
 
-    /// The queue it describes, if it is in use and describes one.
+    /// Returns the queue, if this is a live queue record.
     #[must_use]
     pub fn queue(&self) -> Option<&Queue> {
         match (self.state, &self.value) {
@@ -145,55 +143,47 @@ impl Record {
     }
 }
 
-/// What a record says, by kind. Only appended to.
+/// The content of a record, by kind. Variants may only be appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Value {
-    /// Nothing: the name is free.
+    /// The name is free.
     Empty,
-    /// A user.
     User(User),
-    /// A session.
     Session(Session),
-    /// An API key.
     ApiKey(ApiKey),
-    /// A queue.
     Queue(Queue),
-    /// The first administrator.
     FirstAdmin(UserId),
-    /// A topic.
     Topic(Topic),
-    /// A subscription.
     Subscription(Subscription),
-    /// The set of a topic's subscriptions: one set per version [R36].
+    /// The set of a topic's subscriptions. Each version has exactly one set [R36].
     Readers(SubscriptionSet),
-    /// The layout.
     Layout(Layout),
 }
 
-/// A right on an object. Only appended to: the numbers are persisted.
+/// A permission on an object. The discriminants are persisted, so variants may only be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Permission {
-    /// Send into it.
+    /// Allows sending to a queue.
     Send,
-    /// Receive from it and settle.
+    /// Allows receiving and settling messages.
     Receive,
-    /// Change its settings.
+    /// Allows changing the object's settings.
     Manage,
-    /// Look at its messages and take none.
+    /// Allows viewing messages without leasing them.
     Browse,
-    /// Publish on it.
+    /// Allows publishing to a topic.
     Publish,
-    /// Subscribe to it.
+    /// Allows subscribing to a topic.
     Subscribe,
 }
 
 impl Permission {
-    /// All there are, of all kinds of objects.
+    /// All permissions, across all kinds of objects.
     pub const ALL: [Self; 6] =
         [Self::Send, Self::Receive, Self::Browse, Self::Publish, Self::Subscribe, Self::Manage];
 }
 
-/// The holder of a grant.
+/// The recipient of a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Grantee {
     /// Every user, written `*`.
@@ -202,31 +192,30 @@ pub enum Grantee {
     User(UserId),
 }
 
-/// Rights given to a grantee; part of the object's record, changed by its version [R43].
+/// The permissions given to a grantee. A grant is part of the object's record and is versioned with
+/// it [R43].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// What may be done.
     pub permissions: BTreeSet<Permission>,
-    /// The name of the user who gave it.
+    /// The name of the user who created the grant.
     pub granted_by: String,
-    /// Wall time, in ms.
+    /// The wall time of the grant, in ms.
     pub granted_ms: u64,
-    /// The grantee's name when it was given (`*` for everyone).
+    /// The grantee's name at the time of the grant (`*` for everyone).
     pub grantee_name: String,
 }
 
 /// A topic: a stream with any number of readers.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topic {
-    /// The user who may delete it.
+    /// The user who may delete the topic.
     pub owner: UserId,
-    /// Its settings.
     pub config: TopicConfig,
-    /// Whether and how it ends; topics do not drain.
+    /// Whether and how the topic is being deleted. Topics do not drain.
     pub deletion: DeletionState,
-    /// The key of its messages, wrapped by the store key.
+    /// The encryption key for the topic's messages, wrapped by the store key.
     pub data_key: Vec<u8>,
-    /// The rights of other users.
+    /// The permissions of other users.
     pub grants: BTreeMap<Grantee, Grant>,
     /// Wall time of the creation, in ms.
     pub created_ms: u64,
@@ -236,64 +225,64 @@ pub struct Topic {
 
 impl std::fmt::Debug for Topic {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // No key, not even a wrapped one, in logs.
+        // Keys must never appear in logs, even wrapped.
         f.debug_struct("Topic").field("owner", &self.owner).field("config", &self.config).finish()
     }
 }
 
-/// The conditions for messages that a subscription gets: all must hold. Fixed for the generation of the
-/// subscription [F17].
+/// The conditions that a message must all meet to reach a subscription. They are fixed for the
+/// subscription's generation [F17].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
-    /// Words joined by `.`; `*` stands for one word, `#` for any number. None: every key.
+    /// A pattern of segments separated by `.`, in which `*` matches one segment and `#` matches any
+    /// number. `None` matches every key.
     pub routing_key: Option<String>,
     /// Attributes that a message must have, with these values.
     pub attributes: BTreeMap<String, String>,
 }
 
-/// Where a subscription begins.
+/// The starting point of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Start {
-    /// With what is published from now on.
+    /// Starts with the messages published from now on.
     New,
-    /// With what is still kept for another subscription.
+    /// Starts with the messages that are still stored for another subscription.
     Earliest,
 }
 
-/// The queue into which the broker moves what a subscription matches.
+/// The queue to which the broker moves a subscription's messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
-    /// Its name.
     pub name: String,
-    /// The generation that was meant: a queue that is created later under that name gets nothing [F17].
+    /// The intended generation. A queue that is later created with the same name receives
+    /// nothing [F17].
     pub generation: Generation,
 }
 
-/// How far a subscription has come into being.
+/// The creation phase of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// Not yet in the set of its topic's subscriptions: any node that reads the record completes that.
+    /// The subscription is not yet in its topic's subscription set. Any node that reads the record
+    /// adds it.
     Starting,
-    /// In the set of its topic's subscriptions.
+    /// The subscription is in its topic's subscription set.
     Active,
 }
 
 /// A subscription: a named reader of a topic. The generation of its record is its id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
-    /// The generation of the topic that it reads. A topic created later under that name lacks it.
+    /// The generation of the topic. The subscription does not apply to a later topic with the same
+    /// name.
     pub topic: Generation,
-    /// The user who made it, and the only one who receives from it.
+    /// The user who created the subscription, and the only one who may receive from it.
     pub owner: UserId,
-    /// Its settings.
     pub config: SubscriptionConfig,
-    /// What it wants.
     pub filter: Filter,
-    /// Where it begins.
     pub start: Start,
-    /// Where the broker moves its messages; none: they are received from the subscription.
+    /// The queue to which the broker moves the messages, or `None` if they are received from the
+    /// subscription.
     pub deliver_to: Option<Target>,
-    /// How far it has come.
     pub phase: Phase,
     /// Wall time of the creation, in ms.
     pub created_ms: u64,
@@ -301,43 +290,43 @@ pub struct Subscription {
     pub updated_ms: u64,
 }
 
-/// Whether and how a queue ends. In a sealed record it tells any node how to complete the deletion [F5].
+/// Whether and how a queue is being deleted. In a sealed record, it lets any node complete the
+/// deletion [F5].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeletionState {
-    /// It does not.
     NotRequested,
-    /// Sends are refused; it is deleted when its last message is settled.
+    /// Sends are rejected, and the queue is deleted when its last message is settled.
     Drain,
-    /// It is deleted if no message is left, else it lives on.
+    /// The queue is deleted only if it has no messages.
     IfEmpty,
-    /// It is deleted with all its messages.
+    /// The queue is deleted with all its messages.
     Discard,
 }
 
 /// A queue.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queue {
-    /// The user who may delete it.
+    /// The user who may delete the queue.
     pub owner: UserId,
-    /// Its settings.
     pub config: QueueConfig,
-    /// Whether and how it ends.
+    /// Whether and how the queue is being deleted.
     pub deletion: DeletionState,
-    /// The key of its messages, wrapped by the store key.
+    /// The encryption key for the queue's messages, wrapped by the store key.
     pub data_key: Vec<u8>,
-    /// The rights of other users.
+    /// The permissions of other users.
     pub grants: BTreeMap<Grantee, Grant>,
     /// Wall time of the creation, in ms.
     pub created_ms: u64,
     /// Wall time of the last change, in ms.
     pub updated_ms: u64,
-    /// How many purges have begun. It is part of the names of keyed messages, so each purge frees all keys.
+    /// The number of purges started. It is part of the ids of keyed messages, so each purge frees
+    /// all keys.
     pub purges: u64,
 }
 
 impl std::fmt::Debug for Queue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // No key, not even a wrapped one, in logs.
+        // Keys must never appear in logs, even wrapped.
         f.debug_struct("Queue").field("owner", &self.owner).field("config", &self.config).finish()
     }
 }

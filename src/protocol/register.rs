@@ -1,11 +1,13 @@
-//! A register: one record that changes by compare-and-swap at a majority of its homes (CASPaxos).
+//! Registers. A register holds one record, which changes by compare-and-swap at a majority of its
+//! acceptors (CASPaxos).
 //!
-//! A proposer draws a ballot, has a majority promise to accept no lower one, builds on the record of the
-//! greatest ballot that any of them has accepted, and has a majority accept the result. Two majorities share
-//! a home, so a later proposer sees whatever was decided. The version of a record names its place in the
-//! chain: one is decided per version, and a proposer learns when its version was taken [F8].
+//! A proposer picks a ballot and gets a majority to promise not to accept a lower one. It then
+//! builds on the record with the highest ballot that any of them has accepted, and gets a majority
+//! to accept the result. Any two majorities share an acceptor, so a later proposer sees every
+//! earlier decision. A record's version is its position in this chain: one record is decided per
+//! version, and a proposer learns when its version has been taken [F8].
 //!
-//! An acceptor answers only after what it answers is durable [R6].
+//! An acceptor responds only after the state in its response is durable [R6].
 
 use super::record::{Record, RecordState};
 use serde::{Deserialize, Serialize};
@@ -13,53 +15,53 @@ use std::sync::Arc;
 use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// The number of an attempt to change a register. Each home promises a ballot at most once, so no two
-/// proposers ever have a majority for the same ballot, not even one node before and after a restart.
+/// Identifies an attempt to change a register. Each acceptor promises a ballot at most once, so two
+/// proposers never have a majority for the same ballot, even if they are the same node before and
+/// after a restart.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Ballot {
-    /// Rises with every attempt.
+    /// Increases with every attempt.
     pub counter: u64,
-    /// The proposing node: breaks ties between equal counters.
+    /// The proposing node, which breaks ties between equal counters.
     pub proposer: u64,
 }
 
 impl Ballot {
-    /// The next ballot of a proposer that has seen this one.
+    /// Returns the next ballot for a proposer that has seen this one.
     #[must_use]
     pub fn next(self, proposer: NodeId) -> Self {
         Self { counter: self.counter + 1, proposer: proposer.0 }
     }
 }
 
-/// A record that a home has accepted, and in which ballot.
+/// A record that an acceptor has accepted, with its ballot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accepted {
-    /// The ballot.
     pub ballot: Ballot,
-    /// The record.
     pub record: Arc<Record>,
 }
 
-/// What one home remembers of one register. Persisted: only appended to.
+/// One acceptor's state for one register. It is persisted, so fields may only be appended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acceptor {
-    /// Nothing of a lower ballot is accepted any more.
+    /// The highest promised ballot. Lower ballots are rejected.
     pub promised: Ballot,
-    /// The record of the greatest ballot it has accepted; `None`: there never was one.
+    /// The accepted record with the highest ballot, or `None` if nothing was ever accepted.
     pub accepted: Option<Accepted>,
 }
 
-/// A home has promised a greater ballot: this one.
+/// A rejection that carries the ballot that the acceptor has already promised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Preempted(pub Ballot);
 
 impl Acceptor {
-    /// Promises to accept nothing of a lower ballot, and returns what was accepted so far.
+    /// Promises not to accept a lower ballot, and returns the record accepted so far.
     ///
     /// # Errors
-    /// [`Preempted`] when that ballot or a greater one was promised; nothing changes then.
+    /// Returns [`Preempted`] and changes nothing if this ballot or a higher one was already
+    /// promised.
     pub fn prepare(&mut self, ballot: Ballot) -> Result<Option<Accepted>, Preempted> {
         if ballot <= self.promised {
             return Err(Preempted(self.promised));
@@ -68,10 +70,10 @@ impl Acceptor {
         Ok(self.accepted.clone())
     }
 
-    /// Accepts a record in a ballot that a majority promised.
+    /// Accepts a record under a ballot that a majority has promised.
     ///
     /// # Errors
-    /// [`Preempted`] when a greater ballot was promised; nothing changes then.
+    /// Returns [`Preempted`] and changes nothing if a higher ballot was promised.
     pub fn accept(&mut self, ballot: Ballot, record: Arc<Record>) -> Result<(), Preempted> {
         if rule_on(Rule::AcceptorsHonorPromises) && ballot < self.promised {
             return Err(Preempted(self.promised));
@@ -83,10 +85,11 @@ impl Acceptor {
 }
 
 impl Acceptor {
-    /// Takes over the state of another home, for a node that copies the registers it is to keep: from then on
-    /// it answers as that home would have [R37]. The other home's record is accepted only if a proposer could
-    /// have it accepted here: not below the promised ballot. `false`: it is below, and whether a majority has
-    /// decided the record cannot be told from here.
+    /// Merges in another acceptor's state when a node copies the registers assigned to it. The node
+    /// then responds as that acceptor would have [R37]. The other record is accepted only if a
+    /// proposer could have it accepted here, that is, if its ballot is not below the promised one.
+    /// Returns `false` if a newer record was skipped for that reason, in which case this node
+    /// cannot determine whether a majority has decided it.
     #[must_use]
     pub fn join(&mut self, other: &Self) -> bool {
         let ballot = |it: &Self| it.accepted.as_ref().map(|accepted| accepted.ballot);
@@ -100,60 +103,63 @@ impl Acceptor {
         may_accept || !is_newer
     }
 
-    /// Takes another home's vote if it is the later one, even below the promised ballot. Only for a register
-    /// that has lost a majority of its homes: the vote may be the last trace of a decision. The promise stays,
-    /// and still refuses proposers.
+    /// Adopts another acceptor's vote if it is newer, even if it is below the promised ballot. Use
+    /// this only for a register that has lost a majority of its acceptors, where the vote may be
+    /// the last trace of a decision. The promise remains in effect for proposers.
     pub fn salvage(&mut self, vote: Accepted) {
         self.promised = self.promised.max(vote.ballot);
         self.accepted = latest(self.accepted.take().into_iter().chain([vote]));
     }
 }
 
-/// What a home keeps of all the names that it has forgotten, together [F28].
+/// An acceptor's summary of all the names that it has garbage-collected [F28].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Floor {
-    /// No forgotten name had a greater version.
+    /// An upper bound on the versions of the collected names.
     pub version: u64,
-    /// No forgotten name had promised a greater ballot.
+    /// An upper bound on the ballots promised for the collected names.
     pub ballot: Ballot,
 }
 
 impl Floor {
-    /// The floor that covers the names of both.
+    /// Returns the floor that covers the names of both floors.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
         let version = self.version.max(other.version);
         Self { version, ballot: self.ballot.max(other.ballot) }
     }
 
-    /// The acceptor of a name of which nothing is remembered.
+    /// Returns the acceptor state for a name that has no stored state.
     #[must_use]
     pub fn acceptor(&self) -> Acceptor {
         Acceptor { promised: self.ballot, accepted: None }
     }
 }
 
-/// The record to build on: of those that a majority reported, the one with the greatest ballot.
+/// Returns the record to build on: the one with the highest ballot among those that a majority
+/// reported.
 #[must_use]
 pub fn latest(reported: impl IntoIterator<Item = Accepted>) -> Option<Accepted> {
     reported.into_iter().max_by_key(|accepted| accepted.ballot)
 }
 
-/// What a proposer asks the homes to accept in its ballot.
+/// The action that a proposer takes in the accept phase.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposerAction {
-    /// The proposer's own record: the register is at the version that it builds on, or holds it already.
+    /// Propose the proposer's own record. The register is at the version that the record builds on,
+    /// or already holds it.
     ProposeOwn,
-    /// The record that is there: another proposer has taken the version. It may not be decided yet, so it is
-    /// accepted once more before the proposer returns it.
+    /// Propose the existing record, because another proposer has taken the version. That record may
+    /// not be decided yet, so it is accepted again before the proposer returns it.
     ProposeExisting(Arc<Record>),
-    /// Nothing: the register holds less than the proposer knows to be decided.
+    /// Propose nothing. The register is behind a version that the proposer knows to be decided.
     RecordMissing,
-    /// Nothing: new versions of this name must be above this number.
+    /// Propose nothing. New versions of this name must exceed the given number.
     VersionTooLow(u64),
 }
 
-/// What a proposer does after a majority has promised. It builds on version `own.version - 1`.
+/// Returns the proposer's action after a majority has promised. The proposal builds on version
+/// `proposal.version - 1`.
 #[must_use]
 pub fn plan_update(latest: Option<&Accepted>, proposal: &Arc<Record>) -> ProposerAction {
     let current = latest.map_or(0, |accepted| accepted.record.version);
@@ -167,8 +173,9 @@ pub fn plan_update(latest: Option<&Accepted>, proposal: &Arc<Record>) -> Propose
     }
 }
 
-/// What a proposer does that takes a name which is free, or unknown to it. `floor`: the greatest version that
-/// a home has forgotten. Versions may skip numbers here, but never go back [F8].
+/// Returns the action of a proposer that claims a free or unknown name. `floor` is the highest
+/// version that an acceptor has garbage-collected. Versions may skip numbers here, but never
+/// decrease [F8].
 #[must_use]
 pub fn plan_create(
     latest: Option<&Accepted>,
@@ -177,7 +184,8 @@ pub fn plan_create(
 ) -> ProposerAction {
     match latest {
         Some(accepted) if accepted.record == *proposal => ProposerAction::ProposeOwn,
-        // Also a free name at that version or later: our record may have been decided, then deleted.
+        // This includes a free name at this version or later, because the proposal may have been
+        // decided and then deleted.
         Some(accepted)
             if accepted.record.state != RecordState::Free
                 || (rule_on(Rule::VersionsNeverRestart)

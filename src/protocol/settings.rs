@@ -53,7 +53,7 @@ settings! {
     }
     // Queues and topics.
     retention {
-        /// How long an unacknowledged message is kept, counted from when it is due.
+        /// How long an unacknowledged message is retained, counted from when it is due.
         4 retention_seconds: i32 = 1_209_600, seconds(60, TEN_YEARS);
         /// How long the deduplication key of a message is remembered. With 0, keys are rejected.
         9 dedup_window_seconds: i32 = 600, seconds(0, 7 * DAY);
@@ -61,7 +61,7 @@ settings! {
         2 max_message_bytes: i32 = 1 << 20, bytes(1, MESSAGE_BYTES_MAX as i64);
         /// The maximum total size of all messages. 0 means no limit.
         11 max_bytes: i64 = 0, bytes(0, STREAM_BYTES_MAX);
-        /// The number of copies of each message, capped at the number of nodes.
+        /// The number of replicas of each message, capped at the number of nodes.
         3 replicas: i32 = 3, count(1, REPLICAS_MAX as i64), immutable; // [F20]
     }
     // Queues only.
@@ -75,7 +75,7 @@ settings! {
 }
 
 choice! {
-    /// In which order messages are received.
+    /// The order in which messages are delivered.
     Ordering {
         /// In dispatch order, as long as no message is released and no lease expires.
         BestEffort = "best_effort",

@@ -1,12 +1,12 @@
-//! The moments from which delays, TTLs and retention count [F11].
+//! The points in time from which delays, TTLs and retention are measured [F11].
 //!
-//! A moment travels between replicas as cluster time. Each replica also notes it on its own service clock, which
-//! never steps and never runs ahead, but stands still while the machine is off.
+//! A moment is sent between replicas as cluster time. Each replica also records it on its own
+//! service clock, which never jumps or runs ahead, but stops while the machine is off.
 
 use serde::{Deserialize, Serialize};
 
-/// How much of an age by the cluster clock is ignored, in ms. Nodes agree on that clock only to within a round
-/// trip, and a delayed message may come late but never early.
+/// The margin subtracted from an age measured on the cluster clock, in ms. Nodes agree on that
+/// clock only to within a round trip, and a delayed message may be delivered late but never early.
 pub const SKEW_MS: i64 = 500;
 
 /// The cluster clock minus a replica's service clock, in ms.
@@ -14,53 +14,55 @@ pub const SKEW_MS: i64 = 500;
 pub struct ClockOffset(i64);
 
 impl ClockOffset {
-    /// The offset between two simultaneous readings, in ms.
+    /// Returns the offset between two simultaneous readings, both in ms.
     #[must_use]
     pub fn between(service_ms: u64, wall_ms: u64) -> Self {
         Self(wall_ms.cast_signed().saturating_sub(service_ms.cast_signed()))
     }
 
-    /// The cluster time at a reading of the service clock, in ms.
+    /// Converts a service clock reading to cluster time, in ms.
     #[must_use]
     pub fn wall_ms(self, service_ms: u64) -> u64 {
         service_ms.saturating_add_signed(self.0)
     }
 
-    /// Whether deadlines that were computed with `other` are still accurate enough.
+    /// Returns whether deadlines computed with `other` are still accurate enough.
     #[must_use]
     pub fn is_close_to(self, other: Self) -> bool {
         self.0.abs_diff(other.0) <= SKEW_MS.unsigned_abs() / 2
     }
 
-    /// The latest reading of the service clock that a cluster time can stand for.
+    /// Returns the latest service clock reading that a cluster time can correspond to.
     fn service_ms(self, wall_ms: u64) -> i64 {
         wall_ms.cast_signed().saturating_sub(self.0).saturating_add(SKEW_MS)
     }
 }
 
-/// A moment on both clocks of a replica.
+/// A point in time on both of a replica's clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moment {
-    /// On the cluster clock, in ms since 1970.
+    /// The cluster time, in ms since the Unix epoch.
     pub wall_ms: u64,
-    /// On this replica's service clock, in ms. Negative if the moment is older than the node.
+    /// The time on this replica's service clock, in ms. It is negative if the moment predates the
+    /// node.
     pub service_ms: i64,
 }
 
 impl Moment {
-    /// A moment that this replica witnesses.
+    /// Returns the current moment.
     #[must_use]
     pub fn now(wall_ms: u64, now_ms: u64) -> Self {
         Self { wall_ms, service_ms: now_ms.cast_signed() }
     }
 
-    /// A moment that this replica learns of afterwards.
+    /// Returns the moment of a past event that this replica learns of only now.
     #[must_use]
     pub fn from_past(wall_ms: u64, now_ms: u64, offset: ClockOffset) -> Self {
         Self { wall_ms, service_ms: offset.service_ms(wall_ms).min(now_ms.cast_signed()) }
     }
 
-    /// The moment at another replica: `retained_from_ms` is its [`Self::retained_from_ms`] at the replica that sent it.
+    /// Returns a moment received from another replica. `retained_from_ms` is the value of
+    /// [`Self::retained_from_ms`] at the sending replica.
     #[must_use]
     pub fn from_replica(
         wall_ms: u64,
@@ -71,24 +73,26 @@ impl Moment {
         Self { wall_ms, ..Self::from_past(wall_ms.max(retained_from_ms), now_ms, offset) }
     }
 
-    /// The cluster time from which this replica counts retention. It is later than [`Self::wall_ms`] if the clock
-    /// has stepped forward since, and copies must not expire because of that.
+    /// Returns the cluster time from which this replica measures retention. It is later than
+    /// [`Self::wall_ms`] if the clock has since jumped forward, because such a jump must not expire
+    /// the message on replicas that copy it.
     #[must_use]
     pub fn retained_from_ms(self, offset: ClockOffset) -> u64 {
         let from_ms = self.service_ms.saturating_add(offset.0).saturating_sub(SKEW_MS);
         self.wall_ms.max(u64::try_from(from_ms).unwrap_or(0))
     }
 
-    /// The reading of the service clock at which either clock shows that `duration_ms` has passed. Downtime
-    /// counts, and a wall clock that is set back postpones nothing. For delays and TTLs.
+    /// Returns the service clock reading at which `duration_ms` has passed on either clock.
+    /// Downtime counts, and setting the wall clock back does not postpone the deadline. Delays and
+    /// TTLs use this.
     #[must_use]
     pub fn deadline_ms(self, duration_ms: u64, offset: ClockOffset) -> u64 {
         let service_ms = self.service_ms.min(offset.service_ms(self.wall_ms));
         duration_ms.saturating_add_signed(service_ms)
     }
 
-    /// The reading of the service clock at which `duration_ms` has certainly passed, whatever any wall clock does.
-    /// For retention.
+    /// Returns the service clock reading at which `duration_ms` has certainly passed, regardless of
+    /// any wall clock. Retention uses this.
     #[must_use]
     pub fn elapsed_at_ms(self, duration_ms: u64) -> u64 {
         duration_ms.saturating_add_signed(self.service_ms)

@@ -30,21 +30,21 @@ use quorum::coordinator::{Coordinator, CoordinatorDeps};
 use repair::Repairer;
 use std::sync::Arc;
 
-/// A node's part in the replication of streams.
+/// The replication components of one node.
 #[derive(Clone)]
 pub struct Replication {
-    /// Asks replicas and counts their answers.
+    /// Sends requests to replicas and counts their votes.
     pub coordinator: Arc<Coordinator>,
-    /// Pulls from other replicas what this one lacks.
+    /// Pulls missing data from other replicas.
     pub repairer: Arc<Repairer>,
-    /// Runs what clients ask for.
+    /// Runs client operations.
     pub operations: Arc<Operations>,
-    /// Does the background work on messages.
+    /// Runs background work on messages.
     pub maintenance: Arc<Maintenance>,
 }
 
 impl Replication {
-    /// Builds each module on those below it.
+    /// Creates the components in dependency order.
     #[must_use]
     pub fn new(deps: CoordinatorDeps) -> Self {
         let coordinator = Coordinator::new(deps);

@@ -1,9 +1,9 @@
-//! Repair: replicas compare what they know, and each takes in what it lacks.
+//! Repair (anti-entropy): replicas compare their state, and each pulls what it lacks.
 //!
-//! A replica pulls what it lacks, so the one that is behind sets the pace, and a pull that breaks off goes
-//! on from what was taken in. Replicas compare a digest per stream; only where these differ they exchange
-//! intervals of numbers, and only missing messages are sent. All calls are of the class `Repair`, which
-//! delays no client's request.
+//! Because repair is pull-based, the lagging replica sets the pace, and an interrupted pull resumes
+//! from what was already stored. Replicas first compare one digest per stream. Only if the digests
+//! differ do they exchange intervals of sequence numbers, and only missing messages are
+//! transferred. All calls use the `Repair` class, so they do not delay client requests.
 
 pub(super) mod compare_all;
 mod corrupt_messages;
@@ -42,29 +42,29 @@ use tertulia_store::WriteClass;
 use tokio::sync::{Mutex, Semaphore};
 pub use wire::{RepairRequest, RepairResponse};
 
-/// How long a peer has for one answer.
+/// The timeout for one repair call.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Places searched at a time for messages that a peer wants: finding a place costs as much as reading its
-/// message.
+/// The number of positions scanned at a time for a pull. Finding a position costs as much as
+/// reading its message.
 const SCAN_PAGE_SIZE: usize = 64;
-/// Searches of that size for one answer, when few messages are wanted.
+/// Maximum pages scanned for one response, which matters when the requested messages are sparse.
 const SCAN_PAGES_MAX: usize = 64;
-/// Keyed messages in one answer.
+/// Maximum keyed messages per response.
 const FACTS_MAX: usize = 2_048;
-/// Keyed messages asked for in one call.
+/// Maximum keyed messages requested per call.
 const PULL_IDS_MAX: usize = 2_048;
-/// Intervals of numbers in one answer.
+/// Maximum intervals of sequence numbers per response.
 const GAPS_MAX: usize = 65_536;
-/// Attempts in one answer.
+/// Maximum attempts per response.
 pub(super) const ATTEMPTS_MAX: usize = 1_024;
 
-/// Why a comparison was not finished.
+/// The reason why a repair did not finish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RepairError {
-    /// The peer gave no answer, or refused.
+    /// The peer did not respond, or rejected the request.
     #[error("the peer did not respond or rejected the request")]
     NoResponse,
-    /// This replica cannot store it now.
+    /// This replica cannot store the pulled data right now.
     #[error("cannot store the pulled data: {0}")]
     Rejected(#[from] ReplicaError),
 }
@@ -80,7 +80,8 @@ fn reader_progress(stream: &Stream, reader: SubscriptionId) -> RepairResponse {
 }
 
 impl Replica {
-    /// Answers another replica's question about a stream. All that the answer says is durable here.
+    /// Handles a repair request from another replica. Everything in the response is durable on this
+    /// node.
     pub async fn handle_repair(&self, request: RepairRequest) -> RepairResponse {
         let result = match request {
             RepairRequest::Compare(peer, digests) => self.compare(peer, digests).await,
@@ -165,7 +166,8 @@ impl Replica {
         result.unwrap_or(RepairResponse::Rejected)
     }
 
-    /// A stream about which this node may answer: one that it replicates, with an undamaged copy [R1].
+    /// Returns the cell of a stream, provided that this node replicates it and its copy is not
+    /// corrupt [R1].
     async fn cell_for_repair(&self, stream: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
         self.check_healthy(stream)?;
         self.cell(stream).await
@@ -190,13 +192,14 @@ impl Replica {
         let mut differing = Vec::new();
         self.check_member()?;
         for (stream, peer_digest) in digests {
-            // Rows of a stream that this node does not replicate are no evidence [R1].
+            // Rows of a stream that this node does not replicate are not evidence [R1].
             if self.check_healthy(stream).is_err() {
                 continue;
             }
             let is_same = match self.cell(stream).await {
                 Ok(cell) => self.digest(&cell) == peer_digest,
-                // No record of the stream is here yet: once there is one, the digests of its slot differ.
+                // This node has no record of the stream yet. Once it does, the slot digests will
+                // differ.
                 Err(ReplicaError::Sealed) => true,
                 Err(_) => false,
             };
@@ -209,7 +212,7 @@ impl Replica {
         Ok(RepairResponse::Differing(differing))
     }
 
-    /// Messages for a replica that lacks them, in the order of their places.
+    /// Responds with the requested messages, in order of position.
     async fn serve_pull(
         &self,
         stream: Generation,
@@ -228,8 +231,8 @@ impl Replica {
         self.serve_messages(&self.cell_for_repair(stream).await?, next_page).await
     }
 
-    /// Keyed messages for a replica that lacks them. Their rows are read one by one: names do not
-    /// lie beside each other.
+    /// Responds with the requested keyed messages. Their rows are not adjacent, so they are read
+    /// one by one.
     async fn serve_pull_keyed(
         &self,
         stream: Generation,
@@ -241,8 +244,9 @@ impl Replica {
         self.serve_messages(&cell, move || Ok((std::mem::take(&mut positions), None))).await
     }
 
-    /// Answers with the messages at the places that `next_page` gives, as many as one answer holds, and after
-    /// which place to go on. Calls `next_page` again as long as there is more.
+    /// Responds with the messages at the positions that `next_page` returns, and with a cursor to
+    /// continue from. Calls `next_page` repeatedly until the response is full or there are no more
+    /// pages.
     async fn serve_messages(
         &self,
         cell: &Arc<StreamCell>,
@@ -277,7 +281,8 @@ impl Replica {
         let read = blocking(&**self.spawn(), read).await;
         let (stored, corrupt, next) =
             read.map_err(|error| self.handle_read_error(stream, &error))?;
-        // The next summary names these holes, so the peer knows that it has to ask other replicas.
+        // The next summary lists these messages as corrupt, so the peer knows to pull them from
+        // other replicas.
         corrupt.into_iter().for_each(|position| self.mark_message_corrupt(cell, position));
         let messages = cell.decide(|state| {
             let repaired =
@@ -286,7 +291,7 @@ impl Replica {
                     retained_from_ms: state.retained_from_ms(&stored),
                     envelope: stored.envelope,
                 };
-            // Messages that were settled while they were read are left out.
+            // Skip messages that were settled during the read.
             stored
                 .into_iter()
                 .map(repaired)
@@ -296,7 +301,7 @@ impl Replica {
         Ok(RepairResponse::Messages(messages, next))
     }
 
-    /// Applies a change that repair makes, and waits until it is durable.
+    /// Applies a change made by repair, and waits until it is durable.
     pub(super) async fn apply_repair<T>(
         &self,
         cell: &Arc<StreamCell>,
@@ -326,16 +331,17 @@ impl Replica {
     }
 }
 
-/// Concurrent rounds that check which keyed messages a majority holds.
+/// Maximum concurrent rounds that check which keyed messages a majority holds.
 const MAJORITY_CHECKS_MAX: usize = 4;
 
-/// Brings this node's replica up to what the others know.
+/// Keeps this node's replica in sync with the other replicas.
 pub struct Repairer {
     coordinator: Arc<Coordinator>,
     replica: Arc<Replica>,
     /// Held during a round that checks which keyed messages a majority holds.
     majority_checks: Semaphore,
-    /// Held while a stream's rows are salvaged or removed: a mix of both could leave a context without its messages.
+    /// Held while a stream's rows are salvaged or deleted. Interleaving the two could leave a
+    /// context without its messages.
     rewrite_lock: Mutex<()>,
 }
 
@@ -378,8 +384,8 @@ impl Repairer {
         Ok(())
     }
 
-    /// Learns what a peer knows of a bucket of keyed messages. Missing ones are added to `wanted`, and
-    /// pulled whenever there are enough for a call.
+    /// Fetches and merges a peer's state for one bucket of keyed messages. Adds missing messages to
+    /// `missing_ids`, and pulls them whenever there are enough to fill a call.
     pub(super) async fn fetch_keyed_facts(
         &self,
         stream: &StreamRef,
@@ -452,7 +458,7 @@ impl Repairer {
         if dots.is_empty() {
             return Ok(());
         }
-        // While the disk is full nothing is pulled, or the same messages would be sent over and over.
+        // Do not pull while the disk is full, or the same messages would be transferred repeatedly.
         drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
         let fetch_page = |after| async move {
             let request = RepairRequest::Pull(stream.generation, dots.clone(), after);
@@ -463,7 +469,7 @@ impl Repairer {
         };
         let (mut messages, mut next) = fetch_page(None).await?;
         while next.is_some() {
-            // The peer reads while this node writes.
+            // The peer reads the next page while this node writes the current one.
             let storing = self.store_messages(stream, cell, messages);
             ((), (messages, next)) =
                 futures_util::future::try_join(storing, fetch_page(next)).await?;
@@ -477,7 +483,7 @@ impl Repairer {
         cell: &Arc<StreamCell>,
         messages: Vec<RepairMessage>,
     ) -> Result<(), RepairError> {
-        // A message that does not open is damaged at the peer, and is not stored [G18].
+        // A message that fails to decrypt is corrupt on the peer, and is not stored [G18].
         let is_intact = |repaired: &RepairMessage| stream.decrypt(&repaired.envelope).is_some();
         let messages: Vec<RepairMessage> = messages.into_iter().filter(is_intact).collect();
         if messages.is_empty() {

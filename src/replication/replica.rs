@@ -1,8 +1,8 @@
-//! A replica: turns decisions of the protocol into durable commits, and answers.
+//! The replica, which turns protocol decisions into durable commits and responds to coordinators.
 //!
-//! All changes of a stream's state go through this module. Its duties, in this order: check the view, ask
-//! for room, decide under the stream's lock, queue the commit under the same lock, answer only after the
-//! fsync [R3, R6, R9].
+//! Every change to a stream's state goes through this module, in this order: check the view,
+//! reserve space, decide under the stream's lock, queue the commit under the same lock, and respond
+//! only after the fsync [R3, R6, R9].
 
 pub(super) mod cache;
 pub(super) mod compaction;
@@ -44,34 +44,35 @@ use tertulia_protocol::time::ClockOffset;
 use tertulia_store::{Admission, Flush, NoSpace, Store, StoreClosed, Ticket, WriteClass};
 use timers::Timers;
 
-/// The replica's outcome is not known: its store is failing and the process ends [R7].
+/// The store has failed and the process is about to exit, so the outcome of the request is
+/// unknown [R7].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the replica's store has failed")]
 pub struct StoreFailed;
 
-/// What a replica is made of.
+/// The dependencies of a [`Replica`].
 pub struct ReplicaDeps {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// Its boot number.
+    /// This node's current incarnation.
     pub incarnation: Incarnation,
-    /// The node's store.
     pub store: Store,
-    /// Which generations exist.
+    /// The records that determine which streams exist.
     pub catalog: Arc<Catalog>,
-    /// The durable clock behind grants.
+    /// The durable clock that times grants.
     pub service_clock: Arc<ServiceClock>,
-    /// Stamps messages.
+    /// Provides message timestamps.
     pub hlc: Arc<HlcClock>,
     /// Runs disk reads.
     pub spawn: Arc<dyn Spawn>,
-    /// Wakes receivers when leases lapse.
+    /// Wakes consumers when leases expire.
     pub timers: Arc<Timers>,
-    /// Which nodes replicate what, and the view in which this node votes.
+    /// Determines the replicas of each stream, and the view in which this node votes.
     pub layouts: Arc<Layouts>,
-    /// Streams kept in memory (`limits::STREAMS_LOADED_MAX`); those in use may be more.
+    /// Maximum number of streams in memory (`limits::STREAMS_LOADED_MAX`). It is exceeded if more
+    /// are in use.
     pub streams_max: usize,
-    /// The streams whose rows are damaged on its disk.
+    /// Tracks the streams whose rows are corrupt on this node's disk.
     pub corruption: Arc<CorruptionTracker>,
 }
 
@@ -87,7 +88,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// A replica on a running store.
+    /// Creates a replica on a running store.
     #[must_use]
     pub fn new(deps: ReplicaDeps) -> Arc<Self> {
         let (budget, maintenance_queue, active) = Default::default();
@@ -100,19 +101,19 @@ impl Replica {
         Arc::new(Self { deps, loaded, budget, maintenance_queue, active, repair_queue, slots })
     }
 
-    /// Streams that are to be compared with other replicas.
+    /// Returns the queue of streams to compare with other replicas.
     #[must_use]
     pub fn repair_queue(&self) -> &RepairQueue {
         &self.repair_queue
     }
 
-    /// The decided records.
+    /// Returns the catalog of decided records.
     #[must_use]
     pub fn catalog(&self) -> &Arc<Catalog> {
         &self.deps.catalog
     }
 
-    /// The streams in memory, without those whose rows are damaged on this disk.
+    /// Returns the streams in memory, except those whose rows are corrupt on this disk.
     #[must_use]
     pub fn loaded_cells(&self) -> Vec<Arc<StreamCell>> {
         let mut cells = self.loaded.cells();
@@ -120,7 +121,7 @@ impl Replica {
         cells
     }
 
-    /// Those of [`Self::loaded`] in which background work may find something to do, or a receiver waits.
+    /// Returns the [`Self::loaded_cells`] that may need maintenance or have a waiting consumer.
     #[must_use]
     pub fn cells_needing_maintenance(&self) -> Vec<Arc<StreamCell>> {
         let mut cells = self.active_cells();
@@ -128,75 +129,75 @@ impl Replica {
         cells
     }
 
-    /// The cells that background work looks at.
+    /// Returns the cells that have been used since maintenance last found them idle.
     pub fn active_cells(&self) -> Vec<Arc<StreamCell>> {
         self.active.streams().into_iter().filter_map(|stream| self.loaded.get(stream)).collect()
     }
 
-    /// A stream, if it is in memory.
+    /// Returns a stream's cell if it is in memory.
     pub(super) fn loaded_cell(&self, stream: Generation) -> Option<Arc<StreamCell>> {
         self.loaded.get(stream)
     }
 
-    /// The streams for whose messages a receiver waits at this node.
+    /// Returns the streams that have a consumer waiting on this node.
     #[must_use]
     pub fn awaited_streams(&self) -> Vec<Generation> {
         let is_awaited = |cell: &Arc<StreamCell>| cell.has_waiters().then_some(cell.generation);
         self.active_cells().iter().filter_map(is_awaited).collect()
     }
 
-    /// The greatest number that this node has drawn for messages of a stream; 0 when the stream is
-    /// not in memory.
+    /// Returns the highest sequence number that this node has allocated for a stream, or 0 if the
+    /// stream is not in memory.
     #[must_use]
     pub fn last_sequence(&self, stream: Generation) -> u64 {
         self.loaded.get(stream).map_or(0, |cell| cell.decide(|state| state.last_sequence()))
     }
 
-    /// This node.
+    /// Returns this node's id.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.deps.node
     }
 
-    /// The durable clock.
+    /// Returns the durable clock for leases and retention.
     #[must_use]
     pub fn service_clock(&self) -> &ServiceClock {
         &self.deps.service_clock
     }
 
-    /// The store below.
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.deps.store
     }
 
-    /// What runs disk reads.
+    /// Returns the spawner that runs disk reads.
     #[must_use]
     pub fn spawn(&self) -> &Arc<dyn Spawn> {
         &self.deps.spawn
     }
 
-    /// Streams in which the broker has work left.
+    /// Returns the queue of streams with pending maintenance.
     #[must_use]
     pub fn maintenance_queue(&self) -> &Arc<MaintenanceQueue> {
         &self.maintenance_queue
     }
 
-    /// The worker that watches for lapses.
+    /// Returns the timers for leases, backoffs and delays.
     #[must_use]
     pub fn timers(&self) -> &Arc<Timers> {
         &self.deps.timers
     }
 
-    /// The service clock's reading in ms, and how far the cluster clock is from it.
+    /// Returns the service clock's time in ms, and the cluster clock's offset from it.
     pub(super) fn clocks(&self) -> (u64, ClockOffset) {
-        // In this order, a thread that is preempted in between makes deadlines later, never earlier.
+        // With this order, preemption between the two reads makes deadlines later, never earlier.
         let wall_ms = self.deps.hlc.wall_ms();
         let now_ms = self.deps.service_clock.now_ms();
         (now_ms, ClockOffset::between(now_ms, wall_ms))
     }
 
-    /// Reads or changes a stream's state for all its readers at once, at the current time.
+    /// Locks a stream, advances its clock, and calls `f` with its state and the current time.
+    /// Unlike [`Self::decide`], this is not specific to one reader.
     pub(super) fn with_state<T>(
         &self,
         cell: &StreamCell,
@@ -209,21 +210,21 @@ impl Replica {
         })
     }
 
-    /// A digest over what the replicas of a stream have to agree on. The digest of its slot is updated
-    /// too.
+    /// Computes the digest of the state on which a stream's replicas must agree. Also updates the
+    /// digest of the stream's slot.
     pub fn digest(&self, cell: &StreamCell) -> u64 {
         let digest = self.with_state(cell, |stream, now_ms| stream.summary(now_ms)).digest();
         self.record_digest(cell.generation, digest);
         digest
     }
 
-    /// A stream's kind and its limits; `None` when it has no record.
+    /// Returns a stream's kind and limits, or `None` if it has no record.
     pub(super) fn bounds(&self, generation: Generation) -> Option<(StreamKind, StoreLimits)> {
         settings::kind_and_bounds(&self.deps.catalog, generation)
     }
 
-    /// Makes one decision for a reader under its current settings, after handling what became due by now.
-    /// Wakes receivers and sets timers afterwards.
+    /// Makes one decision for a reader under its current settings, after processing anything that
+    /// has become due. Then wakes consumers and sets timers.
     pub(super) fn decide<T>(
         &self,
         cell: &Arc<StreamCell>,
@@ -239,7 +240,7 @@ impl Replica {
             let after = stream.counts(reader);
             let ready = after.ready.saturating_sub(before.ready);
             let dead = after.dead.saturating_sub(before.dead);
-            // Dead messages may have to move to another queue.
+            // Dead messages may have to be moved to a dead-letter queue.
             let has_work = stream.has_maintenance_due(reader) || dead > 0;
             (result, ready, dead, has_work, stream.next_wake_ms())
         });
@@ -255,28 +256,29 @@ impl Replica {
         result
     }
 
-    /// Whether payloads may be kept in memory.
+    /// Returns whether the memory budget allows caching more payloads.
     #[must_use]
     pub fn can_cache_payloads(&self) -> bool {
         self.budget.can_cache_payloads()
     }
 
-    /// Messages of a stream in memory; `None` when it is not loaded.
+    /// Returns the number of messages in a stream, or `None` if the stream is not in memory.
     #[must_use]
     pub fn loaded_message_count(&self, generation: Generation) -> Option<u64> {
         Some(self.loaded.get(generation)?.decide(|stream| stream.count()))
     }
 
-    /// Forgets a stream whose data was dropped.
+    /// Drops the in-memory state of a stream whose data was deleted.
     pub fn forget(&self, generation: Generation) {
         self.loaded.forget(generation);
         self.slots().remove(generation);
     }
 
-    /// Asks for room for a write, before anything is decided [R9].
+    /// Reserves space for a write. Must be called before making the decision [R9].
     ///
     /// # Errors
-    /// [`ReplicaError::Overloaded`], [`ReplicaError::DiskFull`].
+    /// Returns [`ReplicaError::Overloaded`] if too many writes are pending, or
+    /// [`ReplicaError::DiskFull`].
     pub fn admit(&self, class: WriteClass, bytes: usize) -> Result<Admission, ReplicaError> {
         self.deps.store.admit(class, bytes).map_err(|error| match error {
             NoSpace::DiskFull => ReplicaError::DiskFull,
@@ -284,7 +286,7 @@ impl Replica {
         })
     }
 
-    /// Queues the changes of a decision, under the lock of that decision.
+    /// Queues the changes of a decision for commit. The caller must still hold the stream's lock.
     pub(super) fn submit(
         &self,
         admission: Admission,
@@ -293,19 +295,19 @@ impl Replica {
         changes: Vec<Change>,
     ) -> Ticket {
         if self.corruption().is_unreadable(generation) {
-            // Its rows are about to be rewritten. A late write could leave a context without its messages, which
-            // would then count as settled [R8].
+            // The stream's rows are about to be rewritten. A late write could leave a context
+            // without its messages, which would then count as settled [R8].
             return Ticket::failed();
         }
         if changes.is_empty() {
-            // An answer from memory waits until the commits behind that state are durable.
+            // A response from memory must wait until the commits behind that state are durable.
             return self.deps.store.barrier();
         }
         self.repair_queue.mark_changed(generation);
         self.deps.store.submit(admission, row_ops(generation, stream, changes))
     }
 
-    /// Answers when the commit is durable [R6].
+    /// Waits until the commit is durable, then builds the reply [R6].
     pub(super) async fn reply(
         &self,
         ticket: impl Future<Output = Result<u64, StoreClosed>>,
@@ -316,7 +318,7 @@ impl Replica {
         Ok(VoterResponse { voter, response })
     }
 
-    /// The answer that nothing was done.
+    /// Builds the reply to a request that was rejected without any effect.
     #[must_use]
     pub fn reject(&self, error: ReplicaError) -> VoterResponse {
         let commit = self.deps.store.commit_number();
@@ -324,15 +326,16 @@ impl Replica {
         VoterResponse { voter, response: Response::Rejected(error) }
     }
 
-    /// Answers a request of any coordinator.
+    /// Handles a request from a local or remote coordinator.
     ///
     /// # Errors
-    /// [`StoreFailed`]: whether it was done is not known.
+    /// Returns [`StoreFailed`] if the outcome of the request is unknown.
     pub async fn handle(&self, request: &Request) -> Result<VoterResponse, StoreFailed> {
         self.handle_with(request, Flush::Now).await
     }
 
-    /// Like [`Self::handle`]. `flush` says when a single Store, Lease or Settle is synced, and so answered.
+    /// Like [`Self::handle`], but `flush` controls when a single Store, Lease or Settle is synced,
+    /// and thus when it gets its reply.
     pub(super) async fn handle_with(
         &self,
         request: &Request,
@@ -358,7 +361,7 @@ impl Replica {
                 response
             }));
         }
-        // Commits are durable in their order: this one is after all of them.
+        // Commits become durable in order, so this barrier covers all of them.
         let last = self.deps.store.barrier();
         for ticket in tickets {
             ticket.await.map_err(|_| StoreFailed)?;

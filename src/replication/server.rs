@@ -1,4 +1,4 @@
-//! What this node answers to other nodes that ask about streams.
+//! RPC handlers for other nodes' requests about streams.
 
 use super::operations::Operations;
 use super::operations::receive::{LeasedBatch, ReceiveError};
@@ -20,11 +20,11 @@ use tertulia_protocol::op::{ReplicaError, Request, VoterResponse};
 use tertulia_protocol::record::Record;
 use tertulia_store::Flush;
 
-/// Bytes of a reply to a hundred messages, about.
+/// The approximate size of a reply for 100 messages, in bytes.
 const REPLY_BYTES: usize = 512;
 
 impl Operations {
-    /// Runs an operation that another node handed on, within the time that it has left.
+    /// Runs an operation that another node forwarded, within its remaining time.
     pub(crate) async fn run(
         self: &Arc<Self>,
         operation: ForwardRequest,
@@ -35,8 +35,9 @@ impl Operations {
             .unwrap_or_else(ForwardResult::Rejected)
     }
 
-    /// The stream as this node knows it. Refused as `Behind`, so that another node is asked, when the caller
-    /// knows a newer record [F20], or the copy here is missing or damaged.
+    /// Looks up the target stream on this node. Fails with `Behind` if the caller has a newer
+    /// record [F20], or if the local copy is missing or corrupt. The caller then tries another
+    /// node.
     async fn resolve_target(
         &self,
         target: StreamVersion,
@@ -53,12 +54,13 @@ impl Operations {
         Ok(StreamRef { deadline, ..stream })
     }
 
-    /// Whether a receive failed for a reason that only this replica has, so that the caller should try the next one.
+    /// Returns whether a receive failed for a reason specific to this replica, in which case the
+    /// caller should try the next one.
     fn is_local_failure(&self, stream: &StreamRef, error: &ReceiveError) -> bool {
         use ReplicaError::{Corrupt, DiskFull, NotMember, Overloaded, Stopping};
         match error {
             ReceiveError::Rejected(Corrupt | DiskFull | NotMember | Overloaded | Stopping) => true,
-            // A replica with a full disk may lack messages, and cannot pull them.
+            // A replica with a full disk may lack messages and cannot pull them.
             ReceiveError::NoQuorum | ReceiveError::Rejected(_) => {
                 self.replica.store().is_full() || !self.replica.is_healthy(stream.generation)
             }
@@ -75,8 +77,8 @@ impl Operations {
             ForwardRequest::Store(target, sender, messages, needs_all) => {
                 let stream = self.resolve_target(target, deadline).await?;
                 let stored = self.store_local(&stream, &sender, messages, needs_all).await;
-                // The node that handed this on has no copy of the messages, so this one forwards them along
-                // links.
+                // The node that forwarded the request has no copy of the messages, so this node
+                // delivers them to linked queues.
                 let replica = &self.replica;
                 let has_link =
                     |it: &Record| it.subscription().is_some_and(|s| s.deliver_to.is_some());
@@ -136,7 +138,7 @@ impl Operations {
     }
 }
 
-/// Runs operations for other nodes.
+/// Returns the handler for operations that other nodes forward.
 #[must_use]
 pub fn forward_handler(operations: Arc<Operations>) -> Handler {
     Arc::new(move |body: Bytes, time_left: Duration| {
@@ -144,7 +146,7 @@ pub fn forward_handler(operations: Arc<Operations>) -> Handler {
         Box::pin(async move {
             let result = match postcard::from_bytes::<ForwardRequest>(&body) {
                 Ok(operation) => operations.run(operation, time_left).await,
-                // A newer protocol: nothing was done.
+                // The request is from a newer protocol version and was not run.
                 Err(_) => ForwardResult::Rejected(ReplicaError::Behind),
             };
             postcard::to_stdvec(&result).ok().map(Bytes::from)
@@ -152,7 +154,7 @@ pub fn forward_handler(operations: Arc<Operations>) -> Handler {
     })
 }
 
-/// Answers other replicas' questions about their streams.
+/// Returns the handler for repair requests from other replicas.
 #[must_use]
 pub fn repair_handler(replica: Arc<Replica>) -> Handler {
     Arc::new(move |body: Bytes, _left| {
@@ -160,7 +162,7 @@ pub fn repair_handler(replica: Arc<Replica>) -> Handler {
         Box::pin(async move {
             let response = match postcard::from_bytes::<RepairRequest>(&body) {
                 Ok(request) => replica.handle_repair(request).await,
-                // A newer protocol.
+                // The request is from a newer protocol version.
                 Err(_) => RepairResponse::Rejected,
             };
             postcard::to_stdvec(&response).ok().map(Bytes::from)
@@ -168,7 +170,7 @@ pub fn repair_handler(replica: Arc<Replica>) -> Handler {
     })
 }
 
-/// Answers other coordinators' calls with this replica: the handlers, by the kind of call.
+/// Returns the handlers for requests from other coordinators, each with its RPC kind.
 #[must_use]
 pub fn replica_handlers(replica: &Arc<Replica>) -> [(u16, Handler); 2] {
     let kinds = [(REPLICA_CALL, Flush::Now), (SPARE_CALL, Flush::Within(SPARE_SYNC_DELAY))];
@@ -180,7 +182,7 @@ fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
         let replica = replica.clone();
         Box::pin(async move {
             let Ok(request) = postcard::from_bytes::<Request>(&body) else {
-                // A newer protocol: refused before any write.
+                // The request is from a newer protocol version. Reject it before writing anything.
                 return Some(encode_reply(&replica.reject(ReplicaError::ViewChanged)));
             };
             let reply = replica.handle_with(&request, flush).await.ok()?;

@@ -1,18 +1,19 @@
-//! The hosts for which the cluster's own certificate authority may speak.
+//! The hosts that the cluster's built-in CA may issue certificates for.
 
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// The names and networks of a machine's loopback, which are always among them.
+/// The loopback name and networks, which are always permitted.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.0/8", "::1/128"];
 
-/// `http.certificate_names`, with the loopback's. Sets, so that the order in the setting does not matter.
+/// The entries of `http.ca_permitted_names` plus loopback. They are stored as sets, so their order
+/// in the setting does not matter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateNames {
-    /// DNS names in lower case; each stands also for all names below it.
+    /// Lowercase DNS names. Each one also covers its subdomains.
     pub domains: BTreeSet<String>,
-    /// Networks, without host bits.
+    /// Networks with their host bits cleared.
     pub networks: BTreeSet<IpNet>,
 }
 
@@ -23,10 +24,10 @@ impl Default for CertificateNames {
 }
 
 impl CertificateNames {
-    /// Reads DNS names, IP addresses and networks.
+    /// Parses DNS names, IP addresses and networks.
     ///
     /// # Errors
-    /// The first text that is none of these.
+    /// Returns the first invalid entry.
     pub fn parse<'a>(entries: impl IntoIterator<Item = &'a str>) -> Result<Self, &'a str> {
         let mut names = Self { domains: BTreeSet::new(), networks: BTreeSet::new() };
         for text in entries.into_iter().chain(LOOPBACK) {
@@ -39,7 +40,7 @@ impl CertificateNames {
         Ok(names)
     }
 
-    /// Whether a DNS name or an IP address is among them.
+    /// Returns whether a DNS name or IP address is permitted.
     #[must_use]
     pub fn contains(&self, host: &str) -> bool {
         if let Ok(address) = host.parse::<IpAddr>() {
@@ -53,7 +54,7 @@ impl CertificateNames {
     }
 }
 
-/// Whether `text` is a valid DNS host name (RFC 1123).
+/// Returns whether `text` is a valid DNS host name (RFC 1123).
 #[must_use]
 pub fn is_host_name(text: &str) -> bool {
     let is_label = |l: &str| {
@@ -63,7 +64,7 @@ pub fn is_host_name(text: &str) -> bool {
             && !l.ends_with('-')
             && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
-    // A last label of digits alone would be a misspelt address.
+    // A numeric last label indicates a mistyped IP address.
     let is_numeric = |l: &str| l.bytes().all(|b| b.is_ascii_digit());
     text.len() <= 253
         && text.split('.').all(is_label)

@@ -1,21 +1,20 @@
-//! AES-256-GCM with short-lived keys: sealing in place, and the few expanded keys used last.
+//! AES-256-GCM with short-lived keys: in-place encryption and a small LRU cache of expanded keys.
 
 use aes_gcm::aead::AeadInOut;
 use aes_gcm::{Aes256Gcm, KeyInit};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Bytes of the proof at the end of all that is sealed.
+/// The size of the authentication tag at the end of every ciphertext.
 pub(super) const TAG_BYTES: usize = 16;
 
-/// Bytes of a nonce.
 pub(super) const NONCE_BYTES: usize = 12;
 
-/// A cipher from its key.
+/// Creates a cipher from a key.
 pub(super) fn cipher(key: &[u8; 32]) -> Aes256Gcm {
     Aes256Gcm::new(key.into())
 }
 
-/// Appends `plaintext`, sealed, to `out`.
+/// Encrypts `plaintext` and appends the ciphertext and tag to `out`.
 pub(super) fn encrypt_into(
     cipher: &Aes256Gcm,
     nonce: &[u8; NONCE_BYTES],
@@ -32,7 +31,8 @@ pub(super) fn encrypt_into(
     out.extend_from_slice(&tag);
 }
 
-/// What was sealed; `None` when key, nonce, associated data or bytes are not those of the sealing.
+/// Decrypts `ciphertext`. Returns `None` if the key, nonce, associated data or ciphertext fails
+/// authentication.
 pub(super) fn decrypt(
     cipher: &Aes256Gcm,
     nonce: &[u8; NONCE_BYTES],
@@ -47,14 +47,14 @@ pub(super) fn decrypt(
     Some(plaintext)
 }
 
-/// Expanded keys held at once by one cache: about 1 KiB each, so that one per live origin of a
-/// stream finds room and a node with very many streams still stays small.
+/// Maximum expanded keys per cache, at about 1 KiB each. This is enough for one key per active
+/// origin of a stream, and keeps memory usage low on a node with many streams.
 const CACHE_ENTRIES_MAX: usize = 4;
 
-/// The ciphers used last, by what names their keys. Deriving and expanding a key takes a third of
-/// the time of sealing 1 KiB, and messages come in runs under one key.
+/// An LRU cache of ciphers by key id. Deriving and expanding a key takes a third as long as
+/// encrypting 1 KiB, and consecutive messages usually share a key.
 pub(super) struct CipherCache<Id> {
-    /// The one used last comes first; at most [`CACHE_ENTRIES_MAX`].
+    /// Up to [`CACHE_ENTRIES_MAX`] entries, most recently used first.
     recent: Mutex<Vec<(Id, Arc<Aes256Gcm>)>>,
 }
 
@@ -63,7 +63,7 @@ impl<Id: Eq> CipherCache<Id> {
         Self { recent: Mutex::new(Vec::new()) }
     }
 
-    /// The cipher kept under the name.
+    /// Returns the cached cipher for `id` and marks it as most recently used.
     pub(super) fn get(&self, id: &Id) -> Option<Arc<Aes256Gcm>> {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         let index = recent.iter().position(|(cached, _)| cached == id)?;
@@ -71,11 +71,11 @@ impl<Id: Eq> CipherCache<Id> {
         Some(Arc::clone(&recent[0].1))
     }
 
-    /// Keeps a cipher; the one unused for longest makes room.
+    /// Caches a cipher, evicting the least recently used one if the cache is full.
     pub(super) fn insert(&self, id: Id, cipher: Arc<Aes256Gcm>) {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         if recent.iter().any(|(cached, _)| *cached == id) {
-            return; // Another thread was quicker.
+            return; // Another thread inserted it first.
         }
         recent.truncate(CACHE_ENTRIES_MAX - 1);
         recent.insert(0, (id, cipher));

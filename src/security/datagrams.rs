@@ -1,5 +1,5 @@
-//! Datagrams between nodes: sealed, so that none outside the cluster can read or forge one, and accepted
-//! once each.
+//! Authenticated encryption with replay protection for datagrams between nodes. Only nodes of the
+//! cluster can read or create a datagram, and each one is accepted once.
 
 use super::ciphers::{self, NONCE_BYTES, TAG_BYTES};
 use super::keys::{self, Keys};
@@ -10,48 +10,47 @@ use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
 const FORMAT: u8 = 1;
-/// What the seal is for; a seal for anything else does not open as a datagram.
+/// Domain separation label. Data encrypted for another purpose cannot be decrypted as a datagram.
 const PURPOSE: &[u8; 17] = b"tertulia/1 gossip";
-/// Format, key id, node, boot, random bits, count.
+/// The header holds the format, key id, node, incarnation, salt and counter.
 const HEADER_BYTES: usize = 1 + 4 + 4 * 8;
-/// Senders whose counts are remembered: far more than a cluster has nodes. The one not heard for longest
-/// makes room.
+/// Maximum senders with a replay window, far more than a cluster has nodes. The least recently seen
+/// sender is evicted.
 const SENDERS_MAX: usize = 1_024;
-/// How far behind the highest count a datagram may come.
+/// A datagram is rejected if its counter is at least this far behind the highest one received.
 const REPLAY_WINDOW: u64 = 128;
 
-/// Bytes by which a sealed datagram is longer than what it carries.
+/// The number of bytes that encryption adds to a datagram.
 pub const DATAGRAM_OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 
-/// Names one subkey of the gossip key, as the clear header does.
+/// Identifies a subkey of the gossip key. Sent in the plaintext header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DatagramSender {
-    /// The node.
     pub node: NodeId,
-    /// Its boot.
     pub incarnation: Incarnation,
-    /// Random bits of this start: without them a node set back to an earlier boot by a restored
-    /// snapshot would repeat nonces [F7].
+    /// Random for each process. Without it, a node restored from a snapshot could reuse an
+    /// incarnation and repeat nonces [F7].
     pub salt: u64,
 }
 
-/// A sender that has shown itself genuine.
+/// The state of an authenticated sender.
 struct VerifiedSender {
     cipher: Aes256Gcm,
     epoch: u32,
-    /// The highest count taken, and which of those before it: bit n is `highest - n`.
+    /// The highest counter accepted. Bit n of `seen` is set if `highest - n` was accepted.
     highest: u64,
     seen: u128,
-    /// When it was heard last, in datagrams.
+    /// The value of `DatagramCipher::received` at this sender's latest datagram.
     last_seen: u64,
 }
 
-/// Seals the datagrams of one node and boot, and opens those of the others.
+/// Encrypts the datagrams of one incarnation of a node, and decrypts those of its peers.
 pub struct DatagramCipher {
     key: Zeroizing<[u8; 32]>,
     key_id: u32,
     local: DatagramSender,
-    /// Datagrams sealed so far. It is the nonce: no two under one subkey share one.
+    /// The number of datagrams encrypted so far. It serves as the nonce, so nonces never repeat
+    /// under a subkey.
     counter: u64,
     cipher: Option<(u32, Aes256Gcm)>,
     senders: BTreeMap<DatagramSender, VerifiedSender>,
@@ -59,7 +58,7 @@ pub struct DatagramCipher {
 }
 
 impl DatagramCipher {
-    /// A sealer for this start of this node.
+    /// Creates a cipher for this incarnation of the node.
     #[must_use]
     pub fn new(keys: &Keys, node: NodeId, incarnation: Incarnation, rng: &dyn Rng) -> Self {
         let local = DatagramSender { node, incarnation, salt: rng.u64() };
@@ -68,7 +67,7 @@ impl DatagramCipher {
         Self { key, key_id, local, counter: 0, cipher: None, senders, received: 0 }
     }
 
-    /// Seals one; [`DATAGRAM_OVERHEAD_BYTES`] longer.
+    /// Encrypts a datagram. The result is [`DATAGRAM_OVERHEAD_BYTES`] longer than `plaintext`.
     #[must_use]
     pub fn encrypt(&mut self, plaintext: &[u8]) -> Vec<u8> {
         let counter = self.counter;
@@ -92,8 +91,8 @@ impl DatagramCipher {
         bytes
     }
 
-    /// What another node of this cluster sealed; `None` for anything else, for a datagram that was opened
-    /// before, and for one that comes too late.
+    /// Decrypts a datagram from another node of this cluster. Returns `None` if the datagram is not
+    /// authentic, is a replay or is older than the replay window.
     #[must_use]
     pub fn decrypt(&mut self, bytes: &[u8]) -> Option<(DatagramSender, Vec<u8>)> {
         let (header, ciphertext) = bytes.split_first_chunk::<HEADER_BYTES>()?;
@@ -110,12 +109,14 @@ impl DatagramCipher {
         let cipher = new_cipher.as_ref().or(state.map(|state| &state.cipher))?;
         let plaintext =
             ciphers::decrypt(cipher, &nonce_of(counter), &associated_data(header), ciphertext)?;
-        // Only now: forged headers must not drive out genuine senders.
+        // Record the sender only after authentication, so that forged headers cannot evict real
+        // senders.
         self.accept(sender, epoch, counter, new_cipher)?;
         Some((sender, plaintext))
     }
 
-    /// Notes a genuine datagram; `None` when its time is over.
+    /// Records an authenticated datagram. Returns `None` if it is a replay or is older than the
+    /// replay window.
     fn accept(
         &mut self,
         sender: DatagramSender,
@@ -127,7 +128,7 @@ impl DatagramCipher {
         let last_seen = self.received;
         if let Some(cipher) = new_cipher {
             let (highest, seen) = match self.senders.get(&sender) {
-                // A known sender that has gone on to its next subkey.
+                // A known sender has switched subkeys.
                 Some(state) if state.is_replay(counter) => return None,
                 Some(state) => (state.highest, state.seen),
                 None => (counter, 0),
@@ -179,7 +180,7 @@ fn derive(key: &[u8; 32], sender: DatagramSender, epoch: u32) -> Aes256Gcm {
     ciphers::cipher(&keys::subkey(key, &info))
 }
 
-/// A subkey seals 2^32 datagrams [F7].
+/// A subkey encrypts 2^32 datagrams [F7].
 fn epoch_of(counter: u64) -> u32 {
     (counter >> 32) as u32
 }
@@ -256,7 +257,7 @@ mod tests {
             assert!(peer.decrypt(&datagram[index]).is_some(), "{index}");
             assert!(peer.decrypt(&datagram[index]).is_none(), "{index} again");
         }
-        // 128 or more behind the highest: no longer remembered.
+        // Datagrams that are 128 or more behind the highest counter are outside the window.
         assert!(peer.decrypt(&datagram[99]).is_none());
         assert!(peer.decrypt(&datagram[101]).is_some());
         assert!(peer.decrypt(&datagram[299]).is_some());
@@ -271,7 +272,7 @@ mod tests {
         let foreign =
             DatagramCipher::new(&other_keys, NodeId(3), Incarnation(1), &SystemRng).encrypt(b"hi");
         assert!(peer.decrypt(&foreign).is_none());
-        // Not even with our key's id in front.
+        // Copying this cluster's key id into the header does not help.
         let mut forged = foreign;
         forged[1..5].copy_from_slice(&golden_keys().id().to_be_bytes());
         assert!(peer.decrypt(&forged).is_none());

@@ -1,5 +1,5 @@
-//! Sealing messages: AES-256-GCM under subkeys of the stream's data key [F7], and the keyed hash
-//! of their content [F2].
+//! Message encryption with AES-256-GCM under subkeys of the stream's data key [F7], and the keyed
+//! hash of message content [F2].
 
 use super::ciphers::{self, NONCE_BYTES};
 use super::keys::{self, DataKey};
@@ -9,22 +9,22 @@ use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::rng::Rng;
 use tertulia_protocol::crdt::dot::Dot;
 
-/// One subkey seals 2^20 messages: with random nonces that is far below the 2^32 of NIST.
+/// One subkey encrypts 2^20 messages, far below NIST's limit of 2^32 for random nonces.
 const SUBKEY_SEQ_BITS: u32 = 20;
 
 const FORMAT: &[u8; 18] = b"tertulia/1 message";
 const REASON_FORMAT: &[u8; 17] = b"tertulia/1 reason";
 
-/// A sealed message.
+/// An encrypted message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ciphertext {
-    /// The random nonce; stored beside the bytes.
+    /// The random nonce, which is stored next to the bytes.
     pub nonce: [u8; 12],
-    /// The sealed content: 16 bytes longer than it was.
+    /// The encrypted content, 16 bytes longer than the plaintext.
     pub bytes: Vec<u8>,
 }
 
-/// Names one subkey of a data key that seals many messages.
+/// Identifies a subkey of a data key that is shared by many messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct SubkeyId {
     node: NodeId,
@@ -32,8 +32,8 @@ pub(super) struct SubkeyId {
     epoch: u64,
 }
 
-/// Seals a message's content. Opening takes the same dot and the same associated data: every
-/// field that is stored in the clear beside it.
+/// Encrypts a message's content. `aad` must cover every field that is stored unencrypted with the
+/// message. Decryption needs the same `dot` and `aad`.
 #[must_use]
 pub fn encrypt_message(
     key: &DataKey,
@@ -49,8 +49,8 @@ pub fn encrypt_message(
     Ciphertext { nonce, bytes }
 }
 
-/// Opens what [`encrypt_message`] sealed. `None` when anything differs: that is corruption, never
-/// absence [R8].
+/// Reverses [`encrypt_message`]. Returns `None` if authentication fails, which callers must treat
+/// as corruption, never as a missing message [R8].
 #[must_use]
 pub fn decrypt_message(
     key: &DataKey,
@@ -62,8 +62,9 @@ pub fn decrypt_message(
     ciphers::decrypt(&message_cipher(key, dot), nonce, &associated_data(dot, aad), bytes)
 }
 
-/// Seals why a message failed: the nonce, then the sealed bytes. Each message has a subkey of its
-/// own for that, apart from the one of its content; `aad` says whose reason it is.
+/// Encrypts a message's failure reason, and returns the nonce followed by the ciphertext. Each
+/// message has its own subkey for reasons, separate from the one for its content. `aad` identifies
+/// whose reason it is.
 #[must_use]
 pub fn encrypt_reason(
     key: &DataKey,
@@ -78,7 +79,7 @@ pub fn encrypt_reason(
     encrypted
 }
 
-/// Opens what [`encrypt_reason`] sealed; `None` when anything differs.
+/// Reverses [`encrypt_reason`]. Returns `None` if authentication fails.
 #[must_use]
 pub fn decrypt_reason(key: &DataKey, dot: &Dot, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
     let (nonce, bytes) = encrypted.split_first_chunk::<NONCE_BYTES>()?;
@@ -89,9 +90,9 @@ fn reason_cipher(key: &DataKey, dot: &Dot) -> Aes256Gcm {
     ciphers::cipher(&keys::subkey(key.bytes(), &[REASON_FORMAT, &dot.to_bytes()]))
 }
 
-/// A keyed hash of a message's content. Two seals of one content differ in every byte; by this
-/// mark they are known to be equal [F2]. Parts are told apart: moving a byte from one to the next
-/// gives another hash.
+/// Computes a keyed hash of a message's content. Encrypting the same content twice yields different
+/// ciphertexts, so contents are compared by this hash [F2]. The hash covers the boundaries between
+/// the parts.
 #[must_use]
 pub fn content_mac(key: &DataKey, parts: &[&[u8]]) -> [u8; 32] {
     key.mac_key().mac(parts)
@@ -99,7 +100,8 @@ pub fn content_mac(key: &DataKey, parts: &[&[u8]]) -> [u8; 32] {
 
 fn message_cipher(key: &DataKey, dot: &Dot) -> Arc<Aes256Gcm> {
     let Dot::Sequenced { node, incarnation, seq } = *dot else {
-        // A keyed or derived dot has a subkey of its own: several nodes may seal it [F7].
+        // A keyed or derived dot has its own subkey, because several nodes may encrypt the
+        // message [F7].
         return Arc::new(ciphers::cipher(&keys::subkey(key.bytes(), &[FORMAT, &dot.to_bytes()])));
     };
     let id = SubkeyId { node, incarnation, epoch: seq >> SUBKEY_SEQ_BITS };
@@ -120,8 +122,8 @@ fn derive(key: &DataKey, id: SubkeyId) -> Aes256Gcm {
     ciphers::cipher(&keys::subkey(key.bytes(), &info))
 }
 
-/// What the seal is bound to: the format, the whole dot (the subkey knows only a part of it), the
-/// caller's fields.
+/// Builds the associated data from the format, the full dot (the subkey covers only part of it) and
+/// the caller's fields.
 fn associated_data(dot: &Dot, aad: &[u8]) -> Vec<u8> {
     const SEQUENCED_DOT_BYTES: usize = 1 + 3 * 8;
     let mut full_aad = Vec::with_capacity(FORMAT.len() + SEQUENCED_DOT_BYTES + aad.len());
@@ -176,7 +178,7 @@ mod tests {
             let dot = dot(node, incarnation, seq);
             let encrypted = encrypt_message(&key, &dot, &aad, &plaintext, &SystemRng);
             prop_assert_eq!(encrypted.bytes.len(), plaintext.len() + 16);
-            // Another clone, and a key with an empty cache.
+            // Decrypt with a clone of the key, and with a key whose cache is empty.
             for key in [key.clone(), fixed_key()] {
                 let decrypted = decrypt_message(&key, &dot, &aad, &encrypted.nonce, &encrypted.bytes);
                 prop_assert_eq!(decrypted.as_ref(), Some(&plaintext));
@@ -236,7 +238,8 @@ mod tests {
         for len in 0..encrypted.len() {
             assert_eq!(decrypt_reason(&key, &original, b"ad", &encrypted[..len]), None);
         }
-        // Under another key than the message, with the same nonce and bound bytes.
+        // The reason uses a different key than the message, so the ciphertexts differ even with the
+        // same nonce and associated data.
         let message_bytes = encrypt_message(&key, &original, b"", b"why", &ConstantRng).bytes;
         assert_ne!(
             encrypt_reason(&key, &original, &associated_data(&original, b""), b"why", &ConstantRng)
@@ -258,7 +261,8 @@ mod tests {
         assert_ne!(content_mac(&key, &[b"plain"]), content_mac(&other, &[b"plain"]));
     }
 
-    /// Changing either makes every stored message unreadable, or unequal to its own copies.
+    /// Changing the cipher makes stored messages unreadable. Changing the MAC makes them differ
+    /// from their own copies.
     #[test]
     fn ciphertext_and_mac_match_golden_values() {
         let key = fixed_key();

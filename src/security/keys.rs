@@ -1,4 +1,4 @@
-//! The cluster secret, the keys that follow from it, and the data key of a stream.
+//! The cluster secret, the keys derived from it, and per-stream data keys.
 
 use super::ciphers::{self, CipherCache, NONCE_BYTES};
 use super::encryption::SubkeyId;
@@ -15,27 +15,26 @@ use tertulia_base::ids::Generation;
 use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
-/// Bytes of a cluster secret, at least.
 pub const SECRET_BYTES_MIN: usize = 32;
 
-/// Padding is a matter of the tool that printed the secret: read either way.
+/// Accepts base64 with or without padding, since the tools that generate secrets differ.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// Why a text is no cluster secret. Says nothing of the text itself.
+/// The reason a cluster secret is invalid. It never includes the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SecretError {
-    /// Not base64 (of the alphabet with `+` and `/`).
+    /// The secret is not standard base64 (the alphabet with `+` and `/`).
     #[error("the cluster secret is not valid base64; generate one with `openssl rand -base64 32`")]
     NotBase64,
-    /// Fewer than [`SECRET_BYTES_MIN`] bytes.
+    /// The secret is shorter than [`SECRET_BYTES_MIN`].
     #[error(
         "the cluster secret has {bytes} bytes but needs at least 32 random bytes; generate one with `openssl rand -base64 32`"
     )]
     TooShort {
-        /// Bytes that it has.
+        /// The decoded length.
         bytes: usize,
     },
 }
@@ -44,11 +43,10 @@ pub enum SecretError {
 pub struct ClusterSecret(Zeroizing<Vec<u8>>);
 
 impl ClusterSecret {
-    /// Reads a secret from base64; white space around it, such as a file's last line feed, is
-    /// skipped.
+    /// Parses a base64 secret, ignoring surrounding whitespace such as a trailing newline.
     ///
     /// # Errors
-    /// [`SecretError`] says what is wrong with the text.
+    /// Returns a [`SecretError`] if the text is not base64 or the secret is too short.
     pub fn parse(text: &str) -> Result<Self, SecretError> {
         let mut bytes = Zeroizing::new(Vec::with_capacity(text.len()));
         BASE64.decode_vec(text.trim(), &mut bytes).map_err(|_| SecretError::NotBase64)?;
@@ -58,7 +56,7 @@ impl ClusterSecret {
         Ok(Self(bytes))
     }
 
-    /// Draws a fresh secret.
+    /// Generates a random secret.
     #[must_use]
     pub fn generate(rng: &dyn Rng) -> Self {
         let mut bytes = Zeroizing::new(vec![0; SECRET_BYTES_MIN]);
@@ -66,38 +64,38 @@ impl ClusterSecret {
         Self(bytes)
     }
 
-    /// The text that [`ClusterSecret::parse`] reads.
+    /// Encodes the secret in the format that [`ClusterSecret::parse`] reads.
     #[must_use]
     pub fn to_base64(&self) -> Zeroizing<String> {
         Zeroizing::new(BASE64.encode(&*self.0))
     }
 }
 
-/// The long-lived keys of a cluster: HKDF-SHA256(secret, salt = cluster name, label) [F6]. Equal
-/// on every node; none of them seals anything itself [F7].
+/// The long-lived keys of a cluster: HKDF-SHA256(secret, salt = cluster name, label) [F6]. They are
+/// identical on every node, and none of them encrypts data directly [F7].
 pub struct Keys {
     id: u32,
     /// Hashes session tokens and API keys.
     pub(super) token: MacKey,
-    /// Gives the subkeys of receipts.
+    /// Derives the subkeys for receipts.
     pub(super) receipt: Zeroizing<[u8; 32]>,
-    /// Becomes the private key of the CA for clients: more bytes than a P-256 scalar has, so that
-    /// reducing them leaves no bias.
+    /// The seed for the private key of the client CA. It is longer than a P-256 scalar, so that
+    /// modular reduction introduces no bias.
     pub(super) client_ca: Zeroizing<[u8; 48]>,
-    /// Becomes the private key of the CA for nodes, in the same way.
+    /// The seed for the private key of the node CA, used like `client_ca`.
     pub(super) node_ca: Zeroizing<[u8; 48]>,
-    /// Gives the subkeys of datagrams.
+    /// Derives the subkeys for datagrams.
     pub(super) gossip: Zeroizing<[u8; 32]>,
-    /// Gives the keys that wrap data keys.
+    /// Derives the keys that wrap data keys.
     store: Zeroizing<[u8; 32]>,
-    /// Marks cursors as ours.
+    /// Authenticates pagination cursors.
     cursor: MacKey,
     /// The setup token.
     setup: Zeroizing<[u8; 32]>,
 }
 
 impl Keys {
-    /// Derives all keys of the cluster of that name.
+    /// Derives all keys of the named cluster.
     #[must_use]
     pub fn derive(secret: &ClusterSecret, cluster_name: &str) -> Self {
         let hkdf = Hkdf::<Sha256>::new(Some(cluster_name.as_bytes()), &secret.0);
@@ -114,15 +112,15 @@ impl Keys {
         }
     }
 
-    /// Names the secret (and the cluster's name) without telling it: kept in stored rows, so that
-    /// a wrong secret is noticed and a previous one is found.
+    /// Returns a fingerprint of the secret and the cluster name that does not reveal the secret.
+    /// Stored rows include it, to detect a wrong secret and to identify a previous one.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.id
     }
 
-    /// The token with which the first administrator registers. Equal on every node; it tells nothing of the
-    /// secret.
+    /// Returns the token for registering the first administrator. It is the same on every node and
+    /// does not reveal the secret.
     #[must_use]
     pub fn setup_token(&self) -> Zeroizing<String> {
         let mut token = Zeroizing::new(String::with_capacity(48));
@@ -131,13 +129,14 @@ impl Keys {
         token
     }
 
-    /// Whether a text is the setup token. Takes the same time wherever they differ.
+    /// Returns whether `text` is the setup token, comparing in constant time.
     #[must_use]
     pub fn is_setup_token(&self, text: &str) -> bool {
         text.trim().as_bytes().ct_eq(self.setup_token().as_bytes()).into()
     }
 
-    /// Wraps a stream's data key for its record. 61 bytes; format tag, nonce, sealed key.
+    /// Wraps a stream's data key for storage in its record. The result has 61 bytes: format tag,
+    /// nonce and encrypted key.
     #[must_use]
     pub fn wrap(&self, generation: Generation, key: &DataKey, rng: &dyn Rng) -> Vec<u8> {
         let nonce = rng.bytes();
@@ -149,8 +148,8 @@ impl Keys {
         out
     }
 
-    /// Unwraps what [`Keys::wrap`] wrapped for the same generation under the same secret; `None`
-    /// for anything else.
+    /// Reverses [`Keys::wrap`]. Returns `None` unless the key was wrapped for the same generation
+    /// under the same secret.
     #[must_use]
     pub fn unwrap(&self, generation: Generation, wrapped: &[u8]) -> Option<DataKey> {
         let (&WRAP_FORMAT, rest) = wrapped.split_first()? else {
@@ -168,8 +167,8 @@ impl Keys {
         Some(DataKey::from_bytes(bytes))
     }
 
-    /// Marks a cursor's parts, so that a client cannot make one up. Parts are told apart: moving
-    /// a byte from one to the next gives another mark.
+    /// Computes a MAC over the parts of a cursor, so that clients cannot forge one. The MAC covers
+    /// the boundaries between the parts.
     #[must_use]
     pub fn mac_cursor(&self, parts: &[&[u8]]) -> [u8; 16] {
         let mac = self.cursor.mac(parts);
@@ -178,7 +177,7 @@ impl Keys {
         truncated
     }
 
-    /// One key per generation: the store key itself seals nothing [F7].
+    /// Derives one key per generation, so that the store key never encrypts data directly [F7].
     fn wrapping_key(&self, generation: Generation) -> Zeroizing<[u8; 32]> {
         subkey(&self.store, &[b"tertulia/1 wrap", &generation.0])
     }
@@ -193,8 +192,8 @@ fn wrap_aad(generation: Generation) -> [u8; 17] {
     out
 }
 
-/// A stream's key, random per generation: its messages are sealed under subkeys of it. Clones
-/// share one key and its cache.
+/// A stream's key, generated randomly for each generation. Messages are encrypted under subkeys of
+/// it. Clones share the key and its cache.
 #[derive(Clone)]
 pub struct DataKey(Arc<DataKeyInner>);
 
@@ -205,7 +204,7 @@ struct DataKeyInner {
 }
 
 impl DataKey {
-    /// Draws a fresh key.
+    /// Generates a random key.
     #[must_use]
     pub fn generate(rng: &dyn Rng) -> Self {
         let mut bytes = Zeroizing::new([0; 32]);
@@ -218,24 +217,25 @@ impl DataKey {
         Self(Arc::new(DataKeyInner { bytes, mac, subkeys: CipherCache::new() }))
     }
 
-    /// The key itself: only to derive from.
+    /// Returns the raw key. Use it only to derive subkeys.
     pub(super) fn bytes(&self) -> &[u8; 32] {
         &self.0.bytes
     }
 
-    /// The key of `content_mac`.
+    /// Returns the key for `content_mac`.
     pub(super) fn mac_key(&self) -> &MacKey {
         &self.0.mac
     }
 
-    /// The subkeys used last.
+    /// Returns the cache of recently used subkeys.
     pub(super) fn subkeys(&self) -> &CipherCache<SubkeyId> {
         &self.0.subkeys
     }
 }
 
-/// A subkey of a uniformly random key: HKDF without the extraction, which such a key needs not.
-/// The parts are not told apart; callers give one label and parts of fixed length.
+/// Derives a subkey with HKDF-Expand. The extract step is unnecessary because `key` is uniformly
+/// random. The parts of `info` are concatenated, so callers must pass one label and fixed-length
+/// parts.
 pub(super) fn subkey(key: &[u8; 32], info: &[&[u8]]) -> Zeroizing<[u8; 32]> {
     let hkdf = Hkdf::<Sha256>::from_prk(key).expect("the key is as long as a SHA-256 hash");
     expand(&hkdf, info)
@@ -247,8 +247,8 @@ fn expand<const N: usize>(hkdf: &Hkdf<Sha256>, info: &[&[u8]]) -> Zeroizing<[u8;
     out
 }
 
-/// A key of HMAC-SHA256, ready for use. The hash is a good part of the cost of a send, so it is that of the
-/// TLS library: on processors without instructions for it, it is twice as fast as one in Rust.
+/// An HMAC-SHA256 key. Hashing is a large part of the cost of a send, so this uses the TLS
+/// library's implementation, which is twice as fast as pure Rust on CPUs without SHA instructions.
 pub(super) struct MacKey(hmac::Key);
 
 impl MacKey {
@@ -256,7 +256,7 @@ impl MacKey {
         Self(hmac::Key::new(hmac::HMAC_SHA256, key))
     }
 
-    /// Hashes the parts, each after its length (8 bytes, little endian).
+    /// Computes the MAC of `parts`, each prefixed with its length (8 bytes, little endian).
     pub(super) fn mac(&self, parts: &[&[u8]]) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.0);
         for part in parts {
@@ -266,7 +266,8 @@ impl MacKey {
         tag_bytes(&context.sign())
     }
 
-    /// Hashes the parts as they are: callers give all but the last a fixed length.
+    /// Computes the MAC of the concatenated `parts`. All parts but the last must have a fixed
+    /// length.
     pub(super) fn mac_joined(&self, parts: &[&[u8]]) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.0);
         parts.iter().for_each(|part| context.update(part));
@@ -284,7 +285,7 @@ pub(super) mod tests {
     use super::*;
     use tertulia_base::rng::SystemRng;
 
-    /// The cluster of the golden vectors: secret bytes 0 to 31, name "prod".
+    /// Returns the keys for the golden vectors: secret bytes 0 to 31, cluster name "prod".
     pub(crate) fn golden_keys() -> Keys {
         let secret = ClusterSecret(Zeroizing::new((0..32).collect()));
         Keys::derive(&secret, "prod")
@@ -357,7 +358,7 @@ pub(super) mod tests {
         }
     }
 
-    /// A key wrapped by an earlier release opens.
+    /// Keys wrapped by an earlier release must stay readable.
     #[test]
     fn golden_wrapped_key_unwraps() {
         let wrapped = (0..GOLDEN_WRAPPED.len())

@@ -1,8 +1,8 @@
-//! Passwords: scrypt, at a cost that is meant to hurt, in bounded numbers [limits].
+//! Password hashing with scrypt.
 //!
-//! A run takes 32 MiB and a core for a quarter of a second. So few run at once, some wait, the rest is
-//! refused; and each check takes exactly one run, whatever it finds, so that its time does not reveal which
-//! users exist.
+//! One hash needs 32 MiB and a core for a quarter of a second, so concurrency and queue length are
+//! limited, and further requests are rejected. Every verification runs scrypt exactly once, so its
+//! timing does not reveal which users exist.
 
 use scrypt::password_hash::phc::{Output, PasswordHash, Salt};
 use scrypt::password_hash::{PasswordHasher as _, PasswordVerifier as _};
@@ -17,39 +17,40 @@ use unicode_normalization::UnicodeNormalization as _;
 use zeroize::Zeroizing;
 
 const BLOCK_SIZE: u32 = 8;
-/// Passes over the memory, one after the other.
+/// The scrypt parameter `p`. The passes run sequentially.
 const PARALLELISM: u32 = 3;
 const SALT_BYTES: usize = 16;
-/// Bytes of memory that a stored hash may ask for: a corrupt one must not take the machine.
+/// Maximum memory that a stored hash may require, so that a corrupt hash cannot exhaust the
+/// machine.
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
-/// Passes over that memory that a stored hash may ask for.
+/// Maximum `p` that a stored hash may specify.
 const PARALLELISM_MAX: u32 = 4;
 
-/// As many passwords are being hashed and waiting as may be; try again later.
+/// The hashing queue is full. The caller should retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("too many password checks are in progress")]
 pub struct HashersBusy;
 
-/// Hashes and checks passwords.
+/// Hashes and verifies passwords.
 pub struct Passwords {
     params: Params,
     spawn: Arc<dyn Spawn>,
     rng: Arc<dyn Rng>,
-    /// Stands in for the hash of a user that is not there: random, so that no password fits.
+    /// Used in place of the hash of an unknown user. It is random, so no password matches.
     dummy_hash: PasswordHash,
-    /// Passwords running or waiting. A permit goes along with the work, so that a caller that gives up
-    /// frees no room while its work still runs.
+    /// Limits the hashes that are running or queued. The permit moves into the job, so a canceled
+    /// caller frees no capacity while its job is still running.
     admitted: Arc<Semaphore>,
-    /// Passwords running. At most `PASSWORD_HASH_CONCURRENCY`.
+    /// Limits the running hashes, by default to `PASSWORD_HASH_CONCURRENCY`.
     running: Arc<Semaphore>,
     hash_count: AtomicU64,
 }
 
 impl Passwords {
-    /// Hashes at N = 2^`cost_log2`, r = 8, p = 3.
+    /// Creates a hasher with N = 2^`cost_log2`, r = 8 and p = 3.
     ///
     /// # Panics
-    /// When that needs more than 512 MiB.
+    /// Panics if these parameters need more than 512 MiB.
     #[must_use]
     pub fn new(cost_log2: u8, spawn: Arc<dyn Spawn>, rng: Arc<dyn Rng>) -> Self {
         let params = Params::new(cost_log2, BLOCK_SIZE, PARALLELISM)
@@ -67,16 +68,16 @@ impl Passwords {
         }
     }
 
-    /// Hashes so many passwords at once, instead of [`PASSWORD_HASH_CONCURRENCY`].
+    /// Sets the number of concurrent hashes, overriding [`PASSWORD_HASH_CONCURRENCY`].
     #[must_use]
     pub fn with_concurrency(self, concurrency: usize) -> Self {
         Self { running: Arc::new(Semaphore::new(concurrency)), ..self }
     }
 
-    /// The PHC string to store for a password.
+    /// Hashes a password and returns the PHC string to store.
     ///
     /// # Errors
-    /// [`HashersBusy`] when too many wait already.
+    /// Returns [`HashersBusy`] if the queue is full.
     pub async fn hash(&self, password: &str) -> Result<String, HashersBusy> {
         let scrypt = Scrypt::new_with_params(self.params);
         let salt: [u8; SALT_BYTES] = self.rng.bytes();
@@ -89,24 +90,24 @@ impl Passwords {
         .await
     }
 
-    /// Whether the password is the one of the PHC string. `None` is a user that is not there, and
-    /// a string that cannot be read counts as none: as much work, and false.
+    /// Returns whether `password` matches the PHC string. If `phc` is `None` (an unknown user) or
+    /// invalid, this does the same amount of work and returns `false`.
     ///
     /// # Errors
-    /// [`HashersBusy`] when too many wait already.
+    /// Returns [`HashersBusy`] if the queue is full.
     pub async fn verify(&self, password: &str, phc: Option<&str>) -> Result<bool, HashersBusy> {
         let stored = phc.and_then(|phc| PasswordHash::new(phc).ok()).filter(is_supported);
         let is_known = stored.is_some();
         let hash = stored.unwrap_or_else(|| self.dummy_hash.clone());
         self.run(password, move |password| {
-            // Takes the parameters from the hash, and compares in constant time.
+            // `verify_password` takes the parameters from the hash and compares in constant time.
             let is_match = Scrypt::default().verify_password(password, &hash).is_ok();
             is_match & is_known
         })
         .await
     }
 
-    /// Runs of scrypt so far.
+    /// Returns how many times scrypt has run.
     #[must_use]
     pub fn hash_count(&self) -> u64 {
         self.hash_count.load(Ordering::Relaxed)
@@ -132,9 +133,10 @@ impl Passwords {
     }
 }
 
-/// A password in Unicode's form NFC (RFC 8265): keyboards spell `ñ` as one character or as two.
+/// Normalizes a password to Unicode NFC (RFC 8265), because keyboards encode `ñ` as either one or
+/// two code points.
 fn normalize(password: &str) -> Zeroizing<String> {
-    // NFC is three times as long at most. A text that grows would leave copies behind.
+    // NFC at most triples the length. Reallocating would leave copies of the password in memory.
     let mut normalized = Zeroizing::new(String::with_capacity(3 * password.len()));
     normalized.extend(password.nfc());
     normalized
@@ -150,8 +152,8 @@ fn new_dummy_hash(params: Params, rng: &dyn Rng) -> PasswordHash {
     }
 }
 
-/// Whether it is a whole scrypt hash that this machine can check. Older and newer parameters than
-/// ours are.
+/// Returns whether `hash` is a complete scrypt hash within the resource limits. Its parameters may
+/// differ from the current ones.
 fn is_supported(hash: &PasswordHash) -> bool {
     let param = |name: &str| hash.params.get_decimal(name);
     let (Some(cost_log2), Some(block_size), Some(parallelism)) =
@@ -184,7 +186,7 @@ mod tests {
         Passwords::new(cost_log2, Arc::new(SystemSpawn), Arc::new(SystemRng))
     }
 
-    /// Holds work back until told.
+    /// Queues blocking work until `run_all` is called.
     #[derive(Default)]
     struct DeferredSpawn(Mutex<Vec<Box<dyn FnOnce() + Send>>>);
 
@@ -238,7 +240,7 @@ mod tests {
     async fn hashes_with_other_costs_verify() {
         let phc = passwords(5).hash("pässword").await.unwrap();
         assert_eq!(passwords(7).verify("pässword", Some(&phc)).await, Ok(true));
-        // Made by passlib, at N = 2^16.
+        // Generated by passlib with N = 2^16.
         let foreign = "$scrypt$ln=16,r=8,p=1$aM15713r3Xsvxbi31lqr1Q$nFNh2CVHVjNldFVKDHDlm4CbdRSCdEBsjjJxD+iCs5E";
         assert_eq!(passwords(4).verify("password", Some(foreign)).await, Ok(true));
     }
@@ -279,10 +281,10 @@ mod tests {
         assert_eq!(passwords.hash("x").await, Err(HashersBusy));
         assert_eq!(passwords.verify("x", None).await, Err(HashersBusy));
 
-        // A caller that gives up while its work runs makes no room before the work is done.
+        // Canceling a running hash frees no capacity until the job finishes.
         drop(callers.remove(0));
         assert_eq!(passwords.hash("x").await, Err(HashersBusy));
-        // A caller that gives up while waiting does.
+        // Canceling a queued hash does free capacity.
         drop(callers.pop());
         let mut late = Box::pin(passwords.verify("x", None));
         assert!(poll!(&mut late).is_pending());

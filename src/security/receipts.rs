@@ -1,5 +1,6 @@
-//! Receipts: what a consumer hands back to settle a message. Sealed, so that clients can neither forge nor
-//! read one; any node of the cluster opens any other's.
+//! Receipts, which a consumer presents to settle a message. They are encrypted so that clients can
+//! neither read nor forge them. Any node can decrypt a receipt issued by another node of the
+//! cluster.
 
 use super::ciphers::{self, CipherCache, NONCE_BYTES, TAG_BYTES};
 use super::keys::{self, Keys};
@@ -15,39 +16,40 @@ use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
 const FORMAT: u8 = 1;
-/// What the seal is for; a seal for anything else does not open as a receipt.
+/// Domain separation label. Data encrypted for another purpose cannot be decrypted as a receipt.
 const PURPOSE: &[u8; 18] = b"tertulia/1 receipt";
-/// Format, node, boot, random bits, count.
+/// The header holds the format, node, incarnation, salt and counter.
 const HEADER_BYTES: usize = 1 + 4 * 8;
 
-/// Bytes that a receipt can hold: more would not fit [`RECEIPT_CHARS_MAX`].
+/// The largest plaintext whose receipt fits in [`RECEIPT_CHARS_MAX`].
 pub const RECEIPT_BYTES_MAX: usize = RECEIPT_CHARS_MAX / 4 * 3 - HEADER_BYTES - TAG_BYTES;
 
-/// Names one subkey of the receipt key, as the clear header does.
+/// Identifies a subkey of the receipt key. Sent in the plaintext header.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct SubkeyId {
     node: NodeId,
     incarnation: Incarnation,
-    /// Random bits of the sealer. Without them a node set back to an earlier boot by a restored
-    /// snapshot would repeat nonces.
+    /// Random for each `ReceiptCipher`. Without it, a node restored from a snapshot could reuse an
+    /// incarnation and repeat nonces.
     salt: u64,
-    /// The upper half of the count: a subkey seals 2^32 receipts [F7].
+    /// The upper half of the counter. A subkey encrypts 2^32 receipts [F7].
     epoch: u32,
 }
 
-/// Seals receipts of one node and boot, and opens those of all.
+/// Encrypts the receipts of one incarnation of a node, and decrypts those of any node.
 pub struct ReceiptCipher {
     key: Zeroizing<[u8; 32]>,
     node: NodeId,
     incarnation: Incarnation,
     salt: u64,
-    /// Receipts sealed so far. It is the nonce: no two receipts under one subkey share one.
+    /// The number of receipts encrypted so far. It serves as the nonce, so nonces never repeat
+    /// under a subkey.
     counter: AtomicU64,
     subkeys: CipherCache<SubkeyId>,
 }
 
 impl ReceiptCipher {
-    /// A sealer for this start of this node.
+    /// Creates a cipher for this incarnation of the node.
     #[must_use]
     pub fn new(keys: &Keys, node: NodeId, incarnation: Incarnation, rng: &dyn Rng) -> Self {
         Self {
@@ -60,11 +62,12 @@ impl ReceiptCipher {
         }
     }
 
-    /// Seals up to [`RECEIPT_BYTES_MAX`] bytes into base64url: 4 characters for 3 bytes, and 66
-    /// for header and proof.
+    /// Encrypts `plaintext` and encodes it as base64url. The result has 4 characters per 3 bytes,
+    /// plus 66 for the header and tag.
     ///
     /// # Panics
-    /// When given more bytes: no client could hand such a receipt back.
+    /// Panics if `plaintext` is longer than [`RECEIPT_BYTES_MAX`], because the API would reject
+    /// such a receipt.
     #[must_use]
     pub fn encrypt(&self, plaintext: &[u8]) -> String {
         invariant!(
@@ -98,7 +101,7 @@ impl ReceiptCipher {
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// What any node of this cluster sealed into the receipt; `None` for any other text.
+    /// Decrypts a receipt. Returns `None` unless it was issued by a node of this cluster.
     #[must_use]
     pub fn decrypt(&self, text: &str) -> Option<Vec<u8>> {
         if text.len() > RECEIPT_CHARS_MAX {
@@ -115,7 +118,8 @@ impl ReceiptCipher {
         }
         let cipher = self.derive(id);
         let plaintext = decrypt(&cipher)?;
-        // Only now: made-up headers must not drive the subkeys in use out of the cache.
+        // Cache the subkey only after authentication, so that forged headers cannot evict subkeys
+        // in use.
         self.subkeys.insert(id, cipher);
         Some(plaintext)
     }

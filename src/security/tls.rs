@@ -1,9 +1,10 @@
-//! TLS for clients: the cluster's own certificate authority, the certificates it issues, and the
-//! server's side of a handshake.
+//! TLS for clients: the cluster's built-in CA, the certificates that it issues, and the server
+//! configuration.
 //!
-//! The authority follows from the cluster secret, so every node has the same one without asking
-//! another. It signs for clients' HTTPS alone: nodes know each other by another [F30]. Its certificate
-//! names the hosts that it may speak for, so a client that trusts it trusts it with no other site.
+//! The CA is derived from the cluster secret, so every node has the same one without coordination.
+//! It signs only certificates for HTTPS; nodes authenticate each other with a separate CA [F30].
+//! Its certificate has name constraints, so a client that trusts it does not trust it for other
+//! sites.
 
 use super::keys::Keys;
 use crate::CertificateNames;
@@ -32,63 +33,59 @@ mod serving_cert;
 
 pub use serving_cert::{Certificate, ServingCert};
 
-/// How long an issued certificate lives.
+/// How long an issued certificate is valid.
 const VALIDITY: Duration = Duration::days(90);
-/// How much earlier it begins, for clients whose clocks are behind.
+/// How far `not_before` is backdated, for clients whose clocks are behind.
 const BACKDATE: Duration = Duration::hours(1);
-/// Characters of a common name, by RFC 5280.
+/// Maximum length of a common name (RFC 5280).
 const COMMON_NAME_CHARS_MAX: usize = 64;
 
-/// Why there is no certificate, or none that can serve.
+/// An error in issuing or loading a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A certificate for no host at all.
     #[error("a certificate needs at least one host")]
     NoHosts,
-    /// Neither an IP address nor a DNS name.
     #[error("{0:?} is neither an IP address nor a DNS name")]
     InvalidHost(String),
-    /// A time that no certificate can carry.
+    /// The time is outside the range that a certificate can represent.
     #[error(
         "cannot issue a certificate: the clock shows {now_ms} ms since 1970, which is out of range"
     )]
-    InvalidTime {
-        /// The time given.
-        now_ms: u64,
-    },
+    InvalidTime { now_ms: u64 },
     /// Signing failed.
     #[error("failed to issue the certificate: {0}")]
     Issue(#[from] rcgen::Error),
-    /// The certificate's text holds none, or a broken one.
+    /// The PEM input contains no certificate, or a malformed one.
     #[error("the certificate is not valid PEM")]
     CertificateUnreadable,
-    /// The key's text holds none, or a broken one.
+    /// The PEM input contains no private key, or a malformed one.
     #[error("the private key is not valid PEM")]
     KeyUnreadable,
-    /// Certificate and key are readable and do not serve, for instance because they do not belong
-    /// together.
+    /// The certificate and key were parsed but cannot be used, for example because they do not
+    /// match.
     #[error("cannot use the certificate and key: {0}")]
     Unusable(#[from] rustls::Error),
 }
 
-/// The certificate authority for clients. The same on every node of a cluster, to the last byte.
+/// The CA that clients trust. It is byte-for-byte identical on every node of a cluster.
 pub struct ClientCa {
     issuer: Issuer<'static, CaKey>,
     pem: String,
 }
 
-/// A certificate with its key.
+/// A certificate with its private key.
 pub struct IssuedCert {
-    /// The certificate, as PEM. The authority's own is not in it: clients have that already.
+    /// The certificate as PEM. It omits the CA certificate, which clients already have.
     pub chain_pem: String,
-    /// Its private key, PKCS#8 as PEM.
+    /// The private key as PKCS#8 PEM.
     pub key_pem: Zeroizing<String>,
-    /// When it ends, in ms since 1970.
+    /// The expiry time, in ms since the Unix epoch.
     pub not_after_ms: u64,
 }
 
 impl ClientCa {
-    /// Derives the authority: a P-256 key from the cluster's keys, a certificate with fixed dates.
+    /// Derives the CA's P-256 key from the cluster's keys, and creates its certificate with fixed
+    /// dates.
     #[must_use]
     pub fn derive(keys: &Keys, cluster_name: &str, names: &CertificateNames) -> Self {
         let name = format!("Tertulia client CA {cluster_name}");
@@ -96,17 +93,17 @@ impl ClientCa {
         Self { issuer, pem: certificate.pem() }
     }
 
-    /// The authority's certificate, as PEM: what clients are given to trust.
+    /// Returns the CA certificate that clients should trust, as PEM.
     #[must_use]
     pub fn pem(&self) -> String {
         self.pem.clone()
     }
 
-    /// Issues a certificate with a fresh key for these hosts (IP addresses and DNS names), from an
-    /// hour ago for 90 days.
+    /// Issues a certificate with a new key for `hosts` (IP addresses and DNS names). It is
+    /// backdated by an hour and expires in 90 days.
     ///
     /// # Errors
-    /// [`TlsError`] when there is no host, a text is none, or the time is out of all bounds.
+    /// Returns a [`TlsError`] if `hosts` is empty, a host is invalid or the time is out of range.
     pub fn issue(
         &self,
         hosts: &[String],
@@ -134,7 +131,7 @@ impl ClientCa {
     }
 }
 
-/// A fresh key, and what every certificate that is no authority's says.
+/// Generates a key and the parameters common to all leaf certificates.
 fn new_leaf(rng: &dyn Rng) -> (SecretKey, LeafKey, CertificateParams) {
     let mut random = Zeroizing::new([0; 48]);
     rng.fill(&mut *random);
@@ -142,17 +139,18 @@ fn new_leaf(rng: &dyn Rng) -> (SecretKey, LeafKey, CertificateParams) {
     let public = LeafKey(public_bytes(&secret.public_key()));
     let mut params = CertificateParams::default();
     params.serial_number = Some(serial_number(&public.0));
-    params.is_ca = IsCa::ExplicitNoCa; // With it goes the SKI.
+    params.is_ca = IsCa::ExplicitNoCa; // This also makes rcgen write the SKI.
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.use_authority_key_identifier_extension = true;
     (secret, public, params)
 }
 
-/// The server's side: TLS 1.2 and 1.3, HTTP/2 before HTTP/1.1, no client certificates. The crypto
-/// provider is handed over here, so that nothing depends on one of the whole process.
+/// Builds the server configuration: TLS 1.2 and 1.3, HTTP/2 preferred over HTTP/1.1, and no client
+/// certificates. The crypto provider is passed explicitly, so nothing depends on the process-wide
+/// default.
 ///
 /// # Errors
-/// [`TlsError`] when the provider lacks a protocol version.
+/// Returns a [`TlsError`] if the provider does not support a protocol version.
 pub fn server_config(cert: Arc<ServingCert>) -> Result<rustls::ServerConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
@@ -163,8 +161,8 @@ pub fn server_config(cert: Arc<ServingCert>) -> Result<rustls::ServerConfig, Tls
     Ok(config)
 }
 
-/// An authority of that name: a P-256 key from these bytes, a certificate with fixed dates. `hosts`: the
-/// only ones that it may speak for.
+/// Builds a CA with a P-256 key derived from `bytes` and a certificate with fixed dates. `hosts`,
+/// if given, becomes the certificate's name constraints.
 fn build_ca(
     bytes: &[u8; 48],
     name: &str,
@@ -172,7 +170,8 @@ fn build_ca(
 ) -> (Issuer<'static, CaKey>, rcgen::Certificate) {
     let key = CaKey::new(&secret_key_from(bytes));
     let mut params = CertificateParams::default();
-    // Browsers refuse two certificates of one issuer and serial number that differ.
+    // The serial number covers the constraints, because browsers reject different certificates with
+    // the same issuer and serial number.
     let mut content = key.public.clone();
     params.name_constraints = hosts.map(|CertificateNames { domains, networks }| {
         let entries = domains.iter().cloned().chain(networks.iter().map(ToString::to_string));
@@ -194,8 +193,8 @@ fn build_ca(
     (Issuer::new(params, key), certificate)
 }
 
-/// The authority's key. It signs by RFC 6979, without entropy: so its certificate is the same on
-/// every node, and a simulation stays in step.
+/// The CA's key. Its signatures are deterministic (RFC 6979), so the CA certificate is the same on
+/// every node and simulations are reproducible.
 struct CaKey {
     secret: SigningKey,
     public: Vec<u8>,
@@ -224,7 +223,7 @@ impl rcgen::SigningKey for CaKey {
     }
 }
 
-/// The public half of an issued certificate's key.
+/// The public key of an issued certificate.
 struct LeafKey(Vec<u8>);
 
 impl PublicKeyData for LeafKey {
@@ -237,8 +236,8 @@ impl PublicKeyData for LeafKey {
     }
 }
 
-/// The key that is the number in 48 bytes (big endian) modulo the order of P-256. 128 bits more than the order
-/// has leave no bias. In constant time: upper part · 2^256 + lower part, all in the field.
+/// Reduces 48 big-endian bytes modulo the order of P-256 to get a private key. The 128 extra bits
+/// make the bias negligible. Computes upper · 2^256 + lower in the scalar field, in constant time.
 fn secret_key_from(bytes: &[u8; 48]) -> SecretKey {
     let (upper, lower) = bytes.split_at(16);
     let mut upper_word = Zeroizing::new([0; 32]);
@@ -256,8 +255,9 @@ fn public_bytes(key: &p256::PublicKey) -> Vec<u8> {
     key.to_encoded_point(false).as_bytes().to_vec()
 }
 
-/// A serial number for a key: 20 bytes at most, positive, never zero. After a new secret the
-/// authority keeps its name; with another serial number browsers tell the two apart.
+/// Derives a serial number from a key: at most 20 bytes, positive and nonzero. The CA keeps its
+/// name when the secret changes, so browsers need a different serial number to distinguish the two
+/// certificates.
 fn serial_number(public: &[u8]) -> SerialNumber {
     let mut bytes = Sha256::digest(public);
     bytes[0] = bytes[0] & 0x7f | 0x40;

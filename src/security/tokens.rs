@@ -1,5 +1,6 @@
-//! Session tokens and API keys: 256 random bits, of which only a keyed hash is stored. The hash as text is
-//! the id of the session or the key: with it any node finds the record, but it does not reveal the token.
+//! Session tokens and API keys. A token has 256 random bits, and only a keyed hash of it is stored.
+//! The encoded hash is the id of the session or key: any node can use it to look up the record, but
+//! it does not reveal the token.
 
 use super::keys::Keys;
 use base64::Engine as _;
@@ -9,12 +10,12 @@ use zeroize::Zeroizing;
 
 const PREFIX_CHARS: usize = 4;
 const RANDOM_BYTES: usize = 32;
-/// Bytes of a token's keyed hash: of HMAC-SHA-256, as many as an id has.
+/// The length to which a token's HMAC-SHA-256 is truncated, which is the length of an id.
 const HASH_BYTES: usize = 16;
-/// Characters of a token: its prefix and 32 bytes in base64url.
+/// The length of a token: its prefix plus 32 bytes in base64url.
 const TOKEN_CHARS: usize = PREFIX_CHARS + 43;
 
-/// What a token stands for; its first characters tell, so that a leaked one is recognised.
+/// The type of a token. Each type has its own prefix, so that a leaked token can be recognized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TokenKind {
     /// A session, `tts_…`.
@@ -39,11 +40,10 @@ impl TokenKind {
     }
 }
 
-/// A token's text, which its owner sees once.
+/// A plaintext token, which is shown to its owner only once.
 pub struct Token(Zeroizing<String>);
 
 impl Token {
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -51,12 +51,12 @@ impl Token {
 }
 
 impl Keys {
-    /// Draws a fresh token. Answers it and the keyed hash under which it is stored.
+    /// Generates a token and returns it with the keyed hash under which it is stored.
     #[must_use]
     pub fn generate_token(&self, kind: TokenKind, rng: &dyn Rng) -> (Token, [u8; HASH_BYTES]) {
         let mut random = Zeroizing::new([0; RANDOM_BYTES]);
         rng.fill(&mut *random);
-        // With all its room from the start, the text is never moved and left behind.
+        // Preallocate, because reallocating would leave a copy of the token in memory.
         let mut text = Zeroizing::new(String::with_capacity(2 * TOKEN_CHARS));
         text.push_str(kind.prefix());
         URL_SAFE_NO_PAD.encode_string(random.as_slice(), &mut text);
@@ -64,8 +64,8 @@ impl Keys {
         (Token(text), hash)
     }
 
-    /// The kind and the keyed hash of a token's text; `None` when it is not shaped like one. Says
-    /// nothing about whether such a token exists.
+    /// Returns the kind and keyed hash of a token, or `None` if it is malformed. Does not check
+    /// that the token exists.
     #[must_use]
     pub fn token_hash(&self, text: &str) -> Option<(TokenKind, [u8; HASH_BYTES])> {
         let kind = [TokenKind::Session, TokenKind::ApiKey]
@@ -74,7 +74,7 @@ impl Keys {
         if text.len() != TOKEN_CHARS {
             return None;
         }
-        // Strict: a token has one text, so that no second one hashes to something else.
+        // Decode strictly, so that each token has exactly one encoding and therefore one hash.
         let mut random = Zeroizing::new([0; RANDOM_BYTES]);
         let decoded = URL_SAFE_NO_PAD.decode_slice(&text[PREFIX_CHARS..], &mut *random);
         (decoded == Ok(RANDOM_BYTES)).then(|| (kind, self.hash_of(kind, text)))
@@ -112,7 +112,7 @@ mod tests {
         let keys = golden_keys();
         let (token, _) = keys.generate_token(TokenKind::Session, &SystemRng);
         let text = token.as_str();
-        let non_canonical = format!("{}B", &text[..TOKEN_CHARS - 1]); // bits beyond 32 bytes
+        let non_canonical = format!("{}B", &text[..TOKEN_CHARS - 1]); // nonzero trailing bits
         for bad in [
             "",
             "tts_",
@@ -130,7 +130,7 @@ mod tests {
         }
     }
 
-    /// Changing the hash ends every session and API key.
+    /// Changing the hash invalidates every session and API key.
     #[test]
     fn hash_matches_golden_value() {
         let text = format!("tts_{}", "A".repeat(43));

@@ -1,7 +1,9 @@
-//! A part of the disk's reserve is held in a file, because other programs do not respect a reserve [R9].
+//! Keeps part of the disk reserve allocated in a ballast file, because other programs do not
+//! respect the reserve [R9].
 //!
-//! A write that finds the disk full takes the room that it needs from that file, and no more: a program that fills
-//! the disk would take the rest. Room that comes free goes back into the file.
+//! A write that finds the disk full shrinks the file by only as much as it needs, since a program
+//! that is filling the disk would take any excess. The file grows back when space becomes
+//! available.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,15 +11,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::env::{BallastFile, BlockFile, Disk};
 use tertulia_base::limits::BALLAST_BYTES_MAX;
 
-/// The unit in which disks give out room, in bytes.
+/// The disk's allocation unit.
 const BLOCK_BYTES: u64 = 4096;
 
-/// The room that a store holds for writes to a full disk.
+/// Disk space that the store preallocates for writes to a full disk.
 #[derive(Debug)]
 pub(super) struct Ballast {
-    /// Locked while its size changes.
+    /// Locked during a resize.
     file: Mutex<Arc<dyn BallastFile>>,
-    /// Another file of the disk, which tells the free bytes.
+    /// Used only to query the disk's free space.
     journal: Arc<dyn BlockFile>,
     target_bytes: u64,
     allocated_bytes: AtomicU64,
@@ -31,12 +33,13 @@ impl Ballast {
         Self { file: Mutex::new(file), journal, target_bytes, allocated_bytes }
     }
 
-    /// Bytes that the store can still write: those that are free on the disk, and those that it holds.
+    /// Returns how many bytes the store can still write: the disk's free space plus the ballast.
     pub(super) fn usable_bytes(&self) -> io::Result<u64> {
         Ok(self.journal.free_bytes()?.saturating_add(self.allocated_bytes.load(Ordering::Acquire)))
     }
 
-    /// Takes as much of the wanted room as the disk has, but for `headroom_bytes`.
+    /// Grows the ballast toward its target size, leaving at least `headroom_bytes` free on the
+    /// disk.
     pub(super) fn refill(&self, headroom_bytes: u64) {
         self.resize(|allocated| {
             let free = || self.journal.free_bytes().unwrap_or(0).saturating_sub(headroom_bytes);
@@ -46,9 +49,10 @@ impl Ballast {
         });
     }
 
-    /// Runs a write of so many bytes; while it finds the disk full, gives it room and runs it again.
+    /// Runs a write of `bytes` bytes. While the disk is full, releases ballast and retries.
     ///
-    /// Unlike a failed fsync, a write that is refused for lack of room has lost nothing, and may be repeated.
+    /// Unlike a failed fsync, a write that fails for lack of space loses nothing and is safe to
+    /// retry.
     pub(super) fn retry_on_full(
         &self,
         bytes: usize,
@@ -63,13 +67,13 @@ impl Ballast {
         }
     }
 
-    /// Gives the disk so many bytes, or what is left; returns whether that was anything.
+    /// Shrinks the ballast by up to `bytes`. Returns whether any space was freed.
     fn release(&self, bytes: u64) -> bool {
         let (before, after) = self.resize(|allocated| allocated.saturating_sub(bytes));
         after < before
     }
 
-    /// Returns the held bytes before and after.
+    /// Resizes the file and returns the allocated bytes before and after.
     fn resize(&self, new_size: impl FnOnce(u64) -> u64) -> (u64, u64) {
         let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         let before = self.allocated_bytes.load(Ordering::Acquire);
@@ -86,7 +90,8 @@ impl Ballast {
     }
 }
 
-/// Whether the disk, or the user's share of it, has no block or no inode left.
+/// Returns whether the error means that the disk or the user's quota has run out of blocks or
+/// inodes.
 #[must_use]
 pub fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)

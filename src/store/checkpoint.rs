@@ -1,8 +1,10 @@
-//! Checkpoints: the changes of a segment go into the tables in one transaction, and the segment is closed.
+//! Checkpoints. A checkpoint applies a segment's changes to the tables in one transaction, and
+//! closes the segment.
 //!
-//! A message that was settled by then never reaches the tables. Payloads stay in the journal, and the tables point to
-//! them, as long as they fill a quarter of their segment; the rest of a sparser one moves into the tables. A segment
-//! without payloads is free once the checkpoint that says so is durable.
+//! A message that is already settled never reaches the tables. Payloads stay in the journal,
+//! referenced from the tables, as long as they fill a quarter of their segment. The payloads of
+//! sparser segments are moved into the tables. A segment without payloads is free once the
+//! checkpoint that records this is durable.
 
 use super::Table;
 use super::codec::{self, Extent, HEADER_BYTES};
@@ -16,37 +18,39 @@ use redb::WriteTransaction;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits::SPARSE_SEGMENTS_MAX;
 
-/// Sparse segments that one checkpoint empties: one more than it adds.
+/// Maximum number of sparse segments that one checkpoint evacuates. This is one more than it can
+/// add.
 const EVACUATIONS_MAX: usize = 2;
 
 type OpenTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
 
-/// Which changes a checkpoint gets.
+/// The source of a checkpoint's changes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Checkpoint {
-    /// Changes that bypass the journal: a commit too large for a segment, before which the tables are brought up to
-    /// date, or a step of a sweep.
+    /// Changes that bypass the journal: a step of a sweep, or a commit too large for a segment. The
+    /// tables are brought up to date before such a commit.
     Direct,
-    /// Those of the first open segment; the second one is being written.
+    /// The changes of the first open segment, while the second one is being written.
     SegmentEnd { next_record: u64, space: PayloadSpace },
-    /// Those of both open segments, at a start.
+    /// The changes of both open segments, at startup.
     Replay { next_record: u64 },
 }
 
-/// Bytes of messages that a checkpoint has taken out of the tables' file, and has put there.
+/// Bytes of messages that a checkpoint removed from and added to the tables file.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TableTurnover {
     pub(super) removed_bytes: u64,
     pub(super) added_bytes: u64,
 }
 
-/// The only writer of the tables. After an error its state is void, as the store is [R7].
+/// The only writer of the tables. After an error its state is invalid, and the store fails [R7].
 pub(super) struct Checkpointer {
-    /// As the tables have it.
+    /// The journal position that is stored in the tables.
     pub(super) position: JournalPosition,
-    /// The closed segments, with the bytes to which the tables point.
+    /// The closed segments, each with the number of bytes that the tables reference in it.
     live: BTreeMap<SegmentNumber, u64>,
-    /// Segments that were evacuated. One that is still live has a damaged pointer or index, and is not read again.
+    /// Segments that were evacuated. If one is still live, it has a corrupt pointer or index and is
+    /// not read again.
     evacuated: BTreeSet<SegmentNumber>,
     turnover: TableTurnover,
 }
@@ -56,17 +60,17 @@ impl Checkpointer {
         Self { position, live, evacuated: BTreeSet::new(), turnover: TableTurnover::default() }
     }
 
-    /// The segments that hold payloads, in order.
+    /// Returns the closed segments, which still hold payloads, in order.
     pub(super) fn closed_segments(&self) -> impl Iterator<Item = SegmentNumber> {
         self.live.keys().copied()
     }
 
-    /// The segments that are open or hold payloads.
+    /// Returns the segments that are open or hold payloads.
     fn used_segments(&self) -> BTreeSet<SegmentNumber> {
         self.closed_segments().chain(self.position.open).collect()
     }
 
-    /// Makes changes durable in the tables, and gives the disk the segments back that become free.
+    /// Commits `changes` to the tables and releases the disk space of segments that become free.
     pub(super) fn run(
         &mut self,
         rows: &Rows,
@@ -86,7 +90,7 @@ impl Checkpointer {
             _ => dense_segments(journal, changes),
         };
         rows.commit(|transaction| {
-            // Before the changes, which may replace or remove these messages.
+            // Move payloads first, because the changes may replace or remove these messages.
             let mut messages = transaction.open_table(definition(Table::Messages))?;
             for (key, extent) in to_move {
                 self.move_payload(&mut messages, journal, &key, extent)?;
@@ -110,19 +114,19 @@ impl Checkpointer {
         let freed = &used_segments - &self.used_segments();
         if !freed.is_empty() {
             freed.into_iter().for_each(|segment| journal.discard(segment));
-            // For the end of the file, and for blocks that lie across two pieces.
+            // Also release the end of the file, and blocks that span two discarded chunks.
             self.trim(journal)?;
         }
         metrics::gauge!("tertulia_journal_segments").set(self.used_segments().len() as f64);
         Ok(std::mem::take(&mut self.turnover))
     }
 
-    /// Gives the disk the free segments back.
+    /// Releases the disk space of all free segments.
     pub(super) fn trim(&self, journal: &Journal) -> std::io::Result<()> {
         journal.trim(self.used_segments().into_iter())
     }
 
-    /// The messages of the emptiest segments, if too many are sparse.
+    /// Returns the live messages of the emptiest segments if too many segments are sparse.
     fn select_for_evacuation(&mut self, rows: &Rows) -> Vec<(Vec<u8>, Extent)> {
         let candidates = self.live.iter().filter(|(segment, _)| !self.evacuated.contains(segment));
         let sparse = candidates.filter(|(_, bytes)| is_sparse(&rows.journal, **bytes));
@@ -131,7 +135,7 @@ impl Checkpointer {
         let mut messages = Vec::new();
         for (_, segment) in sparse.into_iter().take(count) {
             self.evacuated.insert(segment);
-            // A segment that cannot be read stays until its messages are gone.
+            // An unreadable segment stays in use until its messages are removed.
             for record in rows.journal.records(segment, 0).unwrap_or_default() {
                 messages.extend(
                     journal_payloads(&record.changes).map(|(key, extent)| (key.clone(), extent)),
@@ -141,7 +145,7 @@ impl Checkpointer {
         rows.filter_referenced(messages)
     }
 
-    /// Opens as many segments as the checkpoint closes: the first ones that are free.
+    /// Opens the lowest free segments to replace those that the checkpoint closes.
     fn advance(&mut self, kind: Checkpoint) {
         let (next_record, still_open) = match kind {
             Checkpoint::Direct => return,
@@ -197,7 +201,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Copies a payload into the tables as it is: a damaged one stays damaged. One that cannot be read stays where it is.
+    /// Copies a payload into the tables verbatim, even if it is corrupt. An unreadable payload
+    /// stays in the journal.
     fn move_payload(
         &mut self,
         messages: &mut OpenTable,
@@ -211,7 +216,7 @@ impl Checkpointer {
         }
     }
 
-    /// Has the row of a message point to its payload, which keeps the segment in use.
+    /// Points a message's row at its payload in the journal, which keeps the segment in use.
     fn put_pointer(
         &mut self,
         messages: &mut OpenTable,
@@ -223,7 +228,7 @@ impl Checkpointer {
         self.put_message(messages, journal, key, Some(&codec::encode_pointer(key, extent)))
     }
 
-    /// Writes or removes the row of a message, and counts what its old value has taken as free.
+    /// Writes or removes a message's row, and accounts for the space that its old value frees.
     fn put_message(
         &mut self,
         messages: &mut OpenTable,
@@ -251,7 +256,7 @@ fn is_sparse(journal: &Journal, live_bytes: u64) -> bool {
     live_bytes < journal.segment_bytes / 4
 }
 
-/// The segments in which the payloads of some changes stay.
+/// Returns the segments that are dense enough for the payloads of `changes` to stay in them.
 fn dense_segments(journal: &Journal, changes: &Changes) -> BTreeSet<SegmentNumber> {
     let mut bytes = BTreeMap::<SegmentNumber, u64>::new();
     for (_, extent) in journal_payloads(changes) {
@@ -261,7 +266,7 @@ fn dense_segments(journal: &Journal, changes: &Changes) -> BTreeSet<SegmentNumbe
     bytes.into_keys().collect()
 }
 
-/// The messages that some changes put into the journal.
+/// Returns the key and extent of each message in `changes` whose payload is in the journal.
 fn journal_payloads(changes: &Changes) -> impl Iterator<Item = (&Vec<u8>, Extent)> {
     changes.get(&Table::Messages).into_iter().flatten().filter_map(|(key, value)| match value {
         Some(RowValue::InJournal(extent)) => Some((key, *extent)),

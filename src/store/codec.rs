@@ -1,39 +1,39 @@
-//! How a row's value lies in a file: `[tag][crc32c, little endian][bytes]`.
+//! The on-disk format of a row's value: `[tag][crc32c, little endian][bytes]`.
 //!
-//! The checksum is over `tag | key | bytes`, because redb does not verify what it reads: a flipped
-//! bit in the key, the tag or the bytes shows, and so does a value found under another's key.
+//! redb does not verify what it reads, so the checksum covers `tag | key | bytes`. It detects a
+//! flipped bit in any of the three, and a value stored under the wrong key.
 //!
-//! The value of a message may lie in the journal, in this form too. Its row in the tables is a pointer then: the
-//! bytes are the value's offset and length, and the checksum is inverted.
+//! A message's value may be stored in the journal, in the same format. Its row in the tables is
+//! then a pointer: the bytes are the value's offset and length, and the checksum is inverted.
 
 use bytes::Bytes;
 
-/// Bytes in front of a row's own: the tag and the checksum.
+/// Size of a value's header: the tag and the checksum.
 pub(super) const HEADER_BYTES: usize = 5;
-/// Bytes of a pointer, with its header.
+/// Size of a pointer, including its header.
 const POINTER_BYTES: usize = HEADER_BYTES + 8 + 4;
 
-/// Where a value's stored form lies in the journal's file.
+/// The location of an encoded value in the journal file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) offset: u64,
     pub(super) len: u32,
 }
 
-/// A value that is known to be what was written under its key.
+/// A value whose checksum has been verified against its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VerifiedValue<'a> {
-    /// Its tag and bytes.
+    /// The tag and the bytes.
     Inline(u8, &'a [u8]),
     InJournal(Extent),
 }
 
-/// A row's value: which format it has, and its bytes.
+/// A row's value and its format tag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// Names the format of `bytes`; the table's owner gives tags their meaning.
+    /// Identifies the format of `bytes`. The table's owner defines the tags.
     pub tag: u8,
-    /// What was put, byte for byte.
+    /// The value exactly as it was written.
     pub bytes: Bytes,
 }
 
@@ -42,7 +42,7 @@ fn checksum(tag: u8, key: &[u8], bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc, key), bytes)
 }
 
-/// Writes the stored form into `out`, which is `HEADER_BYTES` longer than `bytes`.
+/// Encodes a value into `out`, which must be `HEADER_BYTES` longer than `bytes`.
 pub(super) fn encode_into(out: &mut [u8], key: &[u8], tag: u8, bytes: &[u8]) {
     let (header, body) = out.split_at_mut(HEADER_BYTES);
     header[0] = tag;
@@ -50,7 +50,7 @@ pub(super) fn encode_into(out: &mut [u8], key: &[u8], tag: u8, bytes: &[u8]) {
     body.copy_from_slice(bytes);
 }
 
-/// The stored form of a pointer.
+/// Encodes a pointer to a value in the journal.
 pub(super) fn encode_pointer(key: &[u8], Extent { offset, len }: Extent) -> [u8; POINTER_BYTES] {
     let mut out = [0; POINTER_BYTES];
     let (header, bytes) = out.split_at_mut(HEADER_BYTES);
@@ -60,7 +60,7 @@ pub(super) fn encode_pointer(key: &[u8], Extent { offset, len }: Extent) -> [u8;
     out
 }
 
-/// The value of a stored form; `None` when it is not what was written under this key.
+/// Parses a stored value. Returns `None` if its checksum does not match.
 pub(super) fn parse<'a>(key: &[u8], stored: &'a [u8]) -> Option<VerifiedValue<'a>> {
     let ([tag, crc @ ..], bytes) = stored.split_first_chunk::<HEADER_BYTES>()?;
     let (found, computed) = (u32::from_le_bytes(*crc), checksum(*tag, key, bytes));
@@ -72,7 +72,8 @@ pub(super) fn parse<'a>(key: &[u8], stored: &'a [u8]) -> Option<VerifiedValue<'a
     Some(VerifiedValue::InJournal(Extent { offset, len }))
 }
 
-/// The pointer in a stored form, if it is a sound one. Longer values are not even looked at.
+/// Returns the extent if `stored` is an intact pointer. Values of any other length are skipped
+/// without being checksummed.
 pub(super) fn parse_pointer(key: &[u8], stored: &[u8]) -> Option<Extent> {
     match parse(key, Some(stored).filter(|stored| stored.len() == POINTER_BYTES)?)? {
         VerifiedValue::InJournal(extent) => Some(extent),
@@ -80,7 +81,7 @@ pub(super) fn parse_pointer(key: &[u8], stored: &[u8]) -> Option<Extent> {
     }
 }
 
-/// The row of a stored form that was read from the journal; `None` when it is not what was written under this key.
+/// Decodes a value that was read from the journal. Returns `None` if it is corrupt or a pointer.
 pub(super) fn decode(key: &[u8], stored: Bytes) -> Option<Row> {
     let VerifiedValue::Inline(tag, _) = parse(key, &stored)? else { return None };
     Some(Row { tag, bytes: stored.slice(HEADER_BYTES..) })
@@ -117,8 +118,8 @@ mod tests {
 
     #[test]
     fn row_matches_golden_bytes() {
-        // Files in the field hold these bytes: the format may be added to, never changed.
-        // CRC-32C("\x07" "key" "bytes") as any implementation gives it.
+        // Existing files contain these bytes, so the format may be extended but never changed. The
+        // checksum is the standard CRC-32C of "\x07" "key" "bytes".
         assert_eq!(crc32c::crc32c(b"123456789"), 0xe306_9283, "the check value of CRC-32C");
         let crc = crc32c::crc32c(b"\x07keybytes").to_le_bytes();
         let stored = encode(b"key", 7, b"bytes");

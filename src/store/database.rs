@@ -1,7 +1,8 @@
-//! Reads: the memtable over the tables of redb. Nothing outside the store knows redb.
+//! The read path: the memtable layered over the redb tables. Nothing outside the store depends on
+//! redb.
 //!
-//! redb does not verify what it reads. `paged_file` verifies its pages and unwinds at a damaged one, which becomes an
-//! error here. A value is believed only when its own checksum holds.
+//! redb does not verify what it reads. `paged_file` verifies each page and unwinds on a corrupt
+//! one, which this module turns into an error. A value is trusted only if its own checksum matches.
 
 use super::codec::{self, Extent, Row};
 use super::journal::Journal;
@@ -21,18 +22,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tertulia_base::limits::{COMMIT_BYTES_MAX, MEMTABLE_ROWS_MAX};
 
-/// The rows of a scan, and the key behind which it has not looked.
+/// The rows of a scan, and the last key it covered if it stopped before the end of the range.
 type PartialScan<T> = (Vec<FoundRow<T>>, Option<Vec<u8>>);
 
 /// All rows of an open store.
 pub(super) struct Rows {
-    /// `None` once closed. A read holds this lock to its end, so that no segment is used again under it.
+    /// `None` once closed. A read holds this lock until it finishes, so that no segment is reused
+    /// during the read.
     database: RwLock<Option<Database>>,
-    /// Taken after `database`, and never held while the disk is asked.
+    /// Locked after `database`, and never held during disk I/O.
     memtable: RwLock<Memtable>,
     pub(super) file: PagedFile,
     pub(super) journal: Journal,
-    /// A damaged row of metadata was read since the store was opened.
+    /// Whether a corrupt metadata row has been read since the store was opened.
     pub(super) had_corrupt_metadata: AtomicBool,
 }
 
@@ -84,7 +86,7 @@ impl Rows {
         })
     }
 
-    /// Sound rows and damaged ones, as `Store::scan` describes them.
+    /// Returns intact and corrupt rows, as described at `Store::scan`.
     pub(super) fn scan(
         &self,
         table: Table,
@@ -102,7 +104,8 @@ impl Rows {
         Some(scan(RowCopy::Mirror)).filter(is_intact).unwrap_or(found)
     }
 
-    /// `restore` turns a row of this copy of the table into the row that was put.
+    /// Scans one copy of a table. `restore` converts a row of that copy back to the row that was
+    /// written.
     pub(super) fn scan_in<T: RowView>(
         &self,
         (copy, table): (RowCopy, Table),
@@ -113,7 +116,8 @@ impl Rows {
         let (mut found, mut truncated_at) =
             self.scan_once((copy, table), (from, to), limit, &restore)?;
         let mut intact = found.iter().filter(|(_, row)| row.is_ok()).count();
-        // Recent rows turned out to be damaged, and a short result would say that the range ends here.
+        // Some recent rows were corrupt. Keep scanning, because a short result would signal the end
+        // of the range.
         while let Some(last) = truncated_at.filter(|_| intact < limit) {
             let rest = (Bound::Excluded(&last[..]), to);
             let (more, next) = self.scan_once((copy, table), rest, limit - intact, &restore)?;
@@ -127,7 +131,8 @@ impl Rows {
         Ok(found)
     }
 
-    /// Scans as far as `limit` rows of the memtable reach; also returns the key at which that cut the range short.
+    /// Scans as far as `limit` memtable rows reach. Also returns the last key covered if that
+    /// truncated the range.
     fn scan_once<T: RowView>(
         &self,
         (copy, table): (RowCopy, Table),
@@ -137,7 +142,8 @@ impl Rows {
     ) -> Result<PartialScan<T>, ReadError> {
         let recent = |memtable: &Memtable| memtable.range(table, (from, to), limit);
         self.read(table, recent, |transaction, recent: TableChanges| {
-            // Behind the last of `limit` recent rows there may be changes that were not copied.
+            // The memtable may have further changes after the last of the `limit` rows copied from
+            // it.
             let is_truncated = recent.values().flatten().count() == limit;
             let last = recent.keys().next_back().filter(|_| is_truncated).cloned();
             let to = last.as_deref().map_or(to, Bound::Included);
@@ -148,7 +154,8 @@ impl Rows {
         })
     }
 
-    /// Those of some messages whose rows in the tables point to these extents. A damaged row points nowhere.
+    /// Returns the messages whose rows in the tables still point to the given extents. Corrupt rows
+    /// never match.
     pub(super) fn filter_referenced(
         &self,
         mut messages: Vec<(Vec<u8>, Extent)>,
@@ -165,8 +172,9 @@ impl Rows {
         self.read(table, |_| (), filter).unwrap_or_default()
     }
 
-    /// Removals of the tables' sound rows with a prefix, from a key on and as many as suit one checkpoint; and the
-    /// next such key. If more than rows is damaged there are none: a scan reports that.
+    /// Returns deletions for the intact rows with `prefix`, starting at `from` and limited to what
+    /// fits in one checkpoint, along with the next key to continue at. Returns nothing if a page is
+    /// corrupt, which a scan will report.
     pub(super) fn plan_removals(
         &self,
         table: Table,
@@ -186,7 +194,7 @@ impl Rows {
                     break;
                 }
                 if found.len() == MEMTABLE_ROWS_MAX || bytes >= COMMIT_BYTES_MAX {
-                    // A damaged page may be out of order: the next step must not begin where this one did.
+                    // A corrupt page may be out of order, so make sure that the next step advances.
                     return Ok((found, (key > from).then(|| key.to_vec())));
                 }
                 found.insert(key.to_vec(), None);
@@ -197,18 +205,20 @@ impl Rows {
         self.read(table, |_| (), list).unwrap_or_default()
     }
 
-    /// Makes a commit visible that is durable in the journal; returns how many rows its segment has changed by now.
+    /// Makes a commit visible once it is durable in the journal. Returns the number of rows changed
+    /// in its segment so far.
     pub(super) fn insert(&self, changes: Changes) -> usize {
         write_lock(&self.memtable).insert(changes)
     }
 
-    /// Ends the active segment; returns its changes, for a checkpoint.
+    /// Freezes the active segment's changes and returns them for a checkpoint.
     pub(super) fn freeze(&self) -> Arc<Changes> {
         write_lock(&self.memtable).freeze()
     }
 
-    /// Runs `work` in a transaction and makes it durable, or nothing of it. After an error it is unknown which of the
-    /// two happened [R7]. When it returns, the frozen changes are gone, and so is every read that began before.
+    /// Runs `work` in a transaction and commits it atomically and durably. After an error, it is
+    /// unknown whether the commit happened [R7]. On success, the frozen changes have been released
+    /// and all earlier reads have finished.
     pub(super) fn commit(
         &self,
         work: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
@@ -222,17 +232,18 @@ impl Rows {
         Ok(())
     }
 
-    /// The tables as they are now, without the memtable. Its pointers into the journal must not be followed.
+    /// Returns a snapshot of the tables without the memtable. Its pointers into the journal must
+    /// not be followed.
     pub(super) fn snapshot(&self) -> Result<ReadTransaction, redb::Error> {
         Ok(read_lock(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?.begin_read()?)
     }
 
-    /// Moves everything to the front of the tables' file and cuts off the rest. Takes long, and blocks all reads
-    /// and writes.
+    /// Moves all data to the front of the tables file and truncates the rest. This is slow, and
+    /// blocks all reads and writes.
     pub(super) fn compact(&self) -> Result<(), String> {
         let mut database = write_lock(&self.database);
         let Some(database) = database.as_mut() else { return Ok(()) };
-        // A compaction that stops at a damaged page would leave a file that redb cannot open.
+        // A compaction that aborts at a corrupt page would leave a file that redb cannot open.
         if !catch_panic(|| rebuild::is_all_readable(database))? {
             return Err("tables.redb has corrupt pages, so it cannot be compacted".to_owned());
         }
@@ -242,15 +253,15 @@ impl Rows {
         })
     }
 
-    /// Writes what makes the next opening quick, and lets go of the file; reads end. After a failed
-    /// write redb leaves the file as it is [R7].
+    /// Shuts redb down cleanly, so that the next open is fast, and releases the file. Later reads
+    /// fail. After a failed write, redb leaves the file untouched [R7].
     pub(super) fn close(&self) -> Result<(), String> {
         let database = write_lock(&self.database).take();
         database.map_or(Ok(()), |database| catch_panic(|| database.close()))
     }
 
-    /// Runs `work` on the tables and on what `recent` takes from the memtable, both as of one moment. A panic in it
-    /// is damage.
+    /// Runs `work` on a consistent view of the tables and of the data that `recent` copies from the
+    /// memtable. A panic is reported as corruption.
     fn read<R, T>(
         &self,
         table: Table,
@@ -274,7 +285,8 @@ impl Rows {
         result
     }
 
-    /// Metadata is restored from its copies at once, so only this note tells an operator of the bad disk.
+    /// Corrupt metadata is restored from its replicas immediately, so this flag is the only sign of
+    /// the bad disk that an operator sees.
     fn record_corruption(&self, table: Table) {
         if matches!(table, Table::Node | Table::Records | Table::Acceptors) {
             self.had_corrupt_metadata.store(true, Ordering::Relaxed);
@@ -285,7 +297,7 @@ impl Rows {
 impl Drop for Rows {
     fn drop(&mut self) {
         if let Err(error) = self.close() {
-            // All commits are durable; the next opening only takes longer.
+            // All commits are durable, so the next open is only slower.
             tracing::warn!(error, "the store did not close cleanly");
         }
     }
@@ -299,10 +311,11 @@ fn open_table(
     transaction.open_table(copy.definition(table)).map_err(|e| read_error(table, e))
 }
 
-/// Begins a transaction that is durable once it is committed.
+/// Starts a transaction that is durable once committed.
 ///
-/// It is committed in two phases, and stores which pages are in use. Otherwise redb verifies the whole file
-/// after a crash and takes any damaged row for a torn commit: it undoes that commit, or does not open.
+/// It uses a two-phase commit and records which pages are in use. Otherwise redb would verify the
+/// whole file after a crash and mistake any corrupt row for a torn commit, and then roll that
+/// commit back or fail to open.
 pub(super) fn begin_durable(database: &Database) -> Result<WriteTransaction, redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_durability(Durability::Immediate)?;
@@ -328,7 +341,7 @@ pub(super) fn open_error(error: impl Into<redb::Error>) -> OpenError {
     }
 }
 
-/// Runs work that may panic on a damaged page; its error or the panic comes back in words.
+/// Runs work that may panic on a corrupt page. Returns its error or panic message as a string.
 pub(super) fn catch_panic<T, E: ToString>(
     work: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, String> {
@@ -338,7 +351,7 @@ pub(super) fn catch_panic<T, E: ToString>(
     }
 }
 
-/// What a caught panic said.
+/// Extracts the message from a panic payload.
 pub(super) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     if let Some(page) = panic.downcast_ref::<CorruptPage>() {
         return page.to_string();

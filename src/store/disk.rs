@@ -1,4 +1,5 @@
-//! The files under the store: the real ones, and what the store sees of any.
+//! The store's files: the implementation for a real disk, and the wrapper through which the store
+//! accesses any disk.
 
 use super::ballast::Ballast;
 use rustix::fs::{Advice, FallocateFlags};
@@ -14,9 +15,9 @@ use tertulia_base::env::{BallastFile, BlockFile, Disk};
 use tertulia_base::rules::{Rule, rule_on};
 use thiserror::Error;
 
-/// A store's folder on a real disk, locked against other processes for as long as its files are in use.
+/// A store's directory on a real disk, locked against other processes while its files are in use.
 ///
-/// The lock is advisory (`flock`): it keeps a second node off the files, not a copying tool.
+/// The lock is advisory (`flock`), so it blocks a second node but not a tool that copies the files.
 #[derive(Debug)]
 pub struct FileDisk {
     tables: Arc<SystemFile>,
@@ -24,50 +25,51 @@ pub struct FileDisk {
     ballast: Arc<SystemBallast>,
 }
 
-/// The unit in which the operating system counts the room of a file, in bytes.
+/// The unit in which the operating system reports a file's allocated size.
 const SECTOR_BYTES: u64 = 512;
 
-/// `None`: the file could not be made, as on a disk without a free inode.
+/// Holds `None` if the file could not be created, for example on a disk without free inodes.
 #[derive(Debug)]
 struct SystemBallast(Option<File>);
 
 #[derive(Debug)]
 struct SystemFile {
     file: File,
-    /// The store's folder and its parent, until the first sync of either file. A new file's name is as durable as its
-    /// directory. They are not synced at once, because a node listens before it waits for its disk.
+    /// The store's directory and its parent, until the first sync of either file. A new file's name
+    /// is durable only once its directory is synced. The sync is deferred so that a node starts
+    /// listening before it waits for the disk.
     unsynced_directories: Arc<Mutex<Vec<File>>>,
 }
 
-/// Why a file could not be opened.
+/// The ways in which opening the store's files can fail.
 #[derive(Debug, Error)]
 pub enum DiskOpenError {
-    /// Another process has the file open as its store.
+    /// Another process holds the lock.
     #[error("{} is in use by another process; stop that process first", path.display())]
     Locked {
-        /// The file.
+        /// The store's directory.
         path: PathBuf,
     },
-    /// The operating system refused.
+    /// The operating system returned an error.
     #[error("cannot open {}: {source}", path.display())]
     Io {
-        /// The file.
+        /// The store's directory.
         path: PathBuf,
-        /// What it said.
         source: io::Error,
     },
 }
 
 impl FileDisk {
-    /// The names of the files in a store's folder: the tables, and the journal.
+    /// The file names of the tables and the journal.
     pub const FILES: [&str; 2] = ["tables.redb", "journal"];
-    /// The name of the third file, which only keeps room. A store is whole without it.
+    /// The name of the file that only reserves disk space. A store is complete without it.
     pub const BALLAST: &str = "ballast";
 
-    /// Opens the files in a folder, makes what is missing (readable by its owner only), and locks them.
+    /// Opens and locks the files in `dir`. Creates the directory and files if they are missing,
+    /// accessible only to their owner.
     ///
     /// # Errors
-    /// When another process holds the lock, or as the operating system says.
+    /// Fails if another process holds the lock, or on an I/O error.
     pub fn open(dir: impl AsRef<Path>) -> Result<Self, DiskOpenError> {
         let path = dir.as_ref();
         let io_error = |source| DiskOpenError::Io { path: path.to_owned(), source };
@@ -99,10 +101,11 @@ impl FileDisk {
         Ok(Self { tables, journal, ballast })
     }
 
-    /// Bytes that the store in a folder takes of its disk, without the ballast. Its files may be longer: they have holes.
+    /// Returns the disk space used by the store in `dir`, excluding the ballast. The files are
+    /// sparse, so their length may be greater.
     ///
     /// # Errors
-    /// As the operating system says; also when a file is missing.
+    /// Fails if a file is missing, or on another I/O error.
     pub fn allocated_bytes(dir: &Path) -> io::Result<u64> {
         Self::FILES.iter().map(|name| Ok(dir.join(name).metadata()?.blocks() * SECTOR_BYTES)).sum()
     }
@@ -125,7 +128,7 @@ impl Disk for FileDisk {
 impl BallastFile for SystemBallast {
     fn bytes(&self) -> io::Result<u64> {
         let metadata = self.0.as_ref().ok_or(io::ErrorKind::NotFound)?.metadata()?;
-        // A copy may have the length without the blocks.
+        // A copied file may be sparse, with its full length but no blocks.
         Ok(metadata.len().min(metadata.blocks() * SECTOR_BYTES))
     }
 
@@ -182,8 +185,9 @@ impl BlockFile for SystemFile {
     }
 }
 
-/// One of a store's two files. After an error in either, nothing is written to any [R7]: the tables must not point
-/// to what the journal may have lost, nor may the journal overwrite what the tables may still need.
+/// One of the store's two files. After an error in either file, both reject all writes [R7]: the
+/// tables must not reference data that the journal may have lost, and the journal must not
+/// overwrite data that the tables may still need.
 #[derive(Clone, Debug)]
 pub(super) struct GuardedFile {
     file: Arc<dyn BlockFile>,
@@ -192,7 +196,7 @@ pub(super) struct GuardedFile {
 }
 
 impl GuardedFile {
-    /// The files of the tables and of the journal.
+    /// Returns the tables file and the journal file.
     pub(super) fn pair(disk: &dyn Disk, reserve_bytes: u64) -> [Self; 2] {
         let (has_failed, ballast) =
             (Arc::<AtomicBool>::default(), Arc::new(Ballast::new(disk, reserve_bytes)));
@@ -201,7 +205,7 @@ impl GuardedFile {
         [disk.tables(), disk.journal()].map(guarded)
     }
 
-    /// Ends all writing.
+    /// Makes all further writes to both files fail.
     pub(super) fn fail(&self) {
         self.has_failed.store(true, Ordering::Release);
     }
@@ -226,14 +230,15 @@ impl GuardedFile {
         self.mutate(|file| file.sync())
     }
 
-    /// Makes what is read from some ranges durable, whatever became of the last process. One that was killed has left
-    /// writes without an fsync. After a failed fsync Linux still shows the pages that it could not write, and no later
-    /// fsync writes them [R56].
+    /// Ensures that reads from `ranges` return only durable data, however the previous process
+    /// exited. A killed process leaves unsynced writes. After a failed fsync, Linux still serves
+    /// the unwritten pages from its cache, and no later fsync writes them [R56].
     pub(super) fn sync_and_drop_cache(
         &self,
         ranges: impl IntoIterator<Item = Range<u64>>,
     ) -> io::Result<()> {
-        /// The cache holds pages in groups of up to 2 MiB, and keeps a group that reaches out of the range.
+        /// The page cache holds pages in groups of up to 2 MiB, and does not drop a group that
+        /// extends beyond the range.
         const MARGIN_BYTES: u64 = 2 << 20;
         self.sync()?;
         for Range { start, end } in
@@ -244,7 +249,8 @@ impl GuardedFile {
         Ok(())
     }
 
-    /// A range that cannot be discarded keeps its blocks, for the next write there.
+    /// Frees the blocks of a range. On failure they stay allocated for the next write to that
+    /// range.
     pub(super) fn discard(&self, offset: u64, len: u64) {
         if let Err(error) = self.file.discard(offset, len) {
             tracing::debug!(%error, "failed to discard part of the journal");

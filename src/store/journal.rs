@@ -1,8 +1,9 @@
-//! The journal: each commit is one record in it, made durable by one write and one fsync.
+//! The journal. Each commit is one record, made durable by one write and one fsync.
 //!
-//! The file is a page that names the store, and then segments of one size. Records fill a segment from its
-//! beginning, and have consecutive numbers. The tables say which number they lack first and in which two segments the
-//! records from there on lie, so a start reads no more than these. Other segments only hold payloads, or nothing.
+//! The file consists of a header page that identifies the store, followed by fixed-size segments.
+//! Records fill a segment from its start and are numbered consecutively. The tables store the
+//! number of the first unapplied record and the two segments that can contain unapplied records, so
+//! startup reads only those two. All other segments hold only payloads, or are free.
 
 use super::codec::Extent;
 use super::disk::GuardedFile;
@@ -11,42 +12,45 @@ use super::record::{self, JournalRecord, PAGE, StoreId};
 use serde::{Deserialize, Serialize};
 use std::io;
 
-/// What the first page has twice, in front of the store's id: in each of its halves.
+/// Each half of the header page starts with this, followed by the store's id.
 const MAGIC: [u8; 16] = *b"tertulia journal";
-/// An fsync that allocates blocks takes twice as long. Records of up to this size would notice. So the last of
-/// [`SHORT_RUN_MIN`] in a row has [`FILL_BYTES`] of zeros written behind it when it comes to new blocks.
+/// An fsync that allocates blocks takes twice as long, which matters for records up to this size.
+/// So after [`SHORT_RUN_MIN`] short records in a row, a record that reaches unallocated blocks is
+/// followed by [`FILL_BYTES`] of zeros.
 const SHORT_BYTES_MAX: usize = 16 << 10;
-/// Under load short records come between long ones, and zeros would only double the bytes written.
+/// Under load, short records alternate with long ones, and zero-filling would only double the bytes
+/// written.
 const SHORT_RUN_MIN: u32 = 16;
 const FILL_BYTES: u64 = 256 << 10;
-/// Bytes that one system call gives back to the disk. Commits wait for that call: 10 ms or more for a whole segment.
+/// Maximum bytes discarded per system call. Commits wait for the call, which takes 10 ms or more
+/// for a whole segment.
 const DISCARD_BYTES_MAX: u64 = 1 << 20;
 
-/// A segment's place in the file, from 0.
+/// The zero-based index of a segment in the file.
 pub(super) type SegmentNumber = u32;
 
-/// What the tables know of the journal.
+/// The journal state that is stored in the tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JournalPosition {
     pub(super) id: StoreId,
     pub(super) segment_bytes: u64,
-    /// The first record that the tables lack.
+    /// The number of the first record that has not been applied to the tables.
     pub(super) next_record: u64,
-    /// The segment that has this record, and the one that is written after it.
+    /// The segment that contains `next_record`, and the segment that is written after it.
     pub(super) open: [SegmentNumber; 2],
 }
 
-/// What the journal has beyond the tables.
+/// The journal contents that have not been applied to the tables.
 #[derive(Debug, Default)]
 pub(super) struct Unapplied {
     pub(super) changes: Changes,
-    /// Above the number of every record that was found, also of a torn one.
+    /// Greater than the number of every record found, including a torn one.
     pub(super) next_record: u64,
-    /// A durable record does not open any more: what it changed is unknown.
+    /// Whether a durable record is corrupt, so that its changes are unknown.
     pub(super) has_lost_records: bool,
 }
 
-/// The journal's file. Clones are the same journal.
+/// The journal file. Clones refer to the same journal.
 #[derive(Clone)]
 pub(super) struct Journal {
     pub(super) file: GuardedFile,
@@ -55,12 +59,12 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Whether a file is too short to hold a record.
+    /// Returns whether the file is too short to hold a record.
     pub(super) fn is_unused(file: &GuardedFile) -> io::Result<bool> {
         Ok(file.len()? <= PAGE as u64)
     }
 
-    /// Makes an unused file the journal of a store, durably.
+    /// Initializes an unused file as the journal of a store, and syncs it.
     pub(super) fn create(file: &GuardedFile, id: &StoreId) -> io::Result<()> {
         let mut half = [MAGIC, *id].concat();
         half.resize(PAGE / 2, 0);
@@ -68,7 +72,8 @@ impl Journal {
         file.sync()
     }
 
-    /// The journal in a file; `None`: it is not the one that the tables know.
+    /// Opens the journal. Returns `None` if it belongs to a different store than the tables, or has
+    /// no valid header.
     pub(super) fn open(file: GuardedFile, position: &JournalPosition) -> io::Result<Option<Self>> {
         let (JournalPosition { id, segment_bytes, .. }, mut head) = (*position, [0; PAGE]);
         if file.len()? >= PAGE as u64 {
@@ -86,7 +91,8 @@ impl Journal {
         (extent.offset.saturating_sub(PAGE as u64) / self.segment_bytes) as SegmentNumber
     }
 
-    /// The stored form of a payload, not verified. One that the file is too short for is empty: it is damaged.
+    /// Reads an encoded payload without verifying it. A payload that extends past the end of the
+    /// file is returned empty, which later fails verification.
     pub(super) fn payload(&self, Extent { offset, len }: Extent) -> io::Result<Vec<u8>> {
         let mut stored = vec![0; len as usize];
         match self.file.read(offset, &mut stored) {
@@ -95,7 +101,8 @@ impl Journal {
         }
     }
 
-    /// The records of a segment from the number `min_number` on. What is left of earlier rounds has lower numbers.
+    /// Returns a segment's records numbered `min_number` or higher. Leftovers from earlier uses of
+    /// the segment have lower numbers.
     pub(super) fn records(
         &self,
         segment: SegmentNumber,
@@ -117,9 +124,9 @@ impl Journal {
         Ok(records)
     }
 
-    /// Reads what the tables lack.
+    /// Reads the records that have not been applied to the tables.
     pub(super) fn replay(&self, position: &JournalPosition) -> io::Result<Unapplied> {
-        // Records are written nowhere else.
+        // New records are written only to the open segments.
         let starts = position.open.map(|segment| self.start_of(segment));
         self.file.sync_and_drop_cache(starts.map(|start| start..start + self.segment_bytes))?;
         let mut records = self.records(position.open[0], position.next_record)?;
@@ -130,10 +137,11 @@ impl Journal {
             if number < unapplied.next_record {
                 continue;
             }
-            // A record or a seal is written only after the record before it is durable.
+            // A record or seal is written only after the previous record is durable.
             unapplied.has_lost_records |= number > unapplied.next_record;
             unapplied.next_record = number + u64::from(!changes.is_empty());
-            // So only the last one can have been torn by a power cut; in others a bad payload is damage.
+            // So only the last record can be torn by a power loss. In any other, a bad payload is
+            // corruption.
             if is_intact || Some(number) < last {
                 merge_into(&mut unapplied.changes, changes);
             }
@@ -141,7 +149,7 @@ impl Journal {
         Ok(unapplied)
     }
 
-    /// Gives the disk a free segment back in pieces, between which commits can go on.
+    /// Releases a free segment's disk space in chunks, so that commits can proceed in between.
     pub(super) fn discard(&self, segment: SegmentNumber) {
         for offset in (0..self.segment_bytes).step_by(DISCARD_BYTES_MAX as usize) {
             let bytes = DISCARD_BYTES_MAX.min(self.segment_bytes - offset);
@@ -149,8 +157,8 @@ impl Journal {
         }
     }
 
-    /// Gives the disk all segments back that are not among the `used` ones, which come in order. Where the file
-    /// system has no holes, only the end of the file is given back.
+    /// Releases the disk space of all segments that are not in `used`, which must be sorted. If the
+    /// file system does not support holes, only the end of the file is released.
     pub(super) fn trim(&self, used: impl Iterator<Item = SegmentNumber>) -> io::Result<()> {
         let mut free_start = self.start_of(0);
         for segment in used {
@@ -160,35 +168,35 @@ impl Journal {
             }
             free_start = start + self.segment_bytes;
         }
-        // One page stays behind the first: a journal that was used must not pass for a new one.
+        // Keep one page after the header, so that a used journal is never mistaken for a new one.
         let end = free_start.max(2 * PAGE as u64);
         if self.file.len()? > end { self.file.set_len(end) } else { Ok(()) }
     }
 }
 
-/// A segment, and how many of its bytes are known to have blocks on the disk.
+/// A segment, and how many of its bytes are known to be allocated on disk.
 #[derive(Clone, Copy)]
 struct FilledSegment {
     segment: SegmentNumber,
     filled: u64,
 }
 
-/// The end of the journal.
+/// Appends records to the journal.
 pub(super) struct Appender {
     journal: Journal,
     current: FilledSegment,
-    /// The segment before: if none of its payloads is left, it comes next.
+    /// The previous segment, which is reused next if none of its payloads remain.
     previous: Option<FilledSegment>,
-    /// Where the next record begins within the current segment.
+    /// The offset of the next record within the current segment.
     write_offset: u64,
     next_record: u64,
     is_sealed: bool,
-    /// How many of the last records in a row were short.
+    /// The number of consecutive short records at the end of the journal.
     short_run: u32,
 }
 
 impl Appender {
-    /// For a journal of which the tables lack nothing.
+    /// Creates an appender for a journal that is fully applied to the tables.
     pub(super) fn new(journal: Journal, position: &JournalPosition) -> Self {
         let current = FilledSegment { segment: position.open[0], filled: 0 };
         let next_record = position.next_record;
@@ -207,17 +215,17 @@ impl Appender {
         self.next_record
     }
 
-    /// Whether the current segment has no record yet.
+    /// Returns whether the current segment has no records yet.
     pub(super) fn is_empty(&self) -> bool {
         self.write_offset == 0
     }
 
-    /// Whether the current segment has room for a record of so many bytes, and for its seal.
+    /// Returns whether a record of this size and its seal fit in the current segment.
     pub(super) fn fits(&self, bytes: usize) -> bool {
         self.write_offset + (bytes + PAGE) as u64 <= self.journal.segment_bytes
     }
 
-    /// Goes on at the beginning of another segment.
+    /// Continues writing at the start of another segment.
     pub(super) fn switch(&mut self, segment: SegmentNumber) {
         let reused =
             self.previous.replace(self.current).filter(|previous| previous.segment == segment);
@@ -225,7 +233,8 @@ impl Appender {
         (self.write_offset, self.is_sealed) = (0, true);
     }
 
-    /// Makes a commit durable that [fits](Self::fits). Its changes point to their payloads afterwards.
+    /// Writes and syncs a commit, which must [fit](Self::fits). Replaces the payloads in `changes`
+    /// with pointers into the journal.
     pub(super) fn append(&mut self, changes: &mut Changes) -> io::Result<()> {
         let offset = self.journal.start_of(self.current.segment) + self.write_offset;
         let mut bytes = record::encode(&self.journal.id, self.next_record, changes, offset);
@@ -243,8 +252,9 @@ impl Appender {
         Ok(())
     }
 
-    /// Notes behind the last record that it is durable, without an fsync. A start then takes a flaw in it for damage,
-    /// and not for a write that was never acknowledged. A further record would say the same.
+    /// Writes a marker after the last record to show that it is durable, without an fsync. Startup
+    /// then treats a bad checksum in that record as corruption rather than as an unacknowledged
+    /// write. Appending another record has the same effect.
     pub(super) fn seal(&mut self) -> io::Result<()> {
         if std::mem::replace(&mut self.is_sealed, true) {
             return Ok(());

@@ -1,17 +1,18 @@
-//! The storage engine that holds all of a node's data: rows by table and key, written in atomic batches, with
-//! checksums and free-space accounting.
+//! The storage engine that holds all of a node's data: rows by table and key, written in atomic
+//! batches, with checksums and free-space accounting.
 //!
 //! It must not know what a row means. It is the only crate that uses redb.
 //!
-//! A writer calls [`Store::admit`], then [`Store::submit`]. The commit becomes one record in the journal. Its rows
-//! stay in the memtable until a background checkpoint moves them into redb; payloads stay in the journal. Readers
-//! call [`Store::get`] and [`Store::scan`].
+//! A writer calls [`Store::admit`], then [`Store::submit`]. The commit becomes one record in the
+//! journal. Its rows stay in the memtable until a background checkpoint moves them into redb;
+//! payloads stay in the journal. Readers call [`Store::get`] and [`Store::scan`].
 //!
-//! A resolved [`Ticket`] means that its rows are durable, along with everything submitted earlier. A submission is
-//! stored completely or not at all, and a read never returns a value other than the one written. Every page of the
-//! tables is verified, so damage never makes a row look absent unless [`OpenStore::has_data_loss`] says so. The store does
-//! not detect a page that is stale together with its checksum (a disk that lost acknowledged writes). After an error,
-//! it is unknown whether the last batch was stored.
+//! A resolved [`Ticket`] means that its rows are durable, along with everything submitted earlier.
+//! A submission is stored completely or not at all, and a read never returns a value other than the
+//! one written. Every page of the tables is verified, so corruption never makes a row look absent
+//! unless [`OpenStore::has_data_loss`] reports it. The store does not detect a page that is stale
+//! together with its checksum (a disk that lost acknowledged writes). After an error, it is unknown
+//! whether the last batch was stored.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -67,30 +68,31 @@ use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 use writer::{StoreState, Submission, SweepStep, Writer, WriterCommand};
 
-/// The tables; only appended to. Each maps bytes to bytes, in the order of the keys' bytes.
+/// The store's tables. Each maps bytes to bytes, in lexicographic key order. Only append new
+/// variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Table {
-    /// The node's own facts and the layout, each stored twice. `schema` names the keys that are the store's.
+    /// The node's own state and the layout, each stored twice. `schema` defines the keys that the
+    /// store itself uses.
     Node,
     /// Metadata records.
     Records,
-    /// Facts of streams.
+    /// Per-stream state.
     Streams,
-    /// Messages.
     Messages,
-    /// Which messages are there and how many bytes each has, many to a row.
+    /// The index of stored messages and their sizes, with many messages per row.
     Sizes,
     /// Granted leases.
     Grants,
     /// Delivery attempts.
     Attempts,
-    /// Messages that a reader of a topic is not done with.
+    /// Messages that a reader of a topic has not settled yet.
     Pending,
-    /// Times and groups of messages.
+    /// Delivery metadata: the delay, TTL and group of messages.
     DeliveryMeta,
-    /// Keyed messages that are remembered.
+    /// Keyed messages that are remembered for deduplication.
     DedupKeys,
-    /// Promises and acceptances of this node as an acceptor of records.
+    /// This node's promises and accepted values as an acceptor of records.
     Acceptors,
 }
 
@@ -109,12 +111,12 @@ impl Table {
         Self::Acceptors,
     ];
 
-    /// Its number in the journal.
+    /// Returns the number that identifies the table in the journal.
     const fn number(self) -> u8 {
         self as u8
     }
 
-    /// Its name in the file.
+    /// Returns the table's name in the redb file.
     const fn name(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -132,31 +134,24 @@ impl Table {
     }
 }
 
-/// One change of one row.
+/// A change to one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RowOp {
-    /// Writes the row, over an old one if there is one.
+    /// Inserts or overwrites the row.
     Put {
-        /// The table.
         table: Table,
-        /// The row's key.
         key: Vec<u8>,
-        /// The format of `bytes`.
+        /// Identifies the format of `bytes`.
         tag: u8,
-        /// The row's contents.
+        /// The row's value.
         bytes: Vec<u8>,
     },
-    /// Removes the row if it is there.
-    Delete {
-        /// The table.
-        table: Table,
-        /// The row's key.
-        key: Vec<u8>,
-    },
+    /// Deletes the row if it exists.
+    Delete { table: Table, key: Vec<u8> },
 }
 
 impl RowOp {
-    /// Its size in bytes, for [`Store::admit`].
+    /// Returns the op's size in bytes, for [`Store::admit`].
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
@@ -166,50 +161,49 @@ impl RowOp {
     }
 }
 
-/// The write after which the store counts as complete again: [`OpenStore::has_data_loss`] is false.
+/// Returns the op that clears the data loss marker, after which [`OpenStore::has_data_loss`] is
+/// false.
 #[must_use]
 pub fn clear_data_loss() -> RowOp {
     RowOp::Delete { table: Table::Node, key: schema::LOST_KEY.to_vec() }
 }
 
-/// Makes the row that every commit carries, from the commit's number.
+/// Builds the row that is added to every commit, given the commit number.
 pub type Stamper = Arc<dyn Fn(u64) -> RowOp + Send + Sync>;
 
-/// How a store writes.
+/// Options for writing to a store.
 #[derive(Clone)]
 pub struct StoreOptions {
-    /// Bytes of the disk that growth leaves free (`limits::DISK_RESERVE_BYTES`).
+    /// Disk space that `Growth` writes must leave free (`limits::DISK_RESERVE_BYTES`).
     pub reserve_bytes: u64,
-    /// One row added to every commit; it wins over a submitted row of the same key.
+    /// Builds a row for every commit. It overrides a submitted row with the same key.
     pub stamp: Stamper,
 }
 
-/// A row that is not what was put there. What it covers is unknown; it is neither a value nor an
-/// absence.
+/// A row whose checksum does not match. Its contents are unknown, so callers must not treat it as
+/// absent.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("a row of table {} is corrupt", table.name())]
 pub struct CorruptRow {
-    /// Its table.
     pub table: Table,
-    /// Its key.
     pub key: Vec<u8>,
 }
 
-/// Why nothing could be read.
+/// The ways in which a read can fail.
 #[derive(Debug, Error)]
 pub enum ReadError {
     /// The row is corrupt.
     #[error(transparent)]
     Corrupt(#[from] CorruptRow),
-    /// A page of the table is damaged or unreadable.
+    /// A page of the table is corrupt or unreadable.
     #[error("table {} is corrupt: {reason}", table.name())]
     CorruptPage {
         /// The table being read.
         table: Table,
-        /// What was seen.
+        /// The underlying error message.
         reason: String,
     },
-    /// The disk failed to read a payload.
+    /// A disk read failed.
     #[error("disk read failed: {0}")]
     Disk(#[from] io::Error),
     /// The store was closed.
@@ -217,37 +211,38 @@ pub enum ReadError {
     Closed,
 }
 
-/// The store stopped before this was known to be durable: it may or may not be stored.
+/// The store stopped before the write was known to be durable. The write may or may not have been
+/// stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the store is closed")]
 pub struct StoreClosed;
 
-/// A key and its row, or that it is corrupt.
+/// A key with its row, or with an error if the row is corrupt.
 pub type ScannedRow = (Vec<u8>, Result<Row, CorruptRow>);
 
-/// A key and how many bytes its row has, if it is sound.
+/// A key with the size of its row in bytes, or with `None` if the row is corrupt.
 pub type ScannedKey = (Vec<u8>, Option<usize>);
 
-/// A store that is open and not yet written to: what its caller needs to go on is read from it
-/// first (among it the stamp row, which carries the last commit's number).
+/// A store that is open for reading only. The caller reads its startup state from it, including the
+/// stamp row with the last commit number, and then starts the writer.
 pub struct OpenStore {
     rows: Rows,
     checkpointer: Checkpointer,
 }
 
 impl OpenStore {
-    /// As [`Store::get`].
+    /// See [`Store::get`].
     ///
     /// # Errors
-    /// As [`Store::get`].
+    /// Same as [`Store::get`].
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
         self.rows.get(table, key)
     }
 
-    /// As [`Store::scan`].
+    /// See [`Store::scan`].
     ///
     /// # Errors
-    /// As [`Store::scan`].
+    /// Same as [`Store::scan`].
     pub fn scan(
         &self,
         table: Table,
@@ -258,25 +253,26 @@ impl OpenStore {
         self.rows.scan(table, (from, to), limit)
     }
 
-    /// Whether something was lost that the store had called durable, since it was last [`clear_data_loss`].
+    /// Returns whether the store has lost durable data since the last [`clear_data_loss`].
     ///
     /// # Errors
-    /// As [`Store::get`].
+    /// Same as [`Store::get`].
     pub fn has_data_loss(&self) -> Result<bool, ReadError> {
         Ok(self.get(Table::Node, schema::LOST_KEY)?.is_some())
     }
 
-    /// The ranges of keys in which rows were lost; `None`: a write in the journal was lost, which may have changed any
-    /// row. Empty unless the store [has lost](Self::has_lost) something.
+    /// Returns the key ranges in which rows were lost, or `None` if a journal record was lost,
+    /// which may have changed any row. The list is empty unless the store [has lost
+    /// data](Self::has_data_loss).
     ///
     /// # Errors
-    /// As [`Store::get`].
+    /// Same as [`Store::get`].
     pub fn lost_ranges(&self) -> Result<Option<Vec<LostRange>>, ReadError> {
         let row = self.get(Table::Node, schema::LOST_KEY)?;
         Ok(row.map_or(Some(Vec::new()), |row| rebuild::decode_ranges(&row.bytes)))
     }
 
-    /// Begins to write: the next commit is `last_commit + 1`.
+    /// Starts the writer. The next commit is numbered `last_commit + 1`.
     #[must_use]
     pub fn start(self, spawn: &dyn Spawn, options: StoreOptions, last_commit: u64) -> Store {
         let ballast = self.rows.journal.file.ballast.clone();
@@ -296,8 +292,8 @@ impl OpenStore {
     }
 }
 
-/// The store. Clones are the same store; when the last one is dropped, what was submitted is
-/// committed and the file closed.
+/// A handle to a running store. Dropping the last clone commits all pending submissions and closes
+/// the files.
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<StoreState>,
@@ -306,8 +302,9 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the files, or makes a new store of empty ones. After an unclean end it takes up two segments of
-    /// the journal; it reads all tables only if a compaction was interrupted or a page is damaged. Blocks on the disk.
+    /// Opens the store, or creates one if the files are empty. After an unclean shutdown it replays
+    /// two journal segments. It reads all tables only if a compaction was interrupted or a page is
+    /// corrupt. Blocks on disk I/O.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -316,62 +313,66 @@ impl Store {
         Ok(OpenStore { rows, checkpointer })
     }
 
-    /// Gives the disk all room back that a store which is not in use can spare. Blocks for long.
+    /// Releases all unused disk space of a store that is not running. May block for a long time.
     ///
     /// # Errors
     /// See [`OpenError`].
     pub fn compact(disk: &dyn Disk, settings: &StoreSettings) -> Result<(), OpenError> {
         let (rows, checkpointer) = open::open(disk, settings)?;
-        // Also the open segments: the tables lack nothing of them.
+        // Release the open segments too, because they have been fully applied.
         rows.journal.trim(checkpointer.closed_segments())?;
         rows.compact().and_then(|()| rows.close()).map_err(OpenError::Corrupt)?;
         rows.journal.file.ballast.refill(0);
         Ok(())
     }
 
-    /// Reserves room for ops of so many bytes ([`RowOp::bytes`]), before they are submitted. Never waits.
+    /// Reserves capacity for ops of the given total size ([`RowOp::bytes`]) before they are
+    /// submitted. Never waits.
     ///
     /// # Errors
-    /// [`NoSpace`], and then nothing was done.
+    /// Returns [`NoSpace`], without reserving anything, if the write queue or the disk is full.
     pub fn admit(&self, class: WriteClass, bytes: usize) -> Result<Admission, NoSpace> {
         self.shared.space.admit(class, bytes)
     }
 
-    /// Whether the disk is full up to its reserve: it takes nothing that adds to what is stored.
+    /// Returns whether the disk is full except for the reserve, so that `Growth` writes are
+    /// rejected.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.shared.space.is_full()
     }
 
-    /// Whether the disk is full, or has so little room that an operator should make more.
+    /// Returns whether disk space is so low that an operator should free some.
     #[must_use]
     pub fn is_low(&self) -> bool {
         self.shared.space.is_low()
     }
 
-    /// Whether a damaged page, or a damaged row about users, names or the node itself, was found since the store was
-    /// opened.
+    /// Returns whether a corrupt page, or a corrupt row about users, names or the node itself, has
+    /// been found since the store was opened.
     #[must_use]
     pub fn had_corrupt_metadata(&self) -> bool {
         let rows = &self.shared.rows;
         rows.had_corrupt_metadata.load(Ordering::Relaxed) || rows.file.needs_rebuild()
     }
 
-    /// Queues ops that become durable together. Never waits; the order of calls is the order of
-    /// commits. Of two ops on one key the later wins.
+    /// Queues ops to be committed atomically. Never waits. Submissions are committed in call order,
+    /// and the last op on a key wins.
     pub fn submit(&self, admission: Admission, ops: Vec<RowOp>) -> Ticket {
         self.send(Some(admission), ops, false)
     }
 
-    /// Like [`Store::submit`], for rows on which no answer depends: [`Store::last_external_commit`] does not change.
+    /// Like [`Store::submit`], but for rows that no response depends on. Does not advance
+    /// [`Store::last_external_commit`].
     pub fn submit_internal(&self, admission: Admission, ops: Vec<RowOp>) -> Ticket {
         self.send(Some(admission), ops, true)
     }
 
-    /// Awaits the ticket of a submission that was [admitted with this flush](Admission::with).
+    /// Waits for the ticket of a submission that was [admitted with this flush
+    /// mode](Admission::with_flush).
     ///
     /// # Errors
-    /// [`StoreClosed`].
+    /// Returns [`StoreClosed`] if the store stops first.
     pub async fn wait_durable(&self, ticket: Ticket, flush: Flush) -> Result<u64, StoreClosed> {
         match flush {
             Flush::Now => ticket.await,
@@ -379,19 +380,20 @@ impl Store {
         }
     }
 
-    /// A ticket that resolves when all that was submitted before is durable.
+    /// Returns a ticket that resolves once all earlier submissions are durable.
     pub fn barrier(&self) -> Ticket {
         self.send(None, Vec::new(), true)
     }
 
-    /// Removes the rows whose keys begin with `prefix` from the tables, in steps between checkpoints. Nothing is
-    /// written to the journal, and no payload is read. For rows that nobody needs any more: after a crash any of them
-    /// may be left. Rows of recent commits and damaged rows stay, for [`RowOp::Delete`].
+    /// Deletes the rows whose keys start with `prefix` directly from the tables, in steps between
+    /// checkpoints. It neither writes to the journal nor reads payloads. Use it only for obsolete
+    /// rows, because any of them may survive a crash. Recently committed rows and corrupt rows are
+    /// skipped and need a [`RowOp::Delete`].
     ///
-    /// Two steps are `pause` apart, unless the disk is nearly full.
+    /// Waits for `pause` between steps, unless the disk is nearly full.
     ///
     /// # Errors
-    /// [`StoreClosed`].
+    /// Returns [`StoreClosed`] if the store stops first.
     pub async fn sweep(
         &self,
         table: Table,
@@ -417,24 +419,25 @@ impl Store {
         let bytes = ops.iter().map(RowOp::bytes).sum();
         let flush = admission.as_ref().map_or(Flush::Now, |admission| admission.flush);
         let submission = Submission { ops, bytes, admission, is_internal, reply_tx };
-        // A writer that stopped drops it, which resolves the ticket.
+        // If the writer has stopped, the submission is dropped, which fails the ticket.
         let _ = self.queue.send(WriterCommand::Submit(submission), flush);
         Ticket(ticket)
     }
 
-    /// The row under a key as of the last commit. Blocks on the disk when it is not cached.
+    /// Returns the row for a key as of the last commit. Blocks on disk I/O if it is not cached.
     ///
     /// # Errors
-    /// [`ReadError`]. `Ok(None)` means that every page on the way to the key is verified.
+    /// See [`ReadError`]. `Ok(None)` is returned only if every page on the path to the key was
+    /// verified.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
         self.shared.rows.get(table, key)
     }
 
-    /// The first `limit` sound rows between two bounds, in key order, as of the last commit, and
-    /// the corrupt ones found on the way. To go on, start behind the last key.
+    /// Returns the first `limit` intact rows between two bounds, along with any corrupt rows among
+    /// them, in key order and as of the last commit. To continue, scan from after the last key.
     ///
     /// # Errors
-    /// [`ReadError`], when more than rows is damaged.
+    /// Returns [`ReadError`] for any failure other than a corrupt row.
     pub fn scan(
         &self,
         table: Table,
@@ -445,11 +448,11 @@ impl Store {
         self.shared.rows.scan(table, (from, to), limit)
     }
 
-    /// Like [`Store::scan`], but with the size of each sound row instead of its bytes. Costs no memory for
-    /// payloads. A payload that the disk fails to read has no size, like a corrupt one.
+    /// Like [`Store::scan`], but returns the size of each intact row instead of its bytes, so
+    /// payloads are not kept in memory. An unreadable payload has no size, like a corrupt one.
     ///
     /// # Errors
-    /// [`ReadError`], when more than rows is damaged.
+    /// Returns [`ReadError`] for any failure other than a corrupt row.
     pub fn keys(
         &self,
         table: Table,
@@ -462,29 +465,30 @@ impl Store {
         Ok(rows.into_iter().map(|(key, size)| (key, size.ok())).collect())
     }
 
-    /// The number of the last durable commit.
+    /// Returns the number of the last durable commit.
     #[must_use]
     pub fn commit_number(&self) -> u64 {
         self.shared.last_commit.load(Ordering::Acquire)
     }
 
-    /// The number of the last durable commit on which an answer may depend: one with more in it than
-    /// [notes](Store::note).
+    /// Returns the number of the last durable commit that a response may depend on, which excludes
+    /// commits with only [internal writes](Store::submit_internal).
     #[must_use]
     pub fn last_external_commit(&self) -> u64 {
         self.shared.last_external_commit.load(Ordering::Acquire)
     }
 
-    /// True once a write or fsync failed: the process must end [R7].
+    /// Returns a flag that becomes true when a write or fsync fails. The process must then
+    /// exit [R7].
     #[must_use]
     pub fn failed(&self) -> watch::Receiver<bool> {
         self.shared.failed.subscribe()
     }
 
-    /// Commits what was submitted and closes the file. Later submissions and reads of other clones
-    /// are refused.
+    /// Commits all pending submissions and closes the files. Later submissions and reads through
+    /// other clones fail.
     pub async fn close(mut self) {
-        // An error means that it is closing already; its end is waited for all the same.
+        // An error means that the store is already closing. Wait for it to finish either way.
         let _ = self.queue.send(WriterCommand::Close, Flush::Now);
         while self.stopped.changed().await.is_ok() {}
     }

@@ -1,4 +1,4 @@
-//! The rows that are durable in the journal and not yet in the tables. A read looks here first.
+//! Rows that are durable in the journal but not yet in the tables. Reads check here first.
 
 use super::Table;
 use super::codec::{Extent, VerifiedValue};
@@ -10,9 +10,9 @@ use std::sync::Arc;
 /// A row's new value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RowValue {
-    /// Its tag and bytes.
+    /// The tag and the bytes.
     Inline(u8, Vec<u8>),
-    /// Only the values of [`Table::Messages`] stay in the journal.
+    /// Only values of [`Table::Messages`] stay in the journal.
     InJournal(Extent),
 }
 
@@ -25,51 +25,52 @@ impl RowValue {
     }
 }
 
-/// The new values of a table's rows; `None` removes the row.
+/// The new values of a table's rows. `None` deletes the row.
 pub(super) type TableChanges = BTreeMap<Vec<u8>, Option<RowValue>>;
-/// What one commit does, or many in a row.
+/// The changes of one commit, or of several consecutive commits.
 pub(super) type Changes = BTreeMap<Table, TableChanges>;
 
-/// Adds later changes to earlier ones.
+/// Merges `later` into `earlier`. For the same key, `later` wins.
 pub(super) fn merge_into(earlier: &mut Changes, later: Changes) {
     for (table, rows) in later {
         earlier.entry(table).or_default().extend(rows);
     }
 }
 
-/// The changes of the two segments that the tables lack.
+/// The changes of the two segments that have not been checkpointed yet.
 #[derive(Default)]
 pub(super) struct Memtable {
-    /// Those of the segment that is being written.
+    /// The changes of the segment that is being written.
     active: Changes,
-    /// Those of the segment before, until its checkpoint is durable.
+    /// The changes of the previous segment, until its checkpoint is durable.
     frozen: Arc<Changes>,
 }
 
 impl Memtable {
-    /// Adds a commit; returns how many rows the active segment has changed by now.
+    /// Adds a commit and returns the number of rows changed in the active segment so far.
     pub(super) fn insert(&mut self, changes: Changes) -> usize {
         merge_into(&mut self.active, changes);
         self.active.values().map(BTreeMap::len).sum()
     }
 
-    /// Ends the active segment; returns its changes. Those of the segment before must be released.
+    /// Freezes the active segment's changes and returns them. The previously frozen changes must
+    /// have been released.
     pub(super) fn freeze(&mut self) -> Arc<Changes> {
         self.frozen = Arc::new(std::mem::take(&mut self.active));
         self.frozen.clone()
     }
 
-    /// Forgets the frozen changes: the tables have them.
+    /// Drops the frozen changes once they are in the tables.
     pub(super) fn release(&mut self) {
         self.frozen = Arc::default();
     }
 
-    /// The last change of a row; `None`: the tables know the row best.
+    /// Returns the latest change of a row, or `None` if the tables are up to date for it.
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<&Option<RowValue>> {
         [&self.active, &self.frozen].into_iter().find_map(|changes| changes.get(&table)?.get(key))
     }
 
-    /// The first changes in a range, up to the one that writes the `limit`th row.
+    /// Returns the changes in a range, including deletions, up to the `limit`th written row.
     pub(super) fn range(&self, table: Table, (from, to): KeyRange, limit: usize) -> TableChanges {
         let [mut newer, mut older] = [&self.active, &self.frozen].map(|changes| {
             let rows = changes.get(&table).into_iter();

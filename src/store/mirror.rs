@@ -1,8 +1,9 @@
 //! A second copy of [`Table::Node`].
 //!
-//! Other tables can be copied anew from other nodes, or cost one queue when a row is damaged. Without its own
-//! rows a node does not start, and no other node has them. So each is written twice in one transaction, is
-//! read from the mirror when it is damaged, and is mended when the store is opened [R8].
+//! Other tables can be restored from other nodes, or lose only one queue to a corrupt row. A node
+//! cannot start without its own rows, and no other node has them. So each row is written twice in
+//! one transaction. A corrupt row is read from the mirror, and repaired when the store is
+//! opened [R8].
 
 use super::Table;
 use super::codec::{self, HEADER_BYTES, Row};
@@ -10,7 +11,6 @@ use super::database::definition;
 use super::memtable::{RowValue, TableChanges};
 use redb::{TableDefinition, WriteTransaction};
 
-/// The mirror's table.
 const MIRROR: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("node_mirror");
 
 /// One of the two copies.
@@ -21,8 +21,8 @@ pub(super) enum RowCopy {
 }
 
 impl RowCopy {
-    /// The tag under which this copy stores a row, or that of a row stored here. The mirror has it inverted:
-    /// a disk that stores equal pages only once would otherwise keep a single copy.
+    /// Converts between a row's tag and the tag stored in this copy. The mirror inverts the tag,
+    /// because a deduplicating disk would otherwise keep only one copy of the identical pages.
     pub(super) fn tag(self, tag: u8) -> u8 {
         match self {
             Self::Table => tag,
@@ -30,12 +30,12 @@ impl RowCopy {
         }
     }
 
-    /// A row that was read from this copy, as it was put.
+    /// Restores the original tag of a row that was read from this copy.
     pub(super) fn row(self, Row { tag, bytes }: Row) -> Row {
         Row { tag: self.tag(tag), bytes }
     }
 
-    /// The table in the file that holds this copy of `table`.
+    /// Returns the redb table that holds this copy of `table`.
     pub(super) fn definition(
         self,
         table: Table,
@@ -47,7 +47,7 @@ impl RowCopy {
     }
 }
 
-/// Puts changes of the node's own rows into both copies.
+/// Applies changes of the node's own rows to both copies.
 pub(super) fn put_rows(
     transaction: &WriteTransaction,
     rows: &TableChanges,

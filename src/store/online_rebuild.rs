@@ -1,7 +1,7 @@
-//! Rebuilds damaged tables while the store runs [R8].
+//! Rebuilds corrupt tables while the store is running [R8].
 //!
-//! No lost ranges are recorded here. The caller first gets a [`LossReport`] of what would be lost, makes durable that it
-//! does not rely on those rows, and only then asks for the rebuild.
+//! This path records no lost ranges. The caller first gets a [`LossReport`], durably records that
+//! it no longer relies on those rows, and only then requests the rebuild.
 
 use super::database::{Rows, catch_panic};
 use super::paged_file::BLOCK_BYTES;
@@ -12,42 +12,43 @@ use super::{OpenStore, Store, StoreClosed, Table};
 use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
-/// What a rebuild would lose.
+/// The data that a rebuild would lose.
 #[derive(Debug)]
 pub struct LossReport {
-    /// The ranges of keys in damaged pages.
+    /// The key ranges in corrupt pages.
     pub ranges: Vec<LostRange>,
-    /// How many damaged pages were known before the survey. The ranges cover all of these.
+    /// The number of corrupt pages known before the assessment. The ranges cover all of them.
     corrupt_pages: usize,
 }
 
-/// Pages that [`Store::verify_cached`] reads in one call.
+/// Number of pages that [`Store::verify_cached`] reads per call.
 const PAGES_PER_STEP: usize = 256;
 
 /// The result of [`Store::verify_cached`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CacheCheck {
-    /// So many bytes were intact. The next call continues at `next`.
+    /// The pages read were intact, and more may remain.
     More {
-        /// The bytes read.
+        /// The number of bytes read.
         bytes: u64,
         /// The argument for the next call.
         next: usize,
     },
-    /// No page is left.
+    /// No pages remain.
     Done,
-    /// A page is damaged, and the next call skips it. The cache hides it from a rebuild until the store is opened again.
+    /// A page is corrupt, and the next call skips it. The cache hides it from a rebuild until the
+    /// store is reopened.
     Corrupt,
 }
 
-/// A call of [`Store::rebuild`], for the thread of the checkpoints.
+/// A [`Store::rebuild`] request, which runs on the checkpoint thread.
 pub(super) struct RebuildJob {
     report: LossReport,
     reply_tx: oneshot::Sender<bool>,
 }
 
 impl RebuildJob {
-    /// After an error the store must fail.
+    /// Runs the rebuild. On an error, the caller must fail the store.
     pub(super) fn run(self, rows: &Rows) -> Result<(), String> {
         let is_current = || rows.file.corrupt_pages() == self.report.corrupt_pages;
         let is_corrupt = |table: &Table| self.report.ranges.iter().any(|range| range.is_in(*table));
@@ -80,28 +81,33 @@ impl RebuildJob {
 }
 
 impl OpenStore {
-    /// Reads all tables, so that the next open rebuilds those that have damaged pages. Blocks for long.
+    /// Reads all tables, so that the next open rebuilds those with corrupt pages. May block for a
+    /// long time.
     pub fn find_corrupt_pages(&self) {
-        // Whatever ends the walk early has been recorded, or fails the next open.
+        // Any error that aborts the walk has already been recorded, or will make the next open
+        // fail.
         let _ = catch_panic(|| rebuild::assess_loss(&self.rows.snapshot()?));
     }
 }
 
 impl Store {
-    /// How many damaged pages this process has found; `None`: the tables need no rebuild.
+    /// Returns how many corrupt pages this process has found, or `None` if the tables need no
+    /// rebuild.
     #[must_use]
     pub fn pending_corruption(&self) -> Option<usize> {
         let file = &self.shared.rows.file;
         file.needs_rebuild().then(|| file.corrupt_pages())
     }
 
-    /// Reads again the pages for which the disk returned errors. Returns how many still fail. Blocks.
+    /// Retries the pages for which the disk returned errors, and returns how many still fail.
+    /// Blocks on disk I/O.
     #[must_use]
     pub fn retry_unreadable(&self) -> usize {
         self.shared.rows.file.retry_unreadable()
     }
 
-    /// Verifies on the disk some of the pages that other reads may take from the cache. Start with `from` = 0. Blocks.
+    /// Verifies the on-disk copies of a batch of pages that reads may be serving from the cache.
+    /// Start with `from` = 0. Blocks on disk I/O.
     #[must_use]
     pub fn verify_cached(&self, from: usize) -> CacheCheck {
         let (file, mut next, mut blocks) = (&self.shared.rows.file, from, 0);
@@ -110,7 +116,7 @@ impl Store {
                 Ok(Some(page)) => (next, blocks) = (page.end, blocks + page.len() as u64),
                 Ok(None) => return CacheCheck::Done,
                 Err(_) => {
-                    // If this write fails, the next process finds the page again.
+                    // If this write fails, the next process will detect the page again.
                     let _ = file.set_needs_rebuild(true);
                     return CacheCheck::Corrupt;
                 }
@@ -119,10 +125,10 @@ impl Store {
         CacheCheck::More { bytes: blocks * BLOCK_BYTES, next }
     }
 
-    /// Reads all tables to find what a rebuild would lose. Blocks for long.
+    /// Reads all tables to determine what a rebuild would lose. May block for a long time.
     ///
     /// # Errors
-    /// The reason, as a text for operators.
+    /// Returns a message for operators if the tables cannot be read.
     pub fn assess_loss(&self) -> Result<LossReport, String> {
         let rows = &self.shared.rows;
         let corrupt_pages = rows.file.corrupt_pages();
@@ -130,14 +136,14 @@ impl Store {
         Ok(LossReport { ranges, corrupt_pages })
     }
 
-    /// Replaces the damaged tables, after which rows in the survey's ranges are simply absent. `false`: nothing was
-    /// changed, because more damaged pages were found since the survey began.
+    /// Replaces the corrupt tables, after which the rows in the report's ranges are absent. Returns
+    /// false and changes nothing if more corrupt pages were found since the assessment started.
     ///
     /// # Errors
-    /// [`StoreClosed`].
+    /// Returns [`StoreClosed`] if the store stops first.
     ///
     /// # Panics
-    /// If a range is in [`Table::Node`], which only a start repairs.
+    /// Panics if a range is in [`Table::Node`], which is repaired only at startup.
     pub async fn rebuild(&self, report: LossReport) -> Result<bool, StoreClosed> {
         assert!(!report.ranges.iter().any(|range| range.is_in(Table::Node)));
         let (reply_tx, reply_rx) = oneshot::channel();

@@ -1,4 +1,4 @@
-//! Opening a store: the tables, the node's own rows, and what the journal has beyond the tables.
+//! Opens a store: loads the tables and the node's own rows, and replays the journal.
 
 use super::checkpoint::{Checkpoint, Checkpointer};
 use super::codec::{self, VerifiedValue};
@@ -18,16 +18,18 @@ use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tertulia_base::env::Disk;
 
-/// Bytes of a nearly full disk that are left for the other files which a start writes.
+/// Space left free on a nearly full disk for the other files that startup writes.
 const SMALL_FILES_BYTES: u64 = 1 << 20;
 
-/// Opens the files, or makes a new store of empty ones. When it returns, the tables lack nothing of the journal.
+/// Opens the store, or creates one if the files are empty. On return, the journal is fully applied
+/// to the tables.
 pub(super) fn open(
     disk: &dyn Disk,
     settings: &StoreSettings,
 ) -> Result<(Rows, Checkpointer), OpenError> {
     let [tables, journal] = GuardedFile::pair(disk, settings.reserve_bytes);
-    // The last checkpoint must be on the disk itself: this process will overwrite the segments that it has freed.
+    // The last checkpoint must be durable, because this process will overwrite the segments that it
+    // freed.
     tables.sync_and_drop_cache(std::iter::once(0..tables.len()?))?;
     reset_if_uninitialized(&tables)?;
     let file = PagedFile::open(tables)?;
@@ -37,7 +39,7 @@ pub(super) fn open(
     };
     let was_corruption_known = file.needs_rebuild();
     match try_open() {
-        // The replay of the journal ran into a damaged page: this time the tables are rebuilt first.
+        // The journal replay hit a corrupt page. Retry, which rebuilds the tables first.
         Err(_) if file.needs_rebuild() && !was_corruption_known => try_open(),
         result => result,
     }
@@ -61,7 +63,7 @@ fn open_tables(
     let (position, live) = read_journal_rows(&own_rows)?;
     let journal = Journal::open(journal, &position)?
         .ok_or(OpenError::Incomplete("its journal is missing or belongs to another store"))?;
-    // A node cannot start without these tables, so their damage has to be found now.
+    // A node cannot start without these tables, so check them for corruption now.
     let is_readable =
         |table| rebuild::is_readable(&database, definition(table)).map_err(open_error);
     let needs_rebuild =
@@ -75,19 +77,20 @@ fn open_tables(
     if needs_rebuild {
         file.set_needs_rebuild(false)?;
     }
-    // The last process may have ended between a checkpoint and its trim.
+    // The previous process may have exited between a checkpoint and its trim.
     checkpointer.trim(&rows.journal)?;
     rows.journal.file.ballast.refill(SMALL_FILES_BYTES);
     Ok((rows, checkpointer))
 }
 
-/// The error for a store of another version. It may have other tables, which must not pass for damage.
+/// Returns the error for a store with another schema version. Such a store may have different
+/// tables, which must not be reported as corruption.
 fn schema_mismatch(database: &Database) -> Option<OpenError> {
     let error = check_schema(&read_own_rows(database, RowCopy::Table).ok()??).err()?;
     matches!(error, OpenError::OlderSchema(_) | OpenError::NewerSchema { .. }).then_some(error)
 }
 
-/// Puts into the tables what they lack of the journal.
+/// Applies the unapplied journal records to the tables.
 fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), redb::Error> {
     let Unapplied { mut changes, next_record, has_lost_records } =
         rows.journal.replay(&checkpointer.position)?;
@@ -97,7 +100,8 @@ fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), re
     }
     tracing::info!(records, "replaying the journal");
     if rows.file.needs_rebuild() {
-        // A `complete` in the journal is older than the rebuild, and must not erase the ranges that it has lost.
+        // A `clear_data_loss` in the journal predates the rebuild, and must not erase the ranges
+        // that the rebuild lost.
         changes.entry(Table::Node).or_default().remove(LOST_KEY);
     }
     if has_lost_records {
@@ -107,7 +111,8 @@ fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), re
     checkpointer.run(rows, &changes, Checkpoint::Replay { next_record }).map(drop)
 }
 
-/// One copy of the node's own rows. A row that is damaged has no value; `None`: more than rows is damaged.
+/// Reads one copy of the node's own rows, in which a corrupt row has no value. Returns `None` if
+/// the table's structure is corrupt.
 fn read_own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChanges>, OpenError> {
     let result = || -> Result<Option<TableChanges>, redb::Error> {
         let table = database.begin_read()?.open_table(copy.definition(Table::Node))?;
@@ -124,7 +129,7 @@ fn read_own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChang
             if value.is_some() && last.replace(key.clone()).is_some_and(|last| key <= last) {
                 return Ok(None);
             }
-            // A damaged key may be that of a sound row.
+            // A corrupt key may collide with the key of an intact row.
             let entry = rows.entry(key).or_default();
             *entry = value.or(entry.take());
         }
@@ -136,7 +141,8 @@ fn read_own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChang
     }
 }
 
-/// The node's own rows, and whether a copy of them was damaged. That copy is written anew from the whole one.
+/// Returns the node's own rows and whether a copy was corrupt. If the other copy is intact, the
+/// corrupt one is rewritten from it.
 fn repair_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenError> {
     let is_intact = |rows: &TableChanges| rows.values().all(Option::is_some);
     let copies =
@@ -164,8 +170,8 @@ fn repair_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenErro
 
 const BOTH_COPIES_CORRUPT: &str = "both copies of the node table are corrupt";
 
-/// The rows of two damaged copies, if each row is sound in one of them. A segment whose row is lost would count as
-/// free, and be overwritten.
+/// Merges two corrupt copies, and fails unless every row is intact in at least one. A segment whose
+/// row was lost would be considered free and overwritten.
 fn merge_intact_rows(
     mut rows: TableChanges,
     other: TableChanges,

@@ -3,38 +3,37 @@
 use std::io;
 use thiserror::Error;
 
-/// Why a store cannot be opened.
+/// The ways in which opening a store can fail.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// A later version of the program wrote it.
+    /// A newer release wrote the store.
     #[error(
         "the store has schema {found}, but this release supports only up to {supported}; start the version that wrote it"
     )]
     NewerSchema {
-        /// The schema of the file.
+        /// The store's schema version.
         found: u32,
-        /// The newest this program knows.
+        /// The newest schema version that this release supports.
         supported: u32,
     },
-    /// A development build wrote it, in a format that no release reads.
+    /// A development build wrote the store, in a format that no release reads.
     #[error(
         "the store has schema {0}, from an older development build; move or delete the data directory to start over"
     )]
     OlderSchema(u32),
-    /// It is no store.
+    /// The files are not a Tertulia store.
     #[error("not a Tertulia store ({0}); check that data_dir points to the right directory")]
     NotAStore(String),
-    /// Its two files do not belong together.
+    /// The tables file and the journal do not belong together.
     #[error(
         "the store is incomplete: {0}; restore its entire directory, or move the directory aside"
     )]
     Incomplete(&'static str),
-    /// It is a store whose insides are broken.
+    /// The store's contents are corrupt.
     #[error(
         "the store is corrupt ({0}); restore a backup, or move it aside and start with an empty store"
     )]
     Corrupt(String),
-    /// The disk failed.
     #[error("disk I/O failed: {0}; check the kernel log and remount the file system")]
     Disk(#[from] io::Error),
 }

@@ -1,16 +1,17 @@
-//! The checksum of one page of redb, which covers the page's address and length as well as its content.
+//! The checksum of a redb page, which covers the page's address and length as well as its content.
 //!
-//! Values carry checksums of their own (`codec`), and a damaged value should cost its row and no other. So a leaf with
-//! rows gets a second checksum over everything before its values: the row count, the offsets and the keys. This is the
-//! only place that knows redb's leaf format. If that format changes, a damaged value counts as a damaged page.
+//! Values have their own checksums (`codec`), and a corrupt value should affect only its own row.
+//! So a leaf with rows gets a second checksum over everything before its values: the row count, the
+//! offsets and the keys. This is the only module that depends on redb's leaf format. If that format
+//! changes, a corrupt value counts as a corrupt page.
 
 use super::codec;
 
-/// Bytes of an encoded [`PageChecksum`].
+/// Size of an encoded [`PageChecksum`].
 pub(super) const CHECKSUM_BYTES: usize = 16;
-/// The first byte of a leaf.
+/// The type byte at the start of a leaf.
 const LEAF: u8 = 1;
-/// The unused end of other pages is found in steps of this size.
+/// The unused tail of other pages is detected in chunks of this size.
 const ZEROS: [u8; 64] = [0; 64];
 
 /// The checksum of the first `len` bytes of a page. A `len` of 0 matches nothing.
@@ -32,19 +33,19 @@ impl PrefixChecksum {
     }
 }
 
-/// What a page is verified against.
+/// The checksums that a page is verified against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PageChecksum {
-    /// All bytes that are in use.
+    /// Covers all bytes in use.
     used: PrefixChecksum,
-    /// The bytes before the values, if the page is a leaf with rows.
+    /// Covers the bytes before the values, if the page is a leaf with rows.
     keys: PrefixChecksum,
 }
 
 impl PageChecksum {
-    /// The checksum of a page that is written at `offset`.
+    /// Computes the checksum of a page that is written at `offset`.
     pub(super) fn compute(offset: u64, page: &[u8]) -> Self {
-        // redb's own leaves, such as the directory of tables, have no value with a checksum.
+        // redb's internal leaves, such as its table directory, have no checksummed values.
         let leaf = Leaf::parse(page).filter(|leaf| leaf.verify_rows().any(|is_intact| is_intact));
         if let Some(Leaf { keys_end, values_end, .. }) = leaf {
             let [used, keys] =
@@ -56,10 +57,11 @@ impl PageChecksum {
         Self { used: PrefixChecksum::compute(offset, page, used), keys: PrefixChecksum::default() }
     }
 
-    /// Whether redb may use a page that was read at `offset`: it is intact, or only values are damaged. If so, its
-    /// unused end is zeroed, because no checksum covers it.
+    /// Returns whether redb may use a page read at `offset`, meaning that it is intact or only
+    /// values are corrupt. If so, zeroes its unused tail, which no checksum covers.
     pub(super) fn verify(self, offset: u64, page: &mut [u8]) -> bool {
-        // An older version of a leaf may have the same keys. All of its rows are intact, which gives it away.
+        // A stale version of a leaf may have the same keys. It is recognized by having no corrupt
+        // row.
         let has_corrupt_row = |leaf: Leaf| leaf.verify_rows().any(|is_intact| !is_intact);
         let is_usable = self.used.matches(offset, page)
             || (self.keys.matches(offset, page)
@@ -72,7 +74,8 @@ impl PageChecksum {
         is_usable
     }
 
-    /// The stored form: length and CRC-32C of the used bytes, then of the keys, each in four bytes, little endian.
+    /// Encodes the length and CRC-32C of the used bytes, then those of the keys, each as four
+    /// little-endian bytes.
     pub(super) fn to_bytes(self) -> [u8; CHECKSUM_BYTES] {
         let fields = [self.keys.crc, self.keys.len, self.used.crc, self.used.len];
         fields.into_iter().fold(0, |packed, field| packed << 32 | u128::from(field)).to_le_bytes()
@@ -86,8 +89,9 @@ impl PageChecksum {
     }
 }
 
-/// A leaf whose keys and values vary in size: its type, a spare byte, the row count in two bytes, the end of each key
-/// and then of each value in four bytes, the keys, the values.
+/// A redb leaf with variable-size keys and values. It consists of the type byte, a padding byte, a
+/// two-byte row count, the four-byte end offsets of all keys and then of all values, the keys, and
+/// the values.
 #[derive(Clone, Copy)]
 struct Leaf<'a> {
     page: &'a [u8],
@@ -109,7 +113,7 @@ impl<'a> Leaf<'a> {
         })
     }
 
-    /// Where an item starts. The keys are items `0..count`, and the values follow.
+    /// Returns the start offset of an item. The keys are items `0..count`, and the values follow.
     fn start(self, item: usize) -> Option<usize> {
         if item == 0 {
             return Some(4 + 8 * self.count);
@@ -121,7 +125,7 @@ impl<'a> Leaf<'a> {
         self.page.get(self.start(item)?..self.start(item + 1)?)
     }
 
-    /// For each row, whether its own checksum holds.
+    /// Returns for each row whether its own checksum matches.
     fn verify_rows(self) -> impl Iterator<Item = bool> {
         let parse = move |row| codec::parse(self.item(row)?, self.item(self.count + row)?);
         (0..self.count).map(move |row| parse(row).is_some())
@@ -135,7 +139,7 @@ mod tests {
     const OFFSET: u64 = 8_192;
     const KEYS_END: usize = 15;
 
-    /// A leaf with one row.
+    /// Builds a leaf with one row.
     fn leaf(value: &[u8; 5]) -> Vec<u8> {
         let mut page = [&[LEAF, 0, 1, 0, 15, 0, 0, 0, 25, 0, 0, 0][..], b"key", &[0; 10]].concat();
         codec::encode_into(&mut page[KEYS_END..], b"key", 1, value);

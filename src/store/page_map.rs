@@ -1,4 +1,5 @@
-//! Which pages of the tables redb may have in its cache: those that this process has read or written.
+//! Tracks the pages that redb may have in its cache, which are those that this process has read or
+//! written.
 
 use std::ops::Range;
 
@@ -7,16 +8,16 @@ enum Block {
     Unknown,
     /// The first block of a page.
     Start,
-    /// A further block of the same page.
+    /// A later block of the same page.
     Continuation,
 }
 
-/// Pages as ranges of block numbers. Takes one byte for each block of the file.
+/// A set of pages, as ranges of block numbers. Uses one byte per block of the file.
 #[derive(Debug, Default)]
 pub(super) struct PageMap(Vec<Block>);
 
 impl PageMap {
-    /// Adds a page, and removes those that it overlaps.
+    /// Adds a page and removes any pages that it overlaps.
     pub(super) fn insert(&mut self, page: Range<usize>) {
         if self.0.len() < page.end {
             self.0.resize(page.end, Block::Unknown);
@@ -27,14 +28,14 @@ impl PageMap {
         self.0[page.start] = Block::Start;
     }
 
-    /// Removes the pages that do not fit into a file of so many blocks.
+    /// Removes the pages that extend beyond the first `blocks` blocks.
     pub(super) fn truncate(&mut self, blocks: usize) {
         if blocks < self.0.len() {
             self.0.truncate(self.start_of(blocks));
         }
     }
 
-    /// The first page that starts at `from` or later.
+    /// Returns the first page that starts at or after `from`.
     pub(super) fn next(&self, from: usize) -> Option<Range<usize>> {
         let start = from + self.0.get(from..)?.iter().position(|it| *it == Block::Start)?;
         Some(start..self.end_of(start))

@@ -1,14 +1,15 @@
-//! The file of the tables as redb sees it: every page is verified when it is read [R8].
+//! The tables file as redb sees it. Every page is verified when it is read [R8].
 //!
-//! The file starts with two blocks that each hold a copy of the header. Groups follow: two copies of a block of
-//! checksums, then the 256 blocks of redb that they cover.
+//! The file starts with two blocks that each hold a copy of the header. Groups follow: two copies
+//! of a checksum block, then the 256 redb blocks that they cover.
 //!
-//! A power loss causes no false alarm. redb never overwrites a page that a durable commit refers to, and syncs new
-//! pages before the header that refers to them. Their checksums are written before that sync. A header shares one
-//! sector with its checksum.
+//! A power loss causes no false alarm. redb never overwrites a page that a durable commit refers
+//! to, and syncs new pages before the header that refers to them. Their checksums are written
+//! before that sync. A header shares one sector with its checksum.
 //!
-//! A damaged page is reported by unwinding with a [`CorruptPage`], which callers of redb catch as they catch its
-//! panics. An I/O error would make redb fail every later operation, including reads of intact pages.
+//! A corrupt page is reported by unwinding with a [`CorruptPage`], which callers of redb catch
+//! along with its panics. An I/O error would make redb fail every later operation, including reads
+//! of intact pages.
 
 use super::OpenError;
 use super::disk::GuardedFile;
@@ -21,20 +22,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use thiserror::Error;
 
 pub(super) const BLOCK_BYTES: u64 = 4_096;
-/// Copies of the header, and of each block of checksums.
+/// Number of copies of the header and of each checksum block.
 const COPIES: u64 = 2;
-/// Bytes of the file before the first group.
+/// Size of the header area before the first group.
 pub(super) const HEADERS_BYTES: u64 = COPIES * BLOCK_BYTES;
-/// Blocks of redb in a group.
+/// Number of redb blocks in a group.
 const GROUP_BLOCKS: u64 = BLOCK_BYTES / CHECKSUM_BYTES as u64;
-/// The most bytes that redb's header may have. It has 320.
+/// Space reserved for redb's header, which currently takes 320 bytes.
 const REDB_HEADER_BYTES: usize = 496;
-/// Bytes of an encoded [`Header`]: one sector.
+/// Size of an encoded [`Header`]: one sector.
 const HEADER_BYTES: usize = 512;
-/// A page counts as damaged once this many reads have failed in a row.
+/// A page counts as corrupt after this many consecutive failed reads.
 const READ_ATTEMPTS: usize = 3;
 
-/// The payload with which a read of a damaged page unwinds.
+/// The panic payload for a read of a corrupt page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the page at byte {} of tables.redb is corrupt or unreadable", position(*.0))]
 pub(super) struct CorruptPage(u64);
@@ -45,7 +46,7 @@ struct Header {
     redb: [u8; REDB_HEADER_BYTES],
     /// The file's length as redb sees it. If redb saw a truncated file, it would reuse pages that are still referenced.
     len: u64,
-    /// A damaged page was found, and the tables have not been rebuilt since.
+    /// Whether a corrupt page has been found since the tables were last rebuilt.
     needs_rebuild: bool,
 }
 
@@ -75,20 +76,21 @@ impl Header {
     }
 }
 
-/// Pages by their offsets in redb.
+/// Per-page state, keyed by redb offset.
 #[derive(Debug, Default)]
 struct Pages {
-    /// Checksums that the next sync writes: about one for each page of a transaction.
+    /// Checksums that the next sync will write, about one per page of a transaction.
     unwritten: BTreeMap<u64, PageChecksum>,
     /// Pages that are not read again, because a failing disk can take seconds for each attempt.
     corrupt: BTreeSet<u64>,
-    /// The lengths of those damaged pages for which the disk returned an error, which may be transient.
+    /// The lengths of the corrupt pages for which the disk returned an error, which may be
+    /// transient.
     unreadable: BTreeMap<u64, usize>,
-    /// How many pages were ever added to `corrupt_page`.
+    /// The number of pages ever added to `corrupt`.
     corrupt_count: usize,
 }
 
-/// redb's storage backend. Clones are the same file.
+/// redb's storage backend. Clones refer to the same file.
 #[derive(Clone, Debug)]
 pub(super) struct PagedFile {
     file: GuardedFile,
@@ -102,7 +104,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Where the group of one of redb's offsets starts in the file, and which of its blocks the offset is in.
+/// Maps a redb offset to the file position of its group and its block index within that group.
 fn locate(offset: u64) -> (u64, u64) {
     // redb's first block is its header.
     let block = (offset / BLOCK_BYTES).saturating_sub(1);
@@ -112,24 +114,25 @@ fn locate(offset: u64) -> (u64, u64) {
     )
 }
 
-/// Where a block of redb is in the file.
+/// Returns the file position of the redb block that contains `offset`.
 fn position(offset: u64) -> u64 {
     let (group, block) = locate(offset);
     group + (COPIES + block) * BLOCK_BYTES
 }
 
-/// Where a copy of a page's checksum is in the file.
+/// Returns the file position of one copy of a page's checksum.
 fn checksum_position(offset: u64, copy: u64) -> u64 {
     let (group, block) = locate(offset);
     group + copy * BLOCK_BYTES + block * CHECKSUM_BYTES as u64
 }
 
-/// The length of the file for a length that redb sees.
+/// Converts a length as redb sees it to the actual file length.
 fn file_len(len: u64) -> u64 {
     if len <= BLOCK_BYTES { HEADERS_BYTES } else { position(len - 1) + BLOCK_BYTES }
 }
 
-/// The parts of a page, each with its position in the file. Only a page larger than a group has several.
+/// Splits a page into contiguous parts, each with its file position. Only a page larger than a
+/// group has several.
 fn split_page(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
     let mut consumed = 0;
     std::iter::from_fn(move || {
@@ -139,12 +142,12 @@ fn split_page(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize
     })
 }
 
-/// Whether the disk failed a read, as opposed to returning wrong or too few bytes.
+/// Returns whether the disk failed a read, as opposed to returning wrong or too few bytes.
 fn is_disk_error(error: &io::Error) -> bool {
     !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
-/// The numbers of a page's blocks.
+/// Returns the block numbers that a page occupies.
 fn blocks(offset: u64, len: usize) -> Range<usize> {
     let first = (offset / BLOCK_BYTES) as usize;
     first..first + len.div_ceil(BLOCK_BYTES as usize).max(1)
@@ -168,7 +171,7 @@ impl PagedFile {
                 }
             };
             if file.len()? < file_len(header.len) {
-                // Pages that were cut off read as zeros, and fail their checksums.
+                // Truncated pages then read as zeros and fail their checksums.
                 file.set_len(file_len(header.len))?;
             }
         }
@@ -180,17 +183,18 @@ impl PagedFile {
         })
     }
 
-    /// Whether a damaged page was found, by this process or an earlier one, since the tables were last rebuilt.
+    /// Returns whether this or an earlier process has found a corrupt page since the tables were
+    /// last rebuilt.
     pub(super) fn needs_rebuild(&self) -> bool {
         lock(&self.header).needs_rebuild
     }
 
-    /// How many damaged pages this process has found.
+    /// Returns how many corrupt pages this process has found.
     pub(super) fn corrupt_pages(&self) -> usize {
         lock(&self.pages).corrupt_count
     }
 
-    /// Records durably whether the tables need a rebuild.
+    /// Durably records whether the tables need a rebuild.
     pub(super) fn set_needs_rebuild(&self, needs_rebuild: bool) -> io::Result<()> {
         if self.needs_rebuild() == needs_rebuild {
             return Ok(());
@@ -228,12 +232,14 @@ impl PagedFile {
         Ok(())
     }
 
-    /// Reads the next page from block `from` on that redb may have cached. Returns its blocks; `None`: none is left.
+    /// Verifies the first possibly cached page at or after block `from`. Returns its blocks, or
+    /// `None` if no page remains.
     pub(super) fn verify_cached(&self, from: usize) -> Result<Option<Range<usize>>, CorruptPage> {
         let cached = lock(&self.cached);
         let Some(blocks) = cached.next(from) else { return Ok(None) };
         let offset = blocks.start as u64 * BLOCK_BYTES;
-        // redb has read this page again, and its table is rebuilt without it.
+        // Skip known corrupt pages: redb has reread such a page, and its table is rebuilt without
+        // it.
         if !lock(&self.pages).corrupt.contains(&offset) {
             self.read_page(offset, &mut vec![0; blocks.len() * BLOCK_BYTES as usize])?;
         }
@@ -259,7 +265,8 @@ impl PagedFile {
         Err(corrupt_page)
     }
 
-    /// Reads the unreadable pages again. Those that are intact no longer count as damaged. Returns how many still fail.
+    /// Retries the unreadable pages, and unmarks those that are now intact. Returns how many still
+    /// fail.
     pub(super) fn retry_unreadable(&self) -> usize {
         let unreadable = lock(&self.pages).unreadable.clone();
         for (offset, len) in unreadable {
@@ -275,7 +282,7 @@ impl PagedFile {
         lock(&self.pages).unreadable.len()
     }
 
-    /// Writes the checksums of new pages, with one call for each run of adjacent ones.
+    /// Writes the checksums of new pages, with one write per run of adjacent checksums.
     fn write_checksums(&self) -> io::Result<()> {
         let mut pages = lock(&self.pages);
         let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
@@ -313,7 +320,7 @@ impl redb::StorageBackend for PagedFile {
             lock(&self.cached).insert(blocks(offset, out.len()));
             return Ok(());
         };
-        // If this write fails, the next process finds the page again.
+        // If this write fails, the next process will detect the page again.
         let _ = self.set_needs_rebuild(true);
         // Unwinding a second time would abort the process.
         if std::thread::panicking() {
@@ -354,7 +361,7 @@ impl redb::StorageBackend for PagedFile {
         Ok(())
     }
 
-    // The file itself is locked (see `FileDisk`): redb asks for nothing finer from one process.
+    // `FileDisk` locks the whole file, and redb needs no finer locks within one process.
     fn try_lock_range(&self, _: Bound<u64>, _: Bound<u64>) -> Result<bool, redb::BackendError> {
         Err(redb::BackendError::Unsupported)
     }

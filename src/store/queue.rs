@@ -7,22 +7,24 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// When a submission is written and synced. Its order, and the meaning of its ticket, do not depend on this.
+/// When a submission is written and synced. This affects neither its commit order nor the meaning
+/// of its ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flush {
-    /// As soon as the disk is free.
+    /// As soon as the writer is idle.
     Now,
-    /// With the next commit, which [`super::Store::wait_durable`] brings about after this time at the latest.
+    /// With the next commit, which [`super::Store::wait_durable`] triggers after this delay at the
+    /// latest.
     Within(Duration),
 }
 
-/// Resolves with the commit's number once the submission is durable.
+/// Resolves to the commit number once the submission is durable.
 #[must_use]
 #[derive(Debug)]
 pub struct Ticket(pub(super) oneshot::Receiver<u64>);
 
 impl Ticket {
-    /// A ticket that fails, for a write that was not submitted.
+    /// Returns a ticket that fails, for a write that was never submitted.
     pub fn failed() -> Self {
         Self(oneshot::channel().1)
     }
@@ -36,18 +38,19 @@ impl Future for Ticket {
     }
 }
 
-/// The sending end. When the last clone is dropped, the writer commits the rest and ends.
+/// The sending half. When the last clone is dropped, the writer commits the remaining commands and
+/// exits.
 #[derive(Clone)]
 pub(super) struct QueueSender {
     commands: mpsc::UnboundedSender<WriterCommand>,
     wakeup: mpsc::Sender<()>,
 }
 
-/// The writer's end.
+/// The receiving half, owned by the writer.
 pub(super) struct QueueReceiver {
     commands: mpsc::UnboundedReceiver<WriterCommand>,
     wakeup: mpsc::Receiver<()>,
-    /// The next command, if [`Self::wait`] had to take it out.
+    /// The next command, if [`Self::wait`] has already dequeued it.
     peeked: Option<WriterCommand>,
 }
 
@@ -69,11 +72,12 @@ impl QueueSender {
     }
 
     fn wake(&self) {
-        // An error means that the bell has rung already, or that the closing writer takes all commands anyway.
+        // An error means that a wakeup is already pending, or that the writer is closing and drains
+        // the queue anyway.
         let _ = self.wakeup.try_send(());
     }
 
-    /// Awaits a commit, and wakes the writer for it when the time is over or the caller leaves.
+    /// Waits for a commit. Wakes the writer if `max_delay` elapses or the future is dropped first.
     pub(super) async fn wake_within<F: Future + Unpin>(
         &self,
         max_delay: Duration,
@@ -100,33 +104,33 @@ impl Drop for WakeOnDrop<'_> {
 }
 
 impl QueueReceiver {
-    /// Waits until the writer is woken; it then has to [take](Self::take) all commands before it waits again.
-    /// `None`: the queue is closed and empty.
+    /// Waits for a wakeup, after which the writer must [take](Self::take) all commands before it
+    /// waits again. Returns `None` if the queue is closed and empty.
     pub(super) async fn wait(&mut self) -> Option<()> {
         if self.wakeup.recv().await.is_none() {
-            // This also waits for a command that is being sent at this moment.
+            // This also waits for a command that is being sent concurrently.
             self.peeked = Some(self.commands.recv().await?);
         }
         Some(())
     }
 
-    /// The next command.
+    /// Returns the next command without waiting.
     pub(super) fn take(&mut self) -> Option<WriterCommand> {
         self.peeked.take().or_else(|| self.commands.try_recv().ok())
     }
 
-    /// Whether no command waits for which the writer was woken.
+    /// Returns whether no queued command has a pending wakeup.
     pub(super) fn is_idle(&self) -> bool {
         self.wakeup.is_empty() || self.commands.is_empty()
     }
 
-    /// Refuses further commands. Those sent before still come.
+    /// Rejects further commands. Those already queued can still be received.
     pub(super) fn close(&mut self) {
         self.commands.close();
         self.wakeup.close();
     }
 
-    /// Drops all commands, also the ones being sent at this moment: no ticket waits for ever.
+    /// Drops all commands, including any being sent concurrently, so that no ticket waits forever.
     pub(super) async fn discard(&mut self) {
         self.close();
         while self.commands.recv().await.is_some() {}

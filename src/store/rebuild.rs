@@ -1,8 +1,9 @@
-//! Rebuilds tables that have damaged pages, when the store is opened [R8].
+//! Rebuilds tables with corrupt pages when the store is opened [R8].
 //!
-//! redb can neither change nor free a page that it cannot read. So the readable rows are copied into a new table, and
-//! the old one stays in the file under another name. The same transaction records which ranges of keys were lost: a
-//! row that is absent there is unknown, until the store's owner has dealt with the range.
+//! redb can neither modify nor free a page that it cannot read. So the readable rows are copied
+//! into a new table, and the old table stays in the file under another name. The same transaction
+//! records which key ranges were lost. A missing row in such a range must be treated as unknown
+//! until the store's owner has recovered the range.
 
 use super::Table;
 use super::database::{begin_durable, definition};
@@ -18,20 +19,20 @@ use serde::{Deserialize, Serialize};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use tertulia_base::encode::encode;
 
-/// Length of the keys with which the end of a damaged page is searched. Intact rows whose keys share so many bytes
-/// with that end may be skipped, and then count as lost.
+/// Length of the probe keys used to find the end of a corrupt page. Intact rows whose keys share a
+/// prefix of this length with that end may be skipped, and then count as lost.
 const PROBE_BYTES: usize = 64;
 
 type Definition<'a> = TableDefinition<'a, &'static [u8], &'static [u8]>;
 
-/// The keys between two rows that were kept; `None`: the start or the end of the table.
+/// The keys between two surviving rows. `None` means the start or end of the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Gap {
     after: Option<Vec<u8>>,
     before: Option<Vec<u8>>,
 }
 
-/// A range of keys whose rows, if there were any, were lost with damaged pages.
+/// A key range whose rows, if any, were lost in corrupt pages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostRange {
     table: u8,
@@ -39,13 +40,13 @@ pub struct LostRange {
 }
 
 impl LostRange {
-    /// Whether the range belongs to this table.
+    /// Returns whether the range belongs to `table`.
     #[must_use]
     pub fn is_in(&self, table: Table) -> bool {
         self.table == table.number()
     }
 
-    /// Whether a key that starts with `prefix` can be in the range.
+    /// Returns whether the range can contain a key that starts with `prefix`.
     #[must_use]
     pub fn overlaps(&self, prefix: &[u8]) -> bool {
         let Gap { after, before } = &self.gap;
@@ -54,7 +55,8 @@ impl LostRange {
     }
 }
 
-/// The ranges in the row [`LOST_KEY`]; `None`: the row is empty, which means that anything may be lost.
+/// Decodes the ranges in the [`LOST_KEY`] row. Returns `None` if the row is empty, which means that
+/// any row may be lost.
 pub(super) fn decode_ranges(bytes: &[u8]) -> Option<Vec<LostRange>> {
     postcard::from_bytes(bytes).ok()
 }
@@ -64,7 +66,7 @@ pub(super) fn is_readable(database: &Database, table: Definition) -> Result<bool
     Ok(walk(&database.begin_read()?, table, |_, _| Ok(()))?.is_empty())
 }
 
-/// Whether all pages of all tables are intact, including tables that were set aside.
+/// Returns whether all pages of all tables are intact, including tables that were set aside.
 pub(super) fn is_all_readable(database: &Database) -> Result<bool, redb::Error> {
     let snapshot = database.begin_read()?;
     for table in snapshot.list_tables()? {
@@ -75,7 +77,7 @@ pub(super) fn is_all_readable(database: &Database) -> Result<bool, redb::Error> 
     Ok(true)
 }
 
-/// Renames a damaged table. Deleting it would have to read all of its pages.
+/// Renames a corrupt table, because deleting it would require reading all its pages.
 pub(super) fn set_aside(
     transaction: &WriteTransaction,
     table: Definition,
@@ -84,8 +86,8 @@ pub(super) fn set_aside(
     Ok(transaction.rename_table(table, Definition::new(&name))?)
 }
 
-/// Reads all tables, and replaces those that have damaged pages. `own_rows` are the rows of [`Table::Node`], which is
-/// repaired from its mirror instead.
+/// Reads all tables and replaces those with corrupt pages. `own_rows` holds the rows of
+/// [`Table::Node`], which is repaired from its mirror instead.
 pub(super) fn rebuild(database: &Database, own_rows: &TableChanges) -> Result<(), redb::Error> {
     tracing::warn!("found a corrupt page; verifying all tables");
     let (snapshot, transaction) = (database.begin_read()?, begin_durable(database)?);
@@ -105,11 +107,12 @@ pub(super) fn rebuild(database: &Database, own_rows: &TableChanges) -> Result<()
         mirror::put_rows(&transaction, &[own_row(LOST_KEY, encode(&lost, 256))].into())?;
     }
     drop(snapshot);
-    // Also without changes: if redb's own pages are damaged, the start should fail, and not each first checkpoint.
+    // Commit even without changes, so that corruption in redb's internal pages fails startup
+    // instead of the first checkpoint of every run.
     Ok(transaction.commit()?)
 }
 
-/// Replaces a table by a new one with its readable rows.
+/// Replaces a table with a new one that holds its readable rows. Returns the lost ranges.
 pub(super) fn replace(
     snapshot: &ReadTransaction,
     transaction: &WriteTransaction,
@@ -126,7 +129,7 @@ pub(super) fn replace(
     Ok(gaps.into_iter().map(|gap| LostRange { table: table.number(), gap }).collect())
 }
 
-/// The ranges that replacing all damaged tables would lose.
+/// Returns the ranges that replacing all corrupt tables would lose.
 pub(super) fn assess_loss(snapshot: &ReadTransaction) -> Result<Vec<LostRange>, redb::Error> {
     let mut ranges = Vec::new();
     for table in Table::ALL {
@@ -143,7 +146,8 @@ fn catch_corruption<T>(read: impl FnOnce() -> T) -> Result<T, CorruptPage> {
     })
 }
 
-/// Calls `visit` with the key and the stored value of every readable row, and returns the gaps between them.
+/// Calls `visit` with the key and stored value of every readable row, and returns the gaps between
+/// them.
 fn walk(
     snapshot: &ReadTransaction,
     table: Definition,
@@ -178,8 +182,9 @@ fn walk(
     Ok(gaps)
 }
 
-/// The least key above `floor` from which a scan does not run into a damaged page; `None`: that page ends the table.
-/// The keys that lead into a page form a range, so this is a binary search, one bit at a time.
+/// Returns the smallest key above `floor` from which a scan does not hit `page`, or `None` if that
+/// page is the last in the table. The keys that lead to a page form a range, so this is a bitwise
+/// binary search.
 fn first_key_after(rows: &Snapshot, floor: &[u8], page: CorruptPage) -> Option<Vec<u8>> {
     let scan = |key: &[u8]| drop(rows.range::<&[u8]>(key..).map(|mut range| range.next()));
     let mut key = vec![0_u8; PROBE_BYTES];
@@ -190,7 +195,7 @@ fn first_key_after(rows: &Snapshot, floor: &[u8], page: CorruptPage) -> Option<V
             key[bit / 8] &= !mask;
         }
     }
-    // This is the greatest key that leads into the page. Add one.
+    // `key` is now the greatest key that leads to the page, so increment it.
     let carry = key.iter().rposition(|byte| *byte < u8::MAX)?;
     key[carry] += 1;
     key[carry + 1..].fill(0);

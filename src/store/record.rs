@@ -1,37 +1,40 @@
-//! One commit as it lies in the journal: a header, an index, and the payloads, filled up to whole pages.
+//! The journal format of one commit: a header, an index and the payloads, padded to whole pages.
 //!
-//! The index names every changed row and holds all values but those of messages. One checksum covers the header and
-//! the index. Each payload has its own, so a damaged one costs nothing else.
+//! The index lists every changed row and holds all values except message payloads. One checksum
+//! covers the header and the index. Each payload has its own checksum, so a corrupt payload affects
+//! nothing else.
 
 use super::Table;
 use super::codec::{self, Extent};
 use super::memtable::{Changes, RowValue};
 
-/// Each record begins a new page, so that writing it touches no page with older durable records.
+/// Each record starts on a new page, so that writing it never touches a page with older durable
+/// records.
 pub(super) const PAGE: usize = 4096;
-/// Checksum, the store's id, number, bytes of the index, bytes of the payloads.
+/// Size of the header: checksum, store id, record number, index length and payload length.
 const HEADER_BYTES: usize = 4 + 16 + 8 + 4 + 4;
 const REMOVED: u8 = 0;
 const IN_INDEX: u8 = 1;
 const IN_PAYLOADS: u8 = 2;
 
-/// Drawn when a store is made, and never shown. So no bytes that a client stores can pass for a record.
+/// A random id that is generated with the store and never exposed, so that client data cannot be
+/// mistaken for a record.
 pub(super) type StoreId = [u8; 16];
 
-/// A record whose header and index are sound.
+/// A record whose header and index are intact.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct JournalRecord {
     pub(super) number: u64,
-    /// Empty in a seal, which only says that the record before it is durable. The next record has its number and
-    /// its place.
+    /// Empty in a seal, which only marks the previous record as durable. The next record reuses the
+    /// seal's number and offset.
     pub(super) changes: Changes,
-    /// All of its payloads are sound too.
+    /// Whether all payloads are intact too.
     pub(super) is_intact: bool,
-    /// What it takes of the journal.
+    /// The record's size in the journal, including padding.
     pub(super) bytes: usize,
 }
 
-/// Bytes of the header with the index, and of the payloads.
+/// Returns the size of the header plus the index, and the size of the payloads.
 fn section_sizes(changes: &Changes) -> (usize, usize) {
     let (mut index, mut payloads) = (HEADER_BYTES, 0);
     for (table, rows) in changes {
@@ -49,14 +52,14 @@ fn section_sizes(changes: &Changes) -> (usize, usize) {
     (index, payloads)
 }
 
-/// Bytes that the record of a commit takes.
+/// Returns the size of a commit's record in bytes.
 pub(super) fn size(changes: &Changes) -> usize {
     let (index, payloads) = section_sizes(changes);
     (index + payloads).next_multiple_of(PAGE)
 }
 
-/// The record of a commit that is to be written at `offset`. The payloads move out of `changes`, which point to
-/// them afterwards.
+/// Encodes a commit as the record to be written at `offset`. Replaces the payloads in `changes`
+/// with pointers into the record.
 pub(super) fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u64) -> Vec<u8> {
     let (index_end, payload_bytes) = section_sizes(changes);
     let mut record = vec![0; (index_end + payload_bytes).next_multiple_of(PAGE)];
@@ -102,7 +105,7 @@ pub(super) fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u
     record
 }
 
-/// Reads fields off the front of a record.
+/// Reads the fields of a record in sequence.
 struct FieldReader<'a>(&'a [u8]);
 
 impl<'a> FieldReader<'a> {
@@ -122,7 +125,8 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-/// The record with which `bytes` begin, if its number is `min_number` or more. `offset`: where they lie in the file.
+/// Parses the record at the start of `bytes`, if it is valid and numbered `min_number` or higher.
+/// `offset` is the file position of `bytes`.
 pub(super) fn parse(
     id: &StoreId,
     min_number: u64,

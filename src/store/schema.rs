@@ -1,4 +1,4 @@
-//! How a store is made, whether two files are one, and the rows that the store keeps about itself.
+//! Store creation, schema checks, and the rows that the store keeps about itself.
 
 use super::database::{begin_durable, definition, open_error};
 use super::disk::GuardedFile;
@@ -12,16 +12,17 @@ use std::collections::BTreeMap;
 use tertulia_base::encode::encode;
 use tertulia_base::rng::{Rng, SystemRng};
 
-/// The row of `Table::Node` that names the schema: four bytes, little endian.
+/// The key in `Table::Node` of the schema version, which is stored as four little-endian bytes.
 pub(super) const SCHEMA_KEY: &[u8] = b"schema_version";
-/// The schema this program reads and writes.
+/// The schema version that this release reads and writes.
 const SCHEMA_VERSION: u32 = 8;
-/// The row that has the [`JournalPosition`].
+/// The key of the [`JournalPosition`].
 const JOURNAL_KEY: &[u8] = b"journal";
-/// With a closed segment's number behind it, the row that says how many of its bytes are in use.
+/// The key prefix of the rows that hold each closed segment's live bytes. The segment number
+/// follows it.
 const SEGMENT_KEY: &[u8] = b"segment/";
-/// The row that exists once something was lost: with damaged pages, whose ranges of keys it lists, or with a damaged
-/// record of the journal, and then it is empty.
+/// The key of the data loss marker. The row lists the key ranges lost in corrupt pages, or is empty
+/// if a journal record was lost.
 pub(super) const LOST_KEY: &[u8] = b"lost-write";
 /// The tag of all these rows.
 const TAG: u8 = 1;
@@ -36,7 +37,7 @@ pub(super) fn position_row(position: &JournalPosition) -> OwnRow {
     own_row(JOURNAL_KEY, encode(position, 64))
 }
 
-/// `live_bytes`: `None` removes the row.
+/// Returns the row for a closed segment, or its deletion if `live_bytes` is `None`.
 pub(super) fn segment_row(segment: SegmentNumber, live_bytes: Option<u64>) -> OwnRow {
     let value = live_bytes.map(|bytes| RowValue::Inline(TAG, bytes.to_le_bytes().to_vec()));
     ([SEGMENT_KEY, &segment.to_be_bytes()].concat(), value)
@@ -49,7 +50,7 @@ fn value_bytes(value: &Option<RowValue>) -> Option<&[u8]> {
     }
 }
 
-/// What the node's own rows say of the journal: its position, and the bytes in use of each closed segment.
+/// Extracts the journal position and each closed segment's live bytes from the node's own rows.
 pub(super) fn read_journal_rows(
     own_rows: &TableChanges,
 ) -> Result<(JournalPosition, BTreeMap<SegmentNumber, u64>), OpenError> {
@@ -77,13 +78,14 @@ pub(super) fn check_schema(own_rows: &TableChanges) -> Result<(), OpenError> {
     }
 }
 
-/// Until redb's first commit a file is no longer than this.
+/// The maximum length of the file before redb's first commit.
 const UNINITIALIZED_BYTES_MAX: u64 = 256 << 10;
-/// redb writes only its header before the first commit, and the magic number at its start last.
+/// Before its first commit, redb writes only its header, and writes the leading magic number last.
 const MAGIC_BYTES: usize = 9;
 
-/// A power cut while redb made the file leaves one without its magic number, which redb refuses to open.
-/// Such a file holds no commit and begins anew; any other byte in it forbids that.
+/// Truncates a file whose creation was interrupted by a power loss. Such a file holds no commit and
+/// lacks the magic number, so redb would reject it. A file with any data after the headers is left
+/// alone.
 pub(super) fn reset_if_uninitialized(file: &GuardedFile) -> Result<(), OpenError> {
     let len = file.len()?;
     if len == 0 || len > UNINITIALIZED_BYTES_MAX {
@@ -91,7 +93,8 @@ pub(super) fn reset_if_uninitialized(file: &GuardedFile) -> Result<(), OpenError
     }
     let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    // A file with its magic number is not read further, so that a bad sector costs only its page.
+    // Stop if the magic number is present, so that a bad sector further on affects only its own
+    // page.
     let magic = &mut bytes[..MAGIC_BYTES.min(len as usize)];
     if file.read(0, magic).is_err() || !is_zero(magic) {
         return Ok(());
@@ -104,8 +107,8 @@ pub(super) fn reset_if_uninitialized(file: &GuardedFile) -> Result<(), OpenError
     Ok(())
 }
 
-/// Makes all tables and the schema row in a new store; in an old one they must all be there, so
-/// that a damaged directory of tables is not taken for empty tables.
+/// Creates all tables and the schema row in a new store. In an existing store, checks that all
+/// tables exist, so that a corrupt table directory is not mistaken for empty tables.
 pub(super) fn ensure_tables(
     database: &Database,
     journal: &GuardedFile,
@@ -119,9 +122,9 @@ pub(super) fn ensure_tables(
         if !Journal::is_unused(journal)? {
             return Err(OpenError::Incomplete("its tables are missing"));
         }
-        // Nothing but the bytes on the disk depends on the id, so a simulation need not draw it.
+        // The id affects only the bytes on disk, so simulations do not need to seed it.
         let id = (&SystemRng as &dyn Rng).bytes();
-        // The journal first: until the tables are made, the next start makes both anew.
+        // Create the journal first. Until the tables exist, the next startup recreates both.
         Journal::create(journal, &id)?;
         let segment_bytes = segment_bytes.next_multiple_of(PAGE as u64);
         let position = JournalPosition { id, segment_bytes, next_record: 1, open: [0, 1] };
@@ -137,7 +140,7 @@ pub(super) fn ensure_tables(
     }
 }
 
-/// In one transaction.
+/// Creates the tables, the schema row and the journal position in one transaction.
 fn create_tables(database: &Database, position: &JournalPosition) -> Result<(), redb::Error> {
     let transaction = begin_durable(database)?;
     for table in Table::ALL {

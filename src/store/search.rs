@@ -1,4 +1,5 @@
-//! Reads of one table. Keys are verified with their page, so a damaged row has the right key and only lacks its value.
+//! Reads from one table. Keys are verified with their page, so a corrupt row has the correct key
+//! and lacks only its value.
 
 use super::codec::{self, Row, VerifiedValue};
 use super::database::read_error;
@@ -9,16 +10,16 @@ use bytes::Bytes;
 use redb::ReadOnlyTable;
 use std::ops::Bound;
 
-/// A table as it was when a read began.
+/// A table as of the start of a read.
 pub(super) type Snapshot = ReadOnlyTable<&'static [u8], &'static [u8]>;
-/// The lower and the upper bound of some keys.
+/// The lower and upper bound of a key range.
 pub(super) type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
-/// A key and what is wanted of its row, or that the row is corrupt.
+/// A key with a view of its row, or with an error if the row is corrupt.
 pub(super) type FoundRow<T> = (Vec<u8>, Result<T, CorruptRow>);
 
-/// What a search keeps of a row: all of it, or its size.
+/// The part of a row that a search returns: the whole row, or only its size.
 pub(super) trait RowView: Sized {
-    /// Whether a payload that the disk fails to read counts as corrupt. Otherwise the search fails.
+    /// Whether an unreadable payload counts as corrupt instead of failing the search.
     const TOLERATES_READ_ERRORS: bool;
     fn from_bytes(tag: u8, bytes: &[u8]) -> Self;
     fn from_row(row: Row) -> Self;
@@ -49,7 +50,7 @@ impl RowView for usize {
     }
 }
 
-/// Reads a value, from the journal if it lies there.
+/// Loads a value, reading it from the journal if it is stored there.
 pub(super) fn load<T: RowView>(
     journal: &Journal,
     (table, key): (Table, &[u8]),
@@ -67,7 +68,7 @@ pub(super) fn load<T: RowView>(
     })
 }
 
-/// One search in one table.
+/// A search in one table.
 pub(super) struct TableSearch<'a> {
     pub(super) table: Table,
     pub(super) rows: &'a Snapshot,
@@ -86,14 +87,14 @@ impl TableSearch<'_> {
         }
     }
 
-    /// The row under a key.
+    /// Returns the row for a key.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Row>, ReadError> {
         let stored = self.rows.get(key).map_err(|e| read_error(self.table, e))?;
         stored.map(|stored| Ok(self.row(key, stored.value())??)).transpose()
     }
 
-    /// The first `limit` sound rows of a range, and the damaged ones among them. Skips the rows that have a later
-    /// change in `recent`.
+    /// Returns the first `limit` intact rows of a range, along with any corrupt rows among them.
+    /// Skips rows that have a newer change in `recent`.
     pub(super) fn scan<T: RowView>(
         &self,
         range: KeyRange,
@@ -115,7 +116,7 @@ impl TableSearch<'_> {
     }
 }
 
-/// Puts the rows that the memtable has written among those of a scan of the tables, up to `limit` sound ones.
+/// Merges the memtable's rows into the result of a table scan, up to `limit` intact rows.
 pub(super) fn merge<T: RowView>(
     journal: &Journal,
     table: Table,

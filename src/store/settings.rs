@@ -1,13 +1,14 @@
 //! The configuration of a store.
 
-/// The settings `store.…`.
+/// The `store.*` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreSettings {
-    /// `store.cache_bytes`: bytes of the page cache, at least 1 MiB.
+    /// `store.cache_bytes`: the size of the page cache, at least 1 MiB.
     pub cache_bytes: usize,
-    /// `store.segment_bytes`: bytes of one segment of the journal, 1 to 64 MiB. A store keeps the size that it was
-    /// made with.
+    /// `store.segment_bytes`: the size of a journal segment, 1 to 64 MiB. It is fixed when the
+    /// store is created.
     pub segment_bytes: u64,
-    /// `store.reserve_bytes`: bytes of free disk below which sends are refused, at least 32 MiB.
+    /// `store.reserve_bytes`: sends are rejected when free disk space falls below this. At least 32
+    /// MiB.
     pub reserve_bytes: u64,
 }

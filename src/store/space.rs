@@ -1,7 +1,7 @@
-//! What may still be written: bytes waiting for the disk, and bytes free on it.
+//! Admission control for writes, based on the bytes queued for the disk and the free space on it.
 //!
-//! The one guard before every write. It refuses early, so that memory stays bounded and a full disk
-//! never reaches a commit [R9].
+//! Every write passes this single check. It rejects writes early, so that memory stays bounded and
+//! a commit never hits a full disk [R9].
 
 use super::Flush;
 use std::io;
@@ -15,30 +15,31 @@ use tertulia_base::limits::{
 use thiserror::Error;
 use tokio::time::Instant;
 
-/// Bytes that one checkpoint may add to the tables at worst: the values of a large commit, rounded up to pages of
-/// twice their size, and a rewritten page of 4 KiB for each row.
+/// The worst-case growth of the tables in one checkpoint: the values of a large commit, rounded up
+/// to pages of twice their size, plus a rewritten 4 KiB page per row.
 pub(super) const CHECKPOINT_BYTES_MAX: u64 =
     2 * COMMIT_BYTES_MAX as u64 + (COMMIT_ROWS_MAX + MEMTABLE_ROWS_MAX) as u64 * 4096;
-/// The writer asks for the free bytes no more often than this.
+/// Minimum interval between the writer's free space queries.
 pub(super) const REFRESH_BUSY: Duration = Duration::from_millis(50);
-/// While nothing is written, callers ask no more often than this.
+/// Minimum interval between free space queries by other callers, which matters when nothing is
+/// being written.
 const REFRESH_IDLE: Duration = Duration::from_secs(1);
-/// A disk that was full and has little room again counts as full for this long, in ms.
+/// How long a disk keeps counting as full after it regains only a little space.
 const FULL_HOLD_MS: u64 = 10_000;
 
-/// What a write is for, which decides how far it may go.
+/// The purpose of a write, which determines the limits that apply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteClass {
-    /// Adds to what is stored: sends. Refused first.
+    /// Sends, which add to the stored data. These are rejected first.
     Growth,
-    /// Settles, releases, deletes, promises: may use the reserves of memory and disk.
+    /// Settlements, releases, deletions and promises, which may use the memory and disk reserves.
     Reserve,
 }
 
-/// Why a write was not admitted. Nothing of it was done.
+/// The reasons for not admitting a write. A rejected write has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum NoSpace {
-    /// Too many bytes wait for the disk.
+    /// Too many bytes are queued for the disk.
     #[error("too many writes are waiting for the disk")]
     QueueFull,
     /// The disk is nearly full.
@@ -46,38 +47,41 @@ pub enum NoSpace {
     DiskFull,
 }
 
-/// Where a checkpoint finds room for payloads.
+/// Where a checkpoint has space for payloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PayloadSpace {
-    /// On the disk: payloads stay in the journal, and the tables may grow by the rest of sparse segments.
+    /// The disk has space. Payloads stay in the journal, and sparse segments may be evacuated into
+    /// the tables.
     OnDisk,
-    /// The disk is nearly full, and removed messages have left room in the tables: payloads go there.
+    /// The disk is nearly full, but removed messages have left space in the tables, so payloads go
+    /// there.
     InTables,
-    /// Nothing is moved that need not be.
+    /// There is no space, so payloads are moved only if necessary.
     None,
 }
 
-/// Asks the disk how many bytes the store can still write.
+/// Queries how many bytes the store can still write to the disk.
 type FreeBytes = Box<dyn Fn() -> io::Result<u64> + Send + Sync>;
 
-/// Counts waiting and free bytes.
+/// Tracks queued bytes and free disk space.
 pub(super) struct Space {
     query_free: FreeBytes,
     reserve_bytes: u64,
-    /// Sum of all living admissions; never above `STORE_WAITING_BYTES_MAX`.
+    /// The total size of all outstanding admissions, at most `STORE_WAITING_BYTES_MAX`.
     waiting: AtomicUsize,
-    /// As last read; 0 when the disk would not say.
+    /// The last reading of the free space, or 0 if the query failed.
     free: AtomicU64,
-    /// Bytes of messages that were removed from the tables since they were opened, and whose space is not in use
-    /// again. Their file keeps its length, and new rows go there.
+    /// Bytes of messages removed from the tables since they were opened and not yet reused. The
+    /// file does not shrink, and new rows fill this space.
     reusable: AtomicU64,
-    /// Until when little room counts as none, in ms since `created_at`.
+    /// Until when a disk with little space still counts as full, in ms since `created_at`.
     full_until_ms: AtomicU64,
     created_at: Instant,
     read_at: Mutex<Instant>,
 }
 
-/// Room reserved for a write of so many bytes; given back when its batch is committed, or on drop.
+/// Capacity reserved for one write. It is released when the write is committed or the admission is
+/// dropped.
 #[must_use]
 pub struct Admission {
     space: Arc<Space>,
@@ -86,7 +90,7 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Sets when the write is synced; without this, at once.
+    /// Sets when the write is synced. The default is [`Flush::Now`].
     pub fn with_flush(mut self, flush: Flush) -> Self {
         self.flush = flush;
         self
@@ -141,7 +145,7 @@ impl Space {
         let admission = Admission { space: self.clone(), bytes, flush: Flush::Now };
         if class == WriteClass::Growth {
             self.refresh(REFRESH_IDLE);
-            // Waiting bytes are spoken for, and so is the batch that is being written now.
+            // Account for the queued bytes and for the batch that is being written.
             let pending_bytes = (before + bytes) as u64 + CHECKPOINT_BYTES_MAX;
             if self.free_bytes() < self.min_free_bytes().saturating_add(pending_bytes) {
                 return Err(NoSpace::DiskFull);
@@ -150,16 +154,18 @@ impl Space {
         Ok(admission)
     }
 
-    /// The part of the reserve that has to be free on the disk. Space that removed messages left in the
-    /// file counts for the rest: half of it, as pages are shared and rounded up, and for no more than half
-    /// of the reserve. If that is too much, acknowledgements still have the other half.
+    /// Returns the part of the reserve that must be free on the disk. Reusable space in the tables
+    /// file covers the rest. Only half of that space counts, because pages are shared and rounded
+    /// up, and it covers at most half of the reserve. If that overestimates it, acknowledgments
+    /// still have the other half.
     fn min_free_bytes(&self) -> u64 {
         let reusable = self.reusable.load(Ordering::Acquire) / 2;
         self.reserve_bytes - reusable.min(self.reserve_bytes / 2)
     }
 
-    /// Whether the disk is full up to its reserve. Once it was full, it needs more room or some time to count as
-    /// free again: other nodes go by this, and should not switch with each message.
+    /// Returns whether the disk is full except for the reserve. A full disk counts as free again
+    /// only after it gains extra space or some time passes, because other nodes act on this flag
+    /// and it should not flap with every message.
     pub(super) fn is_full(&self) -> bool {
         self.refresh(REFRESH_IDLE);
         let min_free = self.min_free_bytes().saturating_add(CHECKPOINT_BYTES_MAX);
@@ -174,7 +180,7 @@ impl Space {
         now_ms < self.full_until_ms.load(Ordering::Acquire)
     }
 
-    /// Whether an operator is to be warned of the disk.
+    /// Returns whether an operator should be warned about low disk space.
     pub(super) fn is_low(&self) -> bool {
         self.refresh(REFRESH_IDLE);
         self.free_bytes()
@@ -184,12 +190,13 @@ impl Space {
                 .saturating_add(CHECKPOINT_BYTES_MAX)
     }
 
-    /// Whether the disk is full or nearly so: the room of removed messages is needed at once.
+    /// Returns whether the disk is full or nearly full, so that the space of removed messages is
+    /// needed immediately.
     pub(super) fn is_nearly_full(&self) -> bool {
         self.free_bytes() < self.min_free_bytes().saturating_add(2 * CHECKPOINT_BYTES_MAX)
     }
 
-    /// Where the payloads of a segment of so many bytes find room.
+    /// Returns where there is space for the payloads of a segment of this size.
     pub(super) fn payload_space(&self, segment_bytes: u64) -> PayloadSpace {
         if self.free_bytes() <= CHECKPOINT_BYTES_MAX {
             PayloadSpace::None
@@ -202,9 +209,10 @@ impl Space {
         }
     }
 
-    /// Reads the free bytes anew when the last reading is older than `max_age`.
+    /// Queries the free space if the last reading is older than `max_age`.
     pub(super) fn refresh(&self, max_age: Duration) {
-        // If the lock is taken, another caller is reading the disk: the last reading is good enough.
+        // If the lock is taken, another caller is already querying the disk, and the last reading
+        // is good enough.
         let Ok(mut read_at) = self.read_at.try_lock() else { return };
         let now = Instant::now();
         if now.duration_since(*read_at) >= max_age {
@@ -213,7 +221,8 @@ impl Space {
         }
     }
 
-    /// Notes which bytes of messages a checkpoint removed and added. Only one runs at a time.
+    /// Records the bytes of messages that a checkpoint removed and added. Checkpoints never run
+    /// concurrently.
     pub(super) fn record_turnover(&self, removed_bytes: u64, added_bytes: u64) {
         let reusable = self.reusable.load(Ordering::Acquire) + removed_bytes;
         self.reusable.store(reusable.saturating_sub(added_bytes), Ordering::Release);
@@ -228,7 +237,8 @@ impl Space {
     }
 }
 
-/// A disk that does not tell counts as full: growth stops, settling goes on.
+/// Queries the free space. A failed query counts as a full disk, which stops sends but not
+/// settlements.
 fn read_free(query_free: &FreeBytes) -> u64 {
     let free = query_free().unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to query free disk space; rejecting sends");
@@ -243,7 +253,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// The free bytes, and how often they were asked for.
+    /// The free bytes, and the number of queries.
     #[derive(Debug)]
     struct FakeDisk(AtomicU64, AtomicUsize);
 

@@ -3,17 +3,17 @@
 use super::{FileDisk, RowOp, Store, StoreOptions, StoreSettings, Table};
 use std::sync::Arc;
 
-/// Settings for tests: segments so small that a few rows reach the tables.
+/// Returns test settings with segments so small that a few rows trigger a checkpoint.
 pub fn small_settings() -> StoreSettings {
     StoreSettings { cache_bytes: 1 << 20, segment_bytes: 256 << 10, reserve_bytes: 0 }
 }
 
-/// A running store for tests of other modules, in real files that go with the last handle.
+/// Starts a test store in temporary files that disappear with its last handle.
 pub fn scratch() -> Store {
     scratch_at(tempfile::tempdir().expect("failed to create a temporary directory").path())
 }
 
-/// A running store for tests, in a folder that is empty or has a closed store.
+/// Starts a test store in a directory that is empty or contains a closed store.
 pub fn scratch_at(path: &std::path::Path) -> Store {
     let disk = FileDisk::open(path).expect("failed to open the store's files");
     let open = Store::open(Arc::new(disk), &small_settings()).expect("failed to open the store");

@@ -26,7 +26,7 @@ impl TestDir {
         Arc::new(FileDisk::open(self.0.path().join("store")).unwrap())
     }
 
-    /// The files of the tables and of the journal.
+    /// Returns the paths of the tables file and the journal.
     fn files(&self) -> [std::path::PathBuf; 2] {
         std::fs::create_dir_all(self.0.path().join("store")).unwrap();
         FileDisk::FILES.map(|name| self.0.path().join("store").join(name))
@@ -96,7 +96,7 @@ async fn barrier_waits_for_earlier_writes_without_a_commit() {
     assert_eq!(store.commit_number(), 1);
 }
 
-/// Submits a row whose fsync may wait for so many seconds, and returns the wait for it.
+/// Submits a row whose fsync may be deferred for `seconds`, and returns a future that waits for it.
 fn put_deferred(store: &Store, seconds: u64) -> impl Future<Output = Result<u64, StoreClosed>> {
     let flush = Flush::Within(std::time::Duration::from_secs(seconds));
     let admission = store.admit(WriteClass::Growth, 100).unwrap().with_flush(flush);
@@ -211,8 +211,8 @@ async fn missing_table_is_reported_as_corruption() {
     assert!(matches!(dir.open(), Err(OpenError::Corrupt(_))));
 }
 
-/// Damages each byte of the key and of the value, in each place where the file has the row. The second round
-/// shows that the first one was mended: it damages the other copy.
+/// Corrupts each byte of the key and the value, wherever the row occurs in the file. The second
+/// round corrupts the other copy, which proves that the first was repaired.
 #[tokio::test]
 async fn r8_corrupt_node_row_is_repaired_from_its_other_copy() {
     const KEY: &[u8] = b"identity";
@@ -253,7 +253,7 @@ fn foreign_file_is_rejected_and_left_unchanged() {
     for content in [&b"some text"[..], &[0; 100], &[1; 100_000]] {
         std::io::Write::write_all(&mut std::fs::File::create(&path).unwrap(), content).unwrap();
         match dir.open() {
-            // A power cut can leave zeros in a file that never held anything.
+            // A power loss can leave zeros in a file that never held data.
             Ok(_) => assert_eq!(content, [0; 100]),
             Err(error) => {
                 assert!(matches!(error, OpenError::NotAStore(_)), "{error}");
@@ -270,7 +270,7 @@ fn foreign_file_is_rejected_and_left_unchanged() {
     assert!(matches!(dir.open(), Err(OpenError::NotAStore(_))));
 }
 
-/// Checkpoints run meanwhile, and take the rows out of the memtable.
+/// Concurrent checkpoints move the rows out of the memtable during this test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn row_is_readable_once_its_ticket_resolves() {
     let dir = TestDir::new();
@@ -306,7 +306,7 @@ async fn missing_or_mismatched_file_is_rejected() {
 async fn compaction_frees_the_space_of_removed_rows() {
     let dir = TestDir::new();
     let store = dir.start(0);
-    // Too large for a segment, so the tables get them.
+    // These rows are too large for a segment, so they go directly into the tables.
     for n in 0..20 {
         submit(&store, vec![put(Table::Messages, &[n], &vec![7; 500_000])]).await.unwrap();
     }

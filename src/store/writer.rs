@@ -1,9 +1,9 @@
-//! The writer: the one place from which the journal is written, and checkpoints are begun.
+//! The writer, which is the only component that appends to the journal and starts checkpoints.
 //!
-//! It takes submissions in the order in which they came, puts as many as are waiting (and fit)
-//! into one commit, and resolves their tickets when that is durable. It waits for no timer: while
-//! one commit is under way, the next batch gathers. A checkpoint runs beside it, and holds it up only if the next
-//! segment is full before the checkpoint has ended. After any error it stops for good [R7].
+//! It takes submissions in arrival order, combines as many waiting ones as fit into one commit, and
+//! resolves their tickets once that commit is durable. It uses no timer: the next batch accumulates
+//! while a commit is in progress. Checkpoints run concurrently, and block the writer only if the
+//! next segment fills up first. After any error, the writer stops permanently [R7].
 
 use super::checkpoint::{Checkpoint, Checkpointer};
 use super::database::{Rows, catch_panic};
@@ -25,13 +25,13 @@ use tertulia_base::limits::{
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-/// Rows to write together, or (without rows) a barrier.
+/// Ops to commit atomically, or a barrier if there are none.
 pub(super) struct Submission {
     pub(super) ops: Vec<RowOp>,
     pub(super) bytes: usize,
-    /// Given back when this is dropped: once its batch is done with.
+    /// Released when the submission is dropped, after its batch has finished.
     pub(super) admission: Option<Admission>,
-    /// It is for this node alone: see [`super::Store::submit_internal`].
+    /// Whether no response depends on this write. See [`super::Store::submit_internal`].
     pub(super) is_internal: bool,
     pub(super) reply_tx: oneshot::Sender<u64>,
 }
@@ -41,7 +41,7 @@ pub(super) struct SweepStep {
     pub(super) table: Table,
     pub(super) prefix: Vec<u8>,
     pub(super) from: Vec<u8>,
-    /// Gets the key at which the next step begins, if one is needed.
+    /// Receives the start key of the next step, or `None` if the sweep is finished.
     pub(super) reply_tx: oneshot::Sender<Option<Vec<u8>>>,
 }
 
@@ -50,35 +50,36 @@ pub(super) enum WriterCommand {
     Submit(Submission),
     Sweep(SweepStep),
     Rebuild(RebuildJob),
-    /// Take no more, commit what was submitted, close the file.
+    /// Stops accepting commands, commits the pending submissions and closes the files.
     Close,
 }
 
-/// What the writer and the store's handles have in common.
+/// The state shared by the writer and the store's handles.
 pub(super) struct StoreState {
     pub(super) rows: Rows,
     pub(super) space: Arc<Space>,
-    /// The number of the last commit that is durable.
+    /// The number of the last durable commit.
     pub(super) last_commit: AtomicU64,
-    /// The number of the last durable commit with more in it than notes.
+    /// The number of the last durable commit that contains more than internal writes.
     pub(super) last_external_commit: AtomicU64,
     /// Set before any ticket of a failed batch resolves.
     pub(super) failed: watch::Sender<bool>,
 }
 
 impl StoreState {
-    /// Stops for good. It is unknown what is durable, and a second fsync could claim what the first one lost:
-    /// nothing is tried again, the process must end [R7].
+    /// Stops the store permanently. It is unknown what is durable, and a second fsync could report
+    /// success for data that the first one lost. So nothing is retried, and the process must
+    /// exit [R7].
     fn fail(&self, reason: &str) {
         self.rows.journal.file.fail();
-        // The reason is logged first: the process may end as soon as the failure is told.
+        // Log first, because the process may exit as soon as the failure is signaled.
         if !*self.failed.borrow() {
             tracing::error!(reason, "store write failed; the process must exit");
         }
         self.failed.send_replace(true);
     }
 
-    /// Runs a checkpoint; `None`: it has failed, and the store with it.
+    /// Runs a checkpoint. If it fails, fails the store and returns `None`.
     fn checkpoint(
         &self,
         mut checkpointer: Checkpointer,
@@ -96,7 +97,8 @@ impl StoreState {
         Some(checkpointer)
     }
 
-    /// Removes as many rows as a checkpoint may change; `None`: that has failed, and the store with it.
+    /// Removes as many rows as one checkpoint may change. If that fails, fails the store and
+    /// returns `None`.
     fn sweep(&self, mut checkpointer: Checkpointer, step: SweepStep) -> Option<Checkpointer> {
         let SweepStep { table, prefix, from, reply_tx } = step;
         let (removals, next_key) = self.rows.plan_removals(table, &prefix, &from);
@@ -112,15 +114,15 @@ impl StoreState {
     }
 }
 
-/// A checkpoint for the thread that runs them.
+/// A job for the checkpoint thread.
 type CheckpointJob = Box<dyn FnOnce() + Send>;
 
-/// What decides when the segment that is being written ends.
+/// The state that determines when the active segment is rotated.
 struct ActiveSegment {
     started: Instant,
-    /// How many rows its commits have changed.
+    /// The number of rows that its commits have changed.
     rows: usize,
-    /// It removes a message, whose room comes back with the checkpoint.
+    /// Whether it removes a message, whose space the checkpoint will reclaim.
     frees_space: bool,
 }
 
@@ -142,15 +144,16 @@ pub(super) struct Writer {
     stamp: Stamper,
     appender: Appender,
     segment: ActiveSegment,
-    /// Brings the checkpointer back when its last job has ended.
+    /// Returns the checkpointer once its last job has finished.
     checkpointer: oneshot::Receiver<Option<Checkpointer>>,
     jobs: mpsc::UnboundedSender<CheckpointJob>,
-    /// The next submission, when it did not fit into the batch before it.
+    /// A submission that did not fit into the previous batch.
     deferred: Option<Submission>,
-    /// The last batch had more than one submission: there may be more that wait for a core.
+    /// Whether the last batch had several submissions, which suggests that more submitters are
+    /// waiting for a core.
     is_contended: bool,
     metrics: WriterMetrics,
-    /// Dropped with the writer: how `close` learns of its end.
+    /// Dropped with the writer, which signals `close` that the writer has exited.
     _stopped: watch::Sender<()>,
 }
 
@@ -160,7 +163,6 @@ fn idle(checkpointer: Checkpointer) -> oneshot::Receiver<Option<Checkpointer>> {
     receiver
 }
 
-/// The metrics of the store.
 struct WriterMetrics {
     commits: Counter,
     rows: Histogram,
@@ -192,18 +194,19 @@ impl WriterMetrics {
     }
 }
 
-/// Submissions of one commit, in order.
+/// The submissions of one commit, in order.
 #[derive(Default)]
 struct Batch {
     submissions: Vec<Submission>,
     rows: usize,
     bytes: usize,
-    /// There is more in it than notes.
+    /// Whether the batch contains more than internal writes.
     is_external: bool,
 }
 
 impl Batch {
-    /// Whether it may take this one; the first always fits, so that none waits for ever.
+    /// Returns whether `next` fits into the batch. The first submission always fits, so that none
+    /// waits forever.
     fn fits(&self, next: &Submission, bytes_max: usize) -> bool {
         self.submissions.is_empty()
             || (self.rows + next.ops.len() <= COMMIT_ROWS_MAX
@@ -217,16 +220,16 @@ impl Batch {
         self.submissions.push(next);
     }
 
-    /// Resolves the tickets.
+    /// Resolves the tickets with the commit number.
     fn resolve(&mut self, number: u64) {
         for Submission { reply_tx, admission, .. } in self.submissions.drain(..) {
             drop(admission);
-            // An error means that the ticket was dropped: its caller does not wait.
+            // An error means that the caller dropped its ticket and is not waiting.
             let _ = reply_tx.send(number);
         }
     }
 
-    /// All ops by table and key: of two on one key the later wins.
+    /// Collects all ops by table and key. The last op on a key wins.
     fn take_changes(&mut self, stamp: RowOp) -> Changes {
         let mut changes = Changes::new();
         let ops = self.submissions.iter_mut().flat_map(|submission| submission.ops.drain(..));
@@ -244,7 +247,8 @@ impl Batch {
 }
 
 impl Writer {
-    /// Starts the threads of the writer and of its checkpoints. The receiver is closed when the writer has ended.
+    /// Starts the writer thread and the checkpoint thread. The returned receiver closes when the
+    /// writer exits.
     pub(super) fn start(
         spawn: &dyn Spawn,
         shared: Arc<StoreState>,
@@ -277,7 +281,7 @@ impl Writer {
         (commands, stopped)
     }
 
-    /// Writes until the store is closed, dropped, or broken.
+    /// Writes until the store is closed or dropped, or fails.
     async fn run(mut self) {
         self.metrics.record_queue(&self.shared.space);
         while let Some(mut batch) = self.next_batch().await {
@@ -289,12 +293,13 @@ impl Writer {
             self.metrics.record_queue(&self.shared.space);
         }
         if let Err(error) = self.drain_journal().await.and_then(|_| self.shared.rows.close()) {
-            // All commits are durable; the next opening only takes longer.
+            // All commits are durable, so the next open is only slower.
             tracing::warn!(error, "the store did not close cleanly");
         }
     }
 
-    /// Waits to be woken, and takes the queued submissions, which may be none; `None` when no more will come.
+    /// Waits for a wakeup and takes the queued submissions, possibly none. Returns `None` once the
+    /// queue is closed and empty.
     async fn next_batch(&mut self) -> Option<Batch> {
         let mut batch = Batch::default();
         match self.deferred.take() {
@@ -302,11 +307,12 @@ impl Writer {
             None => self.queue.wait().await?,
         }
         if self.is_contended {
-            // Threads that wait for a core go first: what they submit is in this commit and not in one of
-            // its own. A single submitter is not to wait for threads that submit nothing.
+            // Yield so that threads waiting for a core can join this commit. This is done only
+            // under contention, so that a single submitter does not wait for unrelated threads.
             std::thread::yield_now();
         }
-        // Several commits fill a segment well, and only a single submission can be too large for one.
+        // Capping batches at a quarter of a segment packs segments well, and means that only a
+        // single submission can exceed one.
         let bytes_max = COMMIT_BYTES_MAX.min(self.shared.rows.journal.segment_bytes as usize / 4);
         while let Some(command) = self.queue.take() {
             let Some(next) = self.handle_command(command) else { continue };
@@ -343,8 +349,8 @@ impl Writer {
         }
     }
 
-    /// Makes the batch durable, and resolves its tickets. Barriers alone need no commit: all before them
-    /// is durable.
+    /// Makes the batch durable and resolves its tickets. A batch of only barriers needs no commit,
+    /// because everything before it is already durable.
     async fn write(&mut self, batch: &mut Batch) -> Result<(), String> {
         let mut number = self.shared.last_commit.load(Ordering::Acquire);
         if batch.rows > 0 {
@@ -388,19 +394,21 @@ impl Writer {
         Ok(())
     }
 
-    /// Waits for the end of the last checkpoint, and takes the checkpointer.
+    /// Waits for the last checkpoint to finish, and takes the checkpointer.
     async fn take_checkpointer(&mut self) -> Result<Checkpointer, String> {
         let receiver = std::mem::replace(&mut self.checkpointer, oneshot::channel().1);
         Ok(receiver.await.ok().flatten().ok_or(CHECKPOINT_FAILED)?)
     }
 
-    /// Goes on in the next segment, and begins the checkpoint of this one, if it has a record.
+    /// Switches to the next segment and starts a checkpoint of the current one, unless that is
+    /// empty.
     async fn rotate_segment(&mut self) -> Result<(), String> {
         self.segment = ActiveSegment::new();
         if self.appender.is_empty() {
             return Ok(());
         }
-        // Only the last checkpoint has durably named the next segment, and ended the reads of its old payloads.
+        // Wait for the last checkpoint, which durably selects the next segment and waits out reads
+        // of its old payloads.
         let checkpointer = self.take_checkpointer().await?;
         self.appender.switch(checkpointer.position.open[1]);
         let kind = Checkpoint::SegmentEnd {
@@ -415,31 +423,31 @@ impl Writer {
         Ok(())
     }
 
-    /// Has the thread of the checkpoints run a job. If an earlier job has failed, it is dropped.
+    /// Queues a job for the checkpoint thread. The job is dropped if an earlier one has failed.
     fn enqueue_job(
         &mut self,
         job: impl FnOnce(&StoreState, Checkpointer) -> Option<Checkpointer> + Send + 'static,
     ) {
         let (shared, (reply_tx, next)) = (self.shared.clone(), oneshot::channel());
         let mut last = std::mem::replace(&mut self.checkpointer, next);
-        // If the thread is gone, so is `reply_tx`, and the next checkpoint fails.
+        // If the thread has exited, the sender is dropped and the next checkpoint fails.
         let _ = self.jobs.send(Box::new(move || {
-            // Jobs run one after the other, so the last one has ended.
+            // Jobs run sequentially, so the previous one has finished.
             let checkpointer =
                 last.try_recv().ok().flatten().and_then(|checkpointer| job(&shared, checkpointer));
-            // The files have to be unlocked by the time a closing writer ends.
+            // The files must be unlocked by the time a closing writer exits.
             drop(shared);
             let _ = reply_tx.send(checkpointer);
         }));
     }
 
-    /// Waits until the tables lack nothing of the journal, and takes the checkpointer.
+    /// Waits until the journal is fully applied to the tables, and takes the checkpointer.
     async fn drain_journal(&mut self) -> Result<Checkpointer, String> {
         self.rotate_segment().await?;
         self.take_checkpointer().await
     }
 
-    /// Ends the store: all tickets fail.
+    /// Fails the store and all outstanding tickets.
     async fn fail(&mut self, reason: &str, batch: Batch) {
         self.shared.fail(reason);
         drop(batch);

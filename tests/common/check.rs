@@ -1,5 +1,5 @@
-//! Checkers: pure functions over a history of invocations and answers. They do not rely on anything that the
-//! product reports about itself.
+//! History checkers: pure functions over the requests and responses that clients observed. They do
+//! not rely on anything that the broker reports about itself.
 
 pub mod invariants;
 pub mod names;
@@ -9,26 +9,26 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-/// Something that happened, as the client saw it. A message is named by its body.
+/// An event observed by a client. Messages are identified by their body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A send was invoked.
     Sending { body: String },
     /// The send was acknowledged.
     Sent { body: String },
-    /// The send was certainly refused.
+    /// The send was definitely rejected.
     NotSent { body: String },
     /// A message was delivered by a receive invoked when the history had `invoked` events.
     Delivered { body: String, fence: i64, invoked: usize },
-    /// An acknowledgement was invoked.
+    /// An ack was invoked.
     Acking { body: String },
-    /// An acknowledgement was answered: final.
+    /// An ack succeeded, which is final.
     Acked { body: String },
-    /// An acknowledgement was answered `lease-lost`.
+    /// An ack was rejected with `lease-lost`.
     AckLost { body: String },
 }
 
-/// A history that many clients write.
+/// A history shared by concurrent clients.
 #[derive(Debug, Default)]
 pub struct History {
     events: Mutex<Vec<Event>>,
@@ -43,7 +43,7 @@ impl History {
         self.appended.notify_waiters();
     }
 
-    /// Notes the id under which a message appeared in an answer.
+    /// Records the id under which a message appeared in a response.
     pub fn record_id(&self, message: String, id: &str) {
         self.ids.lock().unwrap().entry(message).or_default().insert(id.to_owned());
     }
@@ -52,7 +52,7 @@ impl History {
         self.events.lock().unwrap().len()
     }
 
-    /// Returns once `events` more events have happened; panics when that takes a minute.
+    /// Waits for `count` more events. Panics after one minute.
     pub async fn wait_for_events(&self, count: usize) {
         let target_len = self.len() + count;
         let wait = async {
@@ -71,7 +71,7 @@ impl History {
             .expect("the workload made no progress for a minute");
     }
 
-    /// Judges the history after a round trip through the file format, so that this is tested too.
+    /// Checks the history after a round trip through the file format, which tests the format too.
     pub fn check(&self) -> CheckResult {
         let mut result = check(&read(&write(&self.events.lock().unwrap())).unwrap());
         result.multiple_ids = find_multiple_ids(&self.ids.lock().unwrap());
@@ -79,7 +79,7 @@ impl History {
     }
 }
 
-/// A line of a history file: an operation on one message by one client. `src/client/bench/history.rs`
+/// A line of a history file: one client's operation on one message. `src/client/bench/history.rs`
 /// describes the fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -93,25 +93,25 @@ pub struct Line {
     pub outcome: Outcome,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fence: Option<i64>,
-    /// The queue; without one, all lines belong to the same queue.
+    /// The queue's name. `None` in histories that have only one queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue: Option<String>,
-    /// Receive: the message's id.
+    /// The message id, for a receive.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// Receive, extend: the lease that was asked for.
+    /// The requested lease duration, for a receive or an extension.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_ms: Option<u64>,
-    /// Send: its idempotency key.
+    /// The idempotency key, for a send.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// Send: the time after which the message may be dropped.
+    /// The time after which the message may be dropped, for a send.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
 }
 
 impl Line {
-    /// An operation without an answer yet.
+    /// Creates a line for an operation that has not returned yet.
     pub fn pending(op: Op, process: u64, invoked_ns: u64, message: &str) -> Self {
         Self {
             op,
@@ -136,14 +136,15 @@ pub enum Op {
     Send,
     Receive,
     Ack,
-    /// This and the following operations are for `laws` alone.
+    /// This and the following operations are checked only by the `invariants` module.
     Extend,
     Release,
     /// Removes all messages of a queue.
     Purge,
-    /// Of a whole queue: from the end of the faults until it was empty.
+    /// Covers a whole queue, from the end of the last fault until the queue is empty.
     Drain,
-    /// A receive with `auto_ack`, of one message at most. When its answer is lost, it is unknown which one.
+    /// A receive of at most one message with `auto_ack`. If the response is lost, the message is
+    /// unknown.
     Take,
 }
 
@@ -158,18 +159,18 @@ pub enum Outcome {
     Unknown,
 }
 
-/// When an event occurs. At one instant beginnings come first: events that cannot be ordered count as
-/// overlapping, which breaks no law.
+/// The start or end of an operation. Starts sort first at equal times, so operations that cannot be
+/// ordered count as overlapping, which violates no invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Boundary {
     Start,
     End,
 }
 
-/// Reads a history file: its lines, in any order, become events ordered by time.
+/// Parses a history file, whose lines may be in any order, into events ordered by time.
 pub fn read(text: &str) -> Result<Vec<Event>, String> {
     let mut events: Vec<(u64, Boundary, Event)> = Vec::new();
-    // Deliveries: when they were answered, and when their receive began.
+    // Each delivery has the return time and the invocation time of its receive.
     let mut receives: Vec<(u64, u64, Event)> = Vec::new();
     for (index, line) in text.lines().enumerate() {
         let line_error = |message: String| format!("line {}: {message}", index + 1);
@@ -212,7 +213,7 @@ pub fn read(text: &str) -> Result<Vec<Event>, String> {
     Ok(merge_events(events, receives))
 }
 
-/// Merges all events into one history, and enters where in it each receive began.
+/// Merges all events into one history, and records the position at which each receive was invoked.
 fn merge_events(
     events: Vec<(u64, Boundary, Event)>,
     receives: Vec<(u64, u64, Event)>,
@@ -221,7 +222,7 @@ fn merge_events(
         events.into_iter().map(|(ns, boundary, event)| (ns, boundary, None, event)).collect();
     let delivered = receives.into_iter();
     timed.extend(delivered.map(|(ns, start_ns, event)| (ns, Boundary::End, Some(start_ns), event)));
-    // The sort is stable: events of one instant stay in the order of the file.
+    // The sort is stable, so simultaneous events stay in file order.
     timed.sort_by_key(|(ns, boundary, ..)| (*ns, *boundary));
     let times: Vec<(u64, Boundary)> =
         timed.iter().map(|(ns, boundary, ..)| (*ns, *boundary)).collect();
@@ -236,13 +237,13 @@ fn merge_events(
     merged.collect()
 }
 
-/// Writes a history as the text of a file. Its clock counts events, and every client has the number 0.
+/// Formats a history as a file. Timestamps count events, and every client has the number 0.
 pub fn write(history: &[Event]) -> String {
     let mut lines: Vec<Line> = Vec::new();
-    // The last unanswered operation on each message, by kind.
+    // The last pending send and the last pending ack of each message.
     let mut pending: BTreeMap<(bool, &str), usize> = BTreeMap::new();
     for (index, event) in history.iter().enumerate() {
-        // Odd times for events, so that a receive can begin between two of them.
+        // Events get odd timestamps, so that a receive can start between two of them.
         let now = 2 * index as u64 + 1;
         let (op, body, outcome) = match event {
             Event::Sending { body } => (Op::Send, body, None),
@@ -280,37 +281,38 @@ pub fn write(history: &[Event]) -> String {
     lines.iter().map(to_json_line).collect()
 }
 
-/// What a history proves. All but the counts must be empty.
+/// The result of checking a history. All sets must be empty.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct CheckResult {
-    /// Acknowledged to the sender, never delivered, and no acknowledgement of it was tried.
+    /// Messages whose send was acknowledged, but that were never delivered and had no ack attempt.
     pub lost: BTreeSet<String>,
-    /// Delivered and never sent.
+    /// Messages that were delivered but never sent.
     pub unexpected: BTreeSet<String>,
-    /// Delivered although its send was refused for certain (C-FAIL).
+    /// Messages that were delivered although their send was definitely rejected (C-FAIL).
     pub delivered_after_rejection: BTreeSet<String>,
-    /// Delivered by a receive invoked after its acknowledgement was answered (C-ACK).
+    /// Messages delivered by a receive that started after their ack succeeded (C-ACK).
     pub delivered_after_ack: BTreeSet<String>,
-    /// Delivered with the fence of another delivery, or by a receive invoked after a delivery
-    /// whose fence was higher (C-ATTEMPT).
+    /// Messages delivered with a repeated fencing token, or by a receive that started after a
+    /// delivery with a higher token (C-ATTEMPT).
     pub fence_regressed: BTreeSet<String>,
-    /// Acknowledged to the sender, but at the end no client has tried to acknowledge or to delete it
-    /// (C-CONS).
+    /// Messages whose send was acknowledged, but that no client tried to ack or delete (C-CONS).
     pub unsettled: BTreeSet<String>,
-    /// Appeared under two ids in one queue or topic: two messages [G8, G15].
+    /// Messages that appeared under two ids in one queue or topic, and so were stored
+    /// twice [G8, G15].
     pub multiple_ids: BTreeSet<String>,
-    /// Acknowledged sends.
+    /// Number of acknowledged sends.
     pub sent: usize,
-    /// Deliveries.
+    /// Number of deliveries.
     pub delivered: usize,
-    /// Acknowledgements answered.
+    /// Number of messages that were acked successfully.
     pub acked: usize,
-    /// Messages of unknown outcome that were delivered: legal.
+    /// Number of messages that were delivered although their send had an unknown outcome, which is
+    /// allowed.
     pub recovered: usize,
 }
 
 impl CheckResult {
-    /// Panics with everything that is wrong.
+    /// Panics with the full result if there is any violation.
     pub fn assert_clean(&self, run: &str) {
         let violations = [
             &self.lost,
@@ -332,13 +334,13 @@ impl CheckResult {
     }
 }
 
-/// Judges a history that ends with the queue drained.
+/// Checks a history that ends with the queue drained.
 pub fn check(history: &[Event]) -> CheckResult {
     let mut result = CheckResult::default();
     let (mut sending, mut sent, mut rejected) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let (mut delivered, mut acking) = (BTreeSet::new(), BTreeSet::new());
     let mut acked: BTreeMap<&str, usize> = BTreeMap::new();
-    // For each message, when its deliveries were answered, and with which fence.
+    // The history position and fencing token of each delivery, by message.
     let mut fences: BTreeMap<&str, Vec<(usize, i64)>> = BTreeMap::new();
     for (index, event) in history.iter().enumerate() {
         match event {
@@ -361,7 +363,7 @@ pub fn check(history: &[Event]) -> CheckResult {
                     result.delivered_after_ack.insert(body.clone());
                 }
                 let earlier = fences.entry(body).or_default();
-                // Answers of receives that overlapped may come in either order.
+                // Overlapping receives may return in either order.
                 let is_regression = |(returned, other): &(usize, i64)| {
                     other == fence || (returned < invoked && other > fence)
                 };
@@ -390,7 +392,7 @@ pub fn check(history: &[Event]) -> CheckResult {
     result
 }
 
-/// Messages that appeared under more than one id.
+/// Returns the messages that appeared under more than one id.
 fn find_multiple_ids(ids: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
     ids.iter().filter(|(_, ids)| ids.len() > 1).map(|(message, _)| message.clone()).collect()
 }

@@ -1,11 +1,11 @@
-//! Waiting for a condition.
+//! Polling helper for asynchronous conditions.
 
 use std::time::Duration;
 
-/// Polls until `condition` holds.
+/// Polls until `condition` returns `true`.
 ///
 /// # Panics
-/// When it does not hold in time.
+/// Panics if that takes longer than `timeout`.
 pub async fn eventually(
     description: &str,
     timeout: Duration,

@@ -1,17 +1,18 @@
-//! A disk that fails on purpose: two [`BlockFile`]s in memory which model a write-back cache.
+//! A fault-injecting disk: two in-memory [`BlockFile`]s that model a write-back cache.
 //!
-//! What was written but not synced is *pending*. [`FaultDisk::power_loss`] decides the fate of
-//! every pending write from a seed (kept, lost, or torn at sectors of 512 B) and gives the disk as
-//! the next start finds it. The old one answers every write and sync with an error from then on.
-//! It is sparse like a real file: only blocks that were written take up space, and `set_cap` is
-//! the size of the disk in such blocks. A sync covers only its own file.
+//! Writes that have not been synced are *pending*. [`FaultDisk::power_loss`] uses a seed to decide
+//! whether each pending write survives, is lost, or is torn at 512-byte sectors, and returns the
+//! disk as it would be after a restart. From then on, the old disk fails every write and sync.
+//! Files are sparse: only written blocks take up space, and only they count toward the size set by
+//! `set_cap`. A sync covers only its own file.
 //!
-//! A sync that fails does what Linux does: it forgets some of the pending writes for good, and readers go on seeing them
-//! until the cache is dropped.
+//! A failed sync behaves as on Linux: it permanently loses some pending writes, which readers still
+//! see until the cache is dropped.
 //!
-//! An *image* is both files in one piece: the length of the first in eight bytes, the first, the second.
+//! An *image* is both files concatenated, preceded by the length of the first in eight bytes.
 //!
-//! Self-contained: use it with `#[path = "../common/fault_disk.rs"] mod fault_disk;`.
+//! This module is self-contained. Include it with
+//! `#[path = "../common/fault_disk.rs"] mod fault_disk;`.
 #![allow(dead_code, missing_docs)]
 
 use std::collections::BTreeSet;
@@ -23,19 +24,19 @@ use tertulia_store::StoreSettings;
 
 const SECTOR: usize = 512;
 const BLOCK: usize = 4096;
-/// The text of the error with which a read fails.
+/// The error message of an injected read failure.
 pub const READ_ERROR: &str = "EIO on read";
 
-/// Settings for a store in memory: a few dozen commits fill a segment.
+/// Settings for an in-memory store whose segments fill up after a few dozen commits.
 pub const SMALL_STORE: StoreSettings =
     StoreSettings { cache_bytes: 1 << 20, segment_bytes: 256 << 10, reserve_bytes: 0 };
 
-/// The image of the files of the tables and of the journal.
+/// Combines the tables file and the journal file into an image.
 pub fn image_of([tables, journal]: [&[u8]; 2]) -> Vec<u8> {
     [&tables.len().to_le_bytes(), tables, journal].concat()
 }
 
-/// The files of the tables and of the journal in an image.
+/// Splits an image into the tables file and the journal file.
 pub fn files_of(image: &[u8]) -> [&[u8]; 2] {
     let (len, files) = image.split_first_chunk().unwrap();
     files.split_at(usize::from_le_bytes(*len)).into()
@@ -47,7 +48,7 @@ enum PendingOp {
     Len(u64),
 }
 
-/// The disk. Clones are the same disk.
+/// A fault-injecting disk. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct FaultDisk {
     shared: Arc<Shared>,
@@ -56,7 +57,7 @@ pub struct FaultDisk {
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// Signalled when a sync begins to wait, and when held syncs may go on.
+    /// Signaled when a sync starts waiting, and when blocked syncs may continue.
     changed: Condvar,
 }
 
@@ -66,21 +67,22 @@ struct FaultFile(FaultDisk, usize);
 
 #[derive(Debug, Default)]
 struct FileState {
-    /// What a reader sees.
+    /// The contents that readers see.
     cached: Vec<u8>,
-    /// What the last sync made durable.
+    /// The contents as of the last sync.
     durable: Vec<u8>,
     /// Writes since the last sync, in order.
     pending: Vec<PendingOp>,
-    /// Blocks of `now` that were written to.
+    /// Whether each block of `cached` has been written.
     allocated: Vec<bool>,
-    /// `now` shows writes that a failed sync has forgotten.
+    /// Whether `cached` contains writes that a failed sync has lost.
     has_lost_writes: bool,
-    /// Offsets that cannot be read until they are written or discarded. They outlast restarts and power losses.
+    /// Offsets that are unreadable until they are written or discarded. They persist across
+    /// restarts and power losses.
     bad_sectors: BTreeSet<u64>,
 }
 
-/// How many reads have failed, by cause.
+/// The number of failed reads, by cause.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FailedReads {
     pub transient: u64,
@@ -95,7 +97,7 @@ struct State {
     fail_sync: bool,
     fail_writes: bool,
     fail_journal_reads: bool,
-    /// How many of the next reads fail.
+    /// Number of upcoming reads that will fail.
     reads_to_fail: u64,
     failed_reads: FailedReads,
     hold_sync: bool,
@@ -103,24 +105,24 @@ struct State {
     cap: Option<u64>,
     ballast_bytes: u64,
     has_had_ballast: bool,
-    /// Writes that were refused for lack of room, and whether the last write was one.
+    /// The number of writes rejected for lack of space, and whether the last write was one of them.
     rejected_writes: u64,
     is_out_of_space: bool,
-    /// How many more writes, length changes and syncs there are until the power fails by itself.
+    /// Number of writes, length changes and syncs until the scheduled power failure.
     operations_left: Option<u64>,
     operations: u64,
     syncs: u64,
-    /// For the tables and the journal.
+    /// One entry each for the tables and the journal.
     largest_release_bytes: [u64; 2],
 }
 
 impl FaultDisk {
-    /// An empty disk without faults.
+    /// Creates an empty disk without faults.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A disk that holds `image`, all of it durable.
+    /// Creates a disk whose durable contents are `image`.
     pub fn with_image(image: Vec<u8>) -> Self {
         let disk = Self::new();
         disk.lock().files = files_of(&image).map(|file| FileState {
@@ -138,9 +140,9 @@ impl FaultDisk {
         self.shared.state.lock().unwrap()
     }
 
-    /// Cuts the power and gives the disk as the next start finds it: of what was not synced, each write is
-    /// kept, lost or torn, independently of the others and of their order. How many are kept varies with the
-    /// seed, up to all of them: then even writes that were never acknowledged are there.
+    /// Cuts the power and returns the disk as it would be after a restart. Each unsynced write
+    /// independently survives, is lost or is torn. The fraction that survives depends on the seed
+    /// and can be 100%, so even unacknowledged writes may be present.
     pub fn power_loss(&self, seed: u64) -> Self {
         self.cut_power();
         let state = self.lock();
@@ -156,8 +158,8 @@ impl FaultDisk {
         next
     }
 
-    /// The disk as the next process finds it when this one was killed: it has all writes, but those that were
-    /// not synced may still be lost later. The old one fails from now on.
+    /// Returns the disk as it would be after the process is killed: all writes are visible, but
+    /// unsynced ones may still be lost later. The old disk fails from now on.
     pub fn after_crash(&self) -> Self {
         self.cut_power();
         let mut state = self.lock();
@@ -178,18 +180,18 @@ impl FaultDisk {
         disk
     }
 
-    /// What the last sync made durable.
+    /// Returns the image as of the last sync.
     pub fn durable_image(&self) -> Vec<u8> {
         image_of(self.lock().files.each_ref().map(|file| &file.durable[..]))
     }
 
-    /// From now on every write and sync fails, held syncs too.
+    /// Makes every write and sync fail from now on, including blocked syncs.
     pub fn cut_power(&self) {
         self.lock().is_power_off = true;
         self.shared.changed.notify_all();
     }
 
-    /// The power fails by itself during the `n`th write, length change or sync from now.
+    /// Schedules a power failure during the `n`th write, length change or sync from now.
     pub fn cut_power_after(&self, n: u64) {
         self.lock().operations_left = Some(n);
     }
@@ -198,27 +200,28 @@ impl FaultDisk {
         self.lock().is_power_off
     }
 
-    /// Whether syncs fail with EIO.
+    /// Sets whether syncs fail with EIO.
     pub fn fail_sync(&self, fail: bool) {
         self.lock().fail_sync = fail;
     }
 
-    /// Whether writes fail with EIO.
+    /// Sets whether writes fail with EIO.
     pub fn fail_writes(&self, fail: bool) {
         self.lock().fail_writes = fail;
     }
 
-    /// Whether reads of the journal fail with EIO.
+    /// Sets whether journal reads fail with EIO.
     pub fn fail_journal_reads(&self, fail: bool) {
         self.lock().fail_journal_reads = fail;
     }
 
-    /// Reads of the tables that include this offset fail with EIO, until a write there remaps the sector.
+    /// Makes reads that cover this offset of the tables file fail with EIO, until a write remaps
+    /// the sector.
     pub fn fail_table_reads_at(&self, offset: u64) {
         self.lock().files[0].bad_sectors.insert(offset);
     }
 
-    /// The same for an offset of the image, which may be in either file.
+    /// Injects a bad sector at an image offset, which may be in either file.
     pub fn fail_reads_at(&self, offset: usize) {
         let mut state = self.lock();
         let (file, offset) = state.locate(offset);
@@ -230,55 +233,56 @@ impl FaultDisk {
         self.lock().files.iter_mut().for_each(|file| file.bad_sectors.clear());
     }
 
-    /// The next `count` reads of either file fail with EIO.
+    /// Makes the next `count` reads of either file fail with EIO.
     pub fn fail_next_reads(&self, count: u64) {
         self.lock().reads_to_fail = count;
     }
 
-    /// The reads that have failed since the last call.
+    /// Returns and resets the counts of failed reads.
     pub fn take_failed_reads(&self) -> FailedReads {
         std::mem::take(&mut self.lock().failed_reads)
     }
 
-    /// The size of the disk in bytes; `None`: unlimited.
+    /// Sets the disk size in bytes. `None` means unlimited.
     pub fn set_cap(&self, cap: Option<u64>) {
         self.lock().cap = cap;
     }
 
-    /// Another program takes every byte that is free now.
+    /// Simulates another process using up all free space.
     pub fn fill_up(&self) {
         let mut state = self.lock();
         state.cap = Some(state.allocated_bytes());
     }
 
-    /// How many writes were refused for lack of room.
+    /// Returns the number of writes rejected for lack of space.
     pub fn rejected_writes(&self) -> u64 {
         self.lock().rejected_writes
     }
 
-    /// Whether the last write found no room, although the store has had a ballast.
+    /// Returns whether the last write failed for lack of space, although the store has had a
+    /// ballast.
     pub fn has_failed_for_space(&self) -> bool {
         let state = self.lock();
         state.is_out_of_space && state.has_had_ballast
     }
 
-    /// Whether readers see writes that a failed sync has forgotten.
+    /// Returns whether readers see writes that a failed sync has lost.
     pub fn has_lost_writes(&self) -> bool {
         self.lock().files.iter().any(|file| file.has_lost_writes && file.cached != file.uncached())
     }
 
-    /// Syncs do not return until `release_sync` (or the power goes).
+    /// Blocks syncs until `release_sync` is called or the power fails.
     pub fn hold_sync(&self) {
         self.lock().hold_sync = true;
     }
 
-    /// Lets held syncs go on.
+    /// Unblocks syncs.
     pub fn release_sync(&self) {
         self.lock().hold_sync = false;
         self.shared.changed.notify_all();
     }
 
-    /// Blocks until a sync is being held.
+    /// Waits until a sync is blocked.
     pub fn wait_for_held_sync(&self) {
         let mut state = self.lock();
         while state.syncs_held == 0 {
@@ -286,37 +290,37 @@ impl FaultDisk {
         }
     }
 
-    /// How many syncs made something durable.
+    /// Returns the number of successful syncs.
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
     }
 
-    /// How many writes, length changes and syncs there were.
+    /// Returns the number of writes, length changes and syncs so far.
     pub fn operations(&self) -> u64 {
         self.lock().operations
     }
 
-    /// Bytes of blocks that were written to, and of the ballast.
+    /// Returns the size of all written blocks plus the ballast.
     pub fn allocated_bytes(&self) -> u64 {
         self.lock().allocated_bytes()
     }
 
-    /// Bytes of the journal's blocks that were written to.
+    /// Returns the size of the journal's written blocks.
     pub fn journal_bytes(&self) -> u64 {
         self.lock().files[1].allocated_bytes()
     }
 
-    /// The most bytes of the journal that one call has given back to the disk.
+    /// Returns the most journal bytes that a single call has freed.
     pub fn largest_release_bytes(&self) -> u64 {
         self.lock().largest_release_bytes[1]
     }
 
-    /// The image as a reader sees it.
+    /// Returns the image as readers see it.
     pub fn image(&self) -> Vec<u8> {
         image_of(self.lock().files.each_ref().map(|file| &file.cached[..]))
     }
 
-    /// Flips bits of one byte of the image, without a write that the store would know of.
+    /// Silently flips bits in one byte of the image.
     pub fn flip(&self, offset: usize, mask: u8) {
         let mut state = self.lock();
         let (file, offset) = state.locate(offset);
@@ -326,7 +330,7 @@ impl FaultDisk {
         }
     }
 
-    /// Zeroes the block that has this offset of the image, without a write that the store would know of.
+    /// Silently zeroes the block that contains this image offset.
     pub fn zero_block(&self, offset: usize) {
         let mut state = self.lock();
         let (file, offset) = state.locate(offset);
@@ -355,7 +359,7 @@ impl PendingOp {
 }
 
 impl State {
-    /// The file that has an offset of the image, and the offset in that file.
+    /// Translates an image offset into a file and an offset within it.
     fn locate(&mut self, offset: usize) -> (&mut FileState, usize) {
         let (offset, tables) = (offset - size_of::<usize>(), self.files[0].cached.len());
         let (file, offset) = if offset < tables { (0, offset) } else { (1, offset - tables) };
@@ -366,7 +370,7 @@ impl State {
         self.ballast_bytes + self.files.iter().map(FileState::allocated_bytes).sum::<u64>()
     }
 
-    /// Runs a change that may give blocks back to the disk.
+    /// Applies a change that may free blocks, and records the largest amount freed.
     fn release(&mut self, file: usize, change: impl FnOnce(&mut FileState)) {
         let before = self.files[file].allocated_bytes();
         change(&mut self.files[file]);
@@ -374,7 +378,8 @@ impl State {
         self.largest_release_bytes[file] = self.largest_release_bytes[file].max(released);
     }
 
-    /// Counts an operation. The power may fail during it: then the write is pending, and fails.
+    /// Counts an operation, and returns whether the power fails during it. In that case the write
+    /// stays pending and reports an error.
     fn count_operation(&mut self) -> io::Result<bool> {
         if self.is_power_off {
             return Err(io::Error::other("the power is off"));
@@ -413,21 +418,21 @@ impl FileState {
         image
     }
 
-    /// What a reader sees once the cache is dropped.
+    /// Returns the contents that readers see once the cache is dropped.
     fn uncached(&self) -> Vec<u8> {
         let mut image = self.durable.clone();
         self.pending.iter().for_each(|pending| pending.apply(&mut image));
         image
     }
 
-    /// Of the pending writes some reach the disk, and the others never will. The file's length is not lost.
+    /// Persists some pending writes and permanently loses the rest. The file length is preserved.
     fn fail_sync(&mut self, seed: u64) {
         self.durable = self.after_power_loss(&mut Xorshift::new(seed), 33);
         (self.pending, self.has_lost_writes) =
             (vec![PendingOp::Len(self.cached.len() as u64)], true);
     }
 
-    /// Blocks of a write that take up space for the first time.
+    /// Returns the blocks that a write would newly allocate.
     fn new_blocks(&self, offset: u64, len: usize) -> Vec<usize> {
         let (first, end) = (offset as usize / BLOCK, (offset as usize + len).div_ceil(BLOCK));
         (first..end).filter(|block| !self.allocated.get(*block).copied().unwrap_or(false)).collect()
@@ -545,7 +550,7 @@ impl BlockFile for FaultFile {
     fn sync(&self) -> io::Result<()> {
         let mut state = self.0.lock();
         check_power(state.count_operation()?)?;
-        // What is written while the sync runs is not covered by it.
+        // A sync does not cover writes that are issued while it runs.
         let covered = state.files[self.1].pending.len();
         state.syncs_held += 1;
         if state.hold_sync {
@@ -584,7 +589,7 @@ impl BlockFile for FaultFile {
     }
 }
 
-/// A small source of seeded randomness.
+/// A small seeded random number generator.
 #[derive(Debug)]
 pub struct Xorshift(u64);
 
@@ -600,7 +605,7 @@ impl Xorshift {
         self.0
     }
 
-    /// A number below `n`.
+    /// Returns a random number less than `n`.
     pub fn below(&mut self, n: u64) -> u64 {
         (self.next() >> 11) % n
     }

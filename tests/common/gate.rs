@@ -1,14 +1,14 @@
-//! The mutation gate for rules that can only be switched off for a whole process: each is switched off in a
-//! process of its own, and the test named for it has to fail there.
+//! Mutation testing for rules that can only be disabled process-wide. Each rule is disabled in a
+//! separate process, where its test must fail.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tertulia_base::rules::{DISABLED_RULE_VAR, Rule};
 
-/// A rule, and the test of this binary that must fail without it.
+/// A rule, and the test in this binary that must fail when the rule is disabled.
 pub type Mutant = (Rule, &'static str);
 
-/// Runs a test in a process of its own; its output if it fails.
+/// Runs a test in a separate process. Returns its output if it fails.
 fn run_test(test: &str, disabled_rule: Option<Rule>) -> Option<String> {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", test]).stderr(Stdio::null());
@@ -18,7 +18,7 @@ fn run_test(test: &str, disabled_rule: Option<Rule>) -> Option<String> {
     let result = command.output().unwrap();
     let stdout = String::from_utf8_lossy(&result.stdout);
     let has_result = |summary: &str| stdout.contains(&format!("test result: {summary}"));
-    // Neither is printed when no test has that name.
+    // Neither line is printed if no test has that name.
     assert!(
         has_result("ok. 1 passed") || has_result("FAILED. 0 passed; 1 failed"),
         "{test}: {stdout}"
@@ -26,8 +26,8 @@ fn run_test(test: &str, disabled_rule: Option<Rule>) -> Option<String> {
     (!result.status.success()).then(|| stdout.into_owned())
 }
 
-/// Checks that each test of a module passes with its rule and fails without it, `concurrency` at a time. Returns
-/// how many rules were checked.
+/// Asserts that each test in a module passes with its rule and fails without it, running
+/// `concurrency` tests at a time. Returns the number of rules checked.
 pub fn assert_caught(module: &str, mutants: &[Mutant], concurrency: usize) -> usize {
     let (next, caught) = (AtomicUsize::new(0), AtomicUsize::new(0));
     std::thread::scope(|scope| {
@@ -50,7 +50,7 @@ pub fn assert_caught(module: &str, mutants: &[Mutant], concurrency: usize) -> us
     caught.into_inner()
 }
 
-/// Checks that each mutant has a row in `docs/testing.md`, and each rule a mutant.
+/// Asserts that each mutant has a row in `docs/testing.md`, and that each rule has a mutant.
 pub fn assert_documented(mutants: &[Mutant], rules: &[Rule]) {
     let table = include_str!("../../docs/testing.md");
     for (rule, test) in mutants {

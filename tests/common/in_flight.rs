@@ -1,35 +1,36 @@
-//! Knows when the requests that an operation has left behind are answered.
+//! Tracks the requests that are still in flight after an operation returns.
 //!
-//! An operation returns as soon as a majority has answered. Its request to the last replica may not even have
-//! left by then. If the test went on at once, that request could cross a link that was mended since, or be
-//! lost on one that was cut since.
+//! An operation returns as soon as a majority has responded, possibly before its request to the
+//! last replica is even sent. If the test continued immediately, that request could cross a link
+//! that has since been restored, or be lost on one that has since been cut.
 
 use futures_util::future::BoxFuture;
 use tertulia_base::env::{Spawn, SystemSpawn};
 use tokio_util::task::TaskTracker;
 
-/// Counts calls to replicas, and the tasks that may be about to make one: those that have not begun, or run
-/// right now. A task that waits for anything else does not count, such as one that pauses before it retries.
+/// Counts calls to replicas, and the tasks that may be about to make one because they have not
+/// started yet or are being polled. A task that waits for anything else, such as a retry backoff,
+/// does not count.
 #[derive(Clone)]
 pub struct InFlight(TaskTracker);
 
 impl Default for InFlight {
     fn default() -> Self {
         let tracker = TaskTracker::new();
-        // A closed tracker goes on counting, and wakes its waiters whenever it is empty.
+        // A closed tracker keeps counting, and wakes its waiters whenever it is empty.
         tracker.close();
         Self(tracker)
     }
 }
 
 impl InFlight {
-    /// Counts a call until it is answered.
+    /// Counts a call as in flight until it completes.
     pub async fn track<T>(&self, call: BoxFuture<'static, T>) -> T {
         let _token = self.0.token();
         call.await
     }
 
-    /// Waits until nothing is under way.
+    /// Waits until nothing is in flight.
     pub async fn wait_idle(&self) {
         self.0.wait().await;
     }

@@ -1,4 +1,4 @@
-//! A network in memory.
+//! An in-memory network.
 
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use tertulia_base::env::{ByteStream, Listener, Net};
 use tokio::io::duplex;
 use tokio::sync::mpsc;
 
-/// A network in memory: connecting to an address reaches its listener.
+/// An in-memory network that connects clients to the listener bound to an address.
 #[derive(Default)]
 pub struct MemoryNet {
     listeners: Mutex<BTreeMap<SocketAddr, mpsc::UnboundedSender<Box<dyn ByteStream>>>>,

@@ -1,4 +1,4 @@
-//! Shared parts of the tests. Each test binary uses some of them.
+//! Shared test support. Each test binary uses only part of it.
 #![allow(dead_code, clippy::unwrap_used)]
 
 pub mod check;

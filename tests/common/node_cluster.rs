@@ -1,5 +1,5 @@
-//! Three whole nodes, started as in production and connected by mTLS over TCP. Their disks and clocks outlive
-//! the processes.
+//! Three complete nodes, started as in production and connected by mTLS over TCP. Their disks and
+//! clocks survive restarts.
 
 use super::eventually::eventually;
 use super::fault_disk::{FaultDisk, SMALL_STORE};
@@ -18,11 +18,11 @@ use tertulia_security::ClusterSecret;
 
 pub const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// The machine's clocks, moved ahead by the time that a test lets pass.
+/// The system clock plus an offset that tests can advance.
 #[derive(Default)]
 pub struct OffsetClock {
     offset_ms: AtomicU64,
-    /// By how much more the wall clock alone is off.
+    /// An additional offset that applies only to the wall clock.
     wall_offset_ms: AtomicI64,
 }
 
@@ -54,27 +54,26 @@ pub struct Cluster {
     pub disks: Vec<FaultDisk>,
     pub clocks: Vec<Arc<OffsetClock>>,
     pub nodes: Vec<Option<Node>>,
-    /// The ids of the nodes.
     pub ids: Vec<NodeId>,
-    /// The addresses for calls between nodes.
+    /// The nodes' RPC addresses.
     peers: Vec<SocketAddr>,
-    /// Keeps the ports of stopped nodes from other tests and from outgoing connections.
+    /// Prevents other tests and outgoing connections from using the ports of stopped nodes.
     ports: Ports,
-    /// How many of the ports are given out.
+    /// Number of ports assigned so far.
     ports_used: AtomicUsize,
     secret: String,
 }
 
-/// The usual number of nodes.
+/// The default number of nodes.
 pub const NODE_COUNT: usize = 3;
 
 impl Cluster {
-    /// Three nodes that founded a cluster together, without any objects.
+    /// Bootstraps an empty three-node cluster.
     pub async fn start() -> Self {
         Self::with_nodes(NODE_COUNT).await
     }
 
-    /// `count` nodes that founded a cluster together.
+    /// Bootstraps a cluster of `count` nodes.
     pub async fn with_nodes(count: usize) -> Self {
         let ports = Ports::reserve();
         let mut cluster = Self {
@@ -90,15 +89,15 @@ impl Cluster {
         cluster.start_all().await;
         cluster.ids = cluster.nodes.iter().flatten().map(Node::id).collect();
         for node in cluster.nodes.iter().flatten() {
-            // A node that is ready has heard all others.
+            // A ready node has had contact with all other members.
             node.wait_until_ready(Duration::from_secs(60)).await;
             cluster.wait_for_peers(node).await;
         }
         cluster
     }
 
-    /// Waits until a node takes all members for alive. Then it has a connection for each class of calls, and
-    /// a send with `durability=all` waits for all replicas.
+    /// Waits until a node considers all members alive. It then has a connection for each call
+    /// class, and a send with `durability=all` waits for all replicas.
     pub async fn wait_for_peers(&self, node: &Node) {
         let others = self.ids.iter().filter(|id| **id != node.id());
         let are_alive =
@@ -111,7 +110,8 @@ impl Cluster {
         ClusterSecret::parse(&self.secret).unwrap()
     }
 
-    /// Starts a node on a disk: at the address of member `index`, or at a new one.
+    /// Starts a node on a disk, at the address of member `index`, or at a new address if that is
+    /// `None`.
     pub async fn try_start_node(
         &self,
         index: Option<usize>,
@@ -136,14 +136,15 @@ impl Cluster {
         Node::start(deps, settings).await
     }
 
-    /// Starts a member again.
+    /// Restarts a member.
     pub async fn start_node(&mut self, index: usize) {
         let node =
             self.try_start_node(Some(index), &self.disks[index], self.clocks[index].clone()).await;
         self.nodes[index] = Some(node.unwrap());
     }
 
-    /// Starts all nodes at once: each needs a majority that tells what it remembers of the node's last start.
+    /// Starts all nodes concurrently, because each needs a majority to report its last recorded
+    /// start.
     pub async fn start_all(&mut self) {
         let start = |index: usize| {
             self.try_start_node(Some(index), &self.disks[index], self.clocks[index].clone())

@@ -1,4 +1,4 @@
-//! The real binary as a process, serving HTTPS from a folder.
+//! Runs the real binary as a child process that serves HTTPS.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// How long a node has to be ready: long enough for a loaded machine.
+/// The time allowed for a node to become ready, which is long enough for a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tertulia");
 
-/// A serving node; killed when dropped.
+/// A node process. It is killed on drop.
 pub struct Process {
     child: Child,
     dir: PathBuf,
@@ -27,20 +27,20 @@ impl Drop for Process {
 }
 
 impl Process {
-    /// Starts a node with its data and log in this folder, at a port that the system chooses, and waits until
-    /// it prints where it serves.
+    /// Starts a node on an OS-assigned port, with its data and log in `dir`, and waits until it
+    /// prints its address.
     pub async fn start(dir: &Path, settings: &[(&str, &str)]) -> Self {
         Self::start_command(Command::new(BINARY), dir, settings).await
     }
 
-    /// Starts a node in a network namespace, and waits until it serves.
+    /// Starts a node in a network namespace, and waits until it is serving.
     pub async fn start_in(namespace: &str, dir: &Path, settings: &[(&str, &str)]) -> Self {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", namespace, BINARY]);
         Self::start_command(command, dir, settings).await
     }
 
-    /// Starts a node, and does not wait until it serves.
+    /// Starts a node without waiting for it to serve.
     pub fn spawn(dir: &Path, settings: &[(&str, &str)]) -> Self {
         Self::spawn_command(Command::new(BINARY), dir, settings, Stdio::null())
     }
@@ -73,7 +73,7 @@ impl Process {
         std::thread::spawn(move || {
             let port = lines.find_map(|line| parse_port(&line.ok()?));
             let _ = port_tx.send(port);
-            // Read to its end, so that the node never writes into a closed pipe.
+            // Read until EOF, so that the node never writes to a closed pipe.
             lines.for_each(drop);
         });
         match tokio::time::timeout(START_TIMEOUT, port_rx).await {
@@ -83,27 +83,27 @@ impl Process {
         process
     }
 
-    /// The address at which it serves.
+    /// Returns the node's base URL.
     pub fn url(&self) -> String {
         format!("https://localhost:{}", self.port)
     }
 
-    /// The port at which it serves.
+    /// Returns the node's HTTP port.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The CA file that its clients trust.
+    /// Returns the path of the CA certificate that clients must trust.
     pub fn ca(&self) -> PathBuf {
         self.dir.join("data/ca.pem")
     }
 
-    /// The whole log in its folder, of earlier processes too.
+    /// Returns the whole log, including the output of earlier processes in the same directory.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
     }
 
-    /// A client that trusts the node, and calls from `address` if given.
+    /// Returns a client that trusts the node and connects from `address`, if given.
     pub fn client(&self, address: Option<IpAddr>) -> reqwest::Client {
         let pem = std::fs::read(self.ca()).unwrap();
         reqwest::Client::builder()
@@ -115,33 +115,32 @@ impl Process {
             .unwrap()
     }
 
-    /// kill -9.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Whether it still runs.
     pub fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()
     }
 
-    /// Waits until it ends; whether it succeeded.
+    /// Waits for the process to exit, and returns whether it succeeded.
     pub fn wait_for_exit(&mut self) -> bool {
         self.child.wait().unwrap().success()
     }
 
-    /// SIGTERM.
+    /// Sends SIGTERM.
     pub fn terminate(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// Stops the process (SIGSTOP); its connections stay open.
+    /// Suspends the process with SIGSTOP. Its connections stay open.
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
     }
 
-    /// Lets a frozen process go on.
+    /// Resumes a suspended process.
     pub fn thaw(&self) {
         self.signal(Signal::CONT);
     }
@@ -152,8 +151,8 @@ impl Process {
     }
 }
 
-/// Runs the binary over `data` in this folder until it ends by itself. Returns its output, or its error
-/// output if it fails.
+/// Runs the binary to completion with `dir/data` as its data directory. Returns its stdout on
+/// success and its stderr on failure.
 pub async fn run(
     dir: &Path,
     settings: &[(&str, &str)],
@@ -168,15 +167,15 @@ pub async fn run(
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-/// Ports reserved for one test until this is dropped, also while the node that uses them is down. They are
-/// below those that the kernel gives to outgoing connections.
+/// A port range reserved for one test until it is dropped, even while the nodes that use it are
+/// down. The range is below the kernel's ephemeral ports.
 pub struct Ports {
     first: u16,
     _guard: TcpListener,
 }
 
 impl Ports {
-    /// How many ports are reserved.
+    /// Number of reserved ports.
     const COUNT: u16 = 30;
 
     pub fn reserve() -> Self {
@@ -192,7 +191,7 @@ impl Ports {
             .expect("no free port range")
     }
 
-    /// The loopback address with the reserved port of that index.
+    /// Returns the loopback address with the reserved port at `index`.
     pub fn address(&self, index: usize) -> std::net::SocketAddr {
         assert!(
             index < usize::from(Self::COUNT) - 1,
@@ -201,13 +200,13 @@ impl Ports {
         ([127, 0, 0, 1], self.first + index as u16).into()
     }
 
-    /// The first port. The last one is taken by the reservation itself.
+    /// Returns the first port. The last one is used by the reservation itself.
     pub fn first(&self) -> u16 {
         self.first
     }
 }
 
-/// The port in the line that says where the API is. The node prints it when it is ready.
+/// Parses the port from the line with the API URL, which the node prints when it is ready.
 fn parse_port(line: &str) -> Option<u16> {
     let url = line.trim().strip_prefix("API")?.trim();
     url.strip_suffix("/v1")?.rsplit(':').next()?.parse().ok()

@@ -1,8 +1,9 @@
-//! Three replicas in one process: real stores, real RPC, a network in memory whose links can be
-//! cut, held back and doubled.
+//! Three in-process replicas with real stores and real RPC, on an in-memory network whose links can
+//! be cut, delayed or made to duplicate requests.
 //!
-//! Sends, receives and settlements return only when each replica has got its request or missed it for good.
-//! So the links alone decide what a replica knows, and the order in which threads run does not.
+//! Sends, receives and settlements return only after each replica has either received its request
+//! or permanently missed it. A replica's state therefore depends only on the links, not on thread
+//! scheduling.
 
 use super::fault_disk::{FaultDisk, SMALL_STORE};
 use super::in_flight::InFlight;
@@ -71,7 +72,8 @@ use tertulia_security::keys::{ClusterSecret, DataKey, Keys};
 use tertulia_store::{Row, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass};
 use tokio::sync::{Notify, watch};
 
-/// The machine's clocks, moved ahead by the time that a test lets pass, and the wall clock by its steps too.
+/// The system clock plus two offsets in milliseconds: one for all clocks, and one for the wall
+/// clock only.
 #[derive(Default)]
 struct OffsetClock(AtomicU64, AtomicU64);
 
@@ -87,7 +89,7 @@ impl Clock for OffsetClock {
     }
 }
 
-/// A link to one replica, and its faults.
+/// A link to one replica, with its injected faults.
 pub struct Link {
     peer: Mutex<Option<Arc<RemotePeer>>>,
     is_up: AtomicBool,
@@ -141,7 +143,7 @@ impl Peer for LinkPeer {
     ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
         let link = self.0.clone();
         Box::pin(async move {
-            // The replica is dead: the caller cannot know whether the request reached it.
+            // The replica is down, and the caller cannot know whether the request reached it.
             if !link.is_up.load(Ordering::SeqCst) {
                 return Err(CallError::Lost);
             }
@@ -151,7 +153,8 @@ impl Peer for LinkPeer {
             link.changed.notify_waiters();
             if link.is_duplicating.load(Ordering::SeqCst) {
                 let second = peer.call(request, deadline).await?;
-                // The first call stores the messages, the second one finds them: both must count as stored.
+                // The first call stores the messages and the second finds them already stored. Both
+                // must report success.
                 let summarize = |response: &Response| match response {
                     Response::Stored(votes) => format!("{} stored", votes.len()),
                     other => format!("{other:?}"),
@@ -208,18 +211,18 @@ struct Member {
     repairer: Arc<Repairer>,
     operations: Arc<Operations>,
     maintenance: Arc<Maintenance>,
-    /// The links to all nodes, by number; the one to itself is unused.
+    /// The links to all nodes, by index. The link to this node itself is unused.
     links: Vec<Arc<Link>>,
     stream: StreamRef,
 }
 
-/// The cluster. Where no node is named, node 0 is the coordinator.
+/// A cluster of replicas. Methods that take no node use node 0 as the coordinator.
 #[derive(Clone)]
 pub struct ReplicaCluster(Arc<Inner>);
 
 struct Inner {
     members: Vec<Member>,
-    /// The queue's key.
+    /// The queue's wrapped data key.
     wrapped_key: Vec<u8>,
     offset_clock: Arc<OffsetClock>,
     disks: Vec<FaultDisk>,
@@ -242,7 +245,7 @@ pub fn content(text: &str) -> Content {
     }
 }
 
-/// Records that each node decides alone: only messages are replicated in these tests.
+/// Opens single-node registers, because these tests replicate only messages, not metadata.
 fn single_node_registers(node: NodeId, store: &Store) -> Arc<Registers> {
     let catalog = Catalog::open(|table, from, to, limit| store.scan(table, from, to, limit));
     let registers = Registers::open(RegistersDeps {
@@ -264,7 +267,7 @@ fn stamp() -> RowOp {
     RowOp::Put { table: Table::Node, key: b"stamp".to_vec(), tag: 1, bytes: vec![0] }
 }
 
-/// Puts the record of a queue with three replicas into the registers of one node.
+/// Writes the record of a queue with three replicas to one node's registers.
 pub async fn put_queue(
     registers: &Registers,
     generation: Generation,
@@ -319,17 +322,18 @@ fn receive_options(
 }
 
 impl ReplicaCluster {
-    /// Three nodes, all of which replicate the stream.
+    /// Starts three nodes, all of which replicate the stream.
     pub async fn start() -> Self {
         Self::with_nodes(3).await
     }
 
-    /// `count` nodes, of which three replicate the stream.
+    /// Starts `count` nodes, three of which replicate the stream.
     pub async fn with_nodes(count: u64) -> Self {
         Self::with_dedup_window(count, 600).await
     }
 
-    /// `count` nodes, of which three replicate the stream, and remember keys for `dedup_window_seconds`.
+    /// Starts `count` nodes, three of which replicate the stream, with the given deduplication
+    /// window.
     pub async fn with_dedup_window(count: u64, dedup_window_seconds: i32) -> Self {
         Self::build(count, async |registers, key| {
             put_queue(registers, STREAM, key, dedup_window_seconds).await;
@@ -337,7 +341,7 @@ impl ReplicaCluster {
         .await
     }
 
-    /// Three nodes, of which the last one does not have the queue's record.
+    /// Starts three nodes, the last of which lacks the queue's record.
     pub async fn with_missing_record() -> Self {
         let calls = AtomicUsize::new(0);
         Self::build(3, async |registers, key| {
@@ -348,22 +352,22 @@ impl ReplicaCluster {
         .await
     }
 
-    /// Gives a node the queue's record.
+    /// Writes the queue's record on a node.
     pub async fn add_record(&self, node: usize) {
         put_queue(&self.0.members[node].registers, STREAM, &self.0.wrapped_key, 600).await;
     }
 
-    /// Notes that a node has to compare the stream with another one.
+    /// Queues a repair of the stream between a node and a peer.
     pub fn queue_repair(&self, node: usize, peer: u64) {
         self.0.members[node].replica.repair_queue().push_for(NodeId(peer), STREAM);
     }
 
-    /// Whether a node has nothing left to compare with another.
+    /// Returns whether a node has no repairs pending with a peer.
     pub fn is_repair_done(&self, node: usize, peer: u64) -> bool {
         self.0.members[node].replica.repair_queue().due_times(NodeId(peer)).is_empty()
     }
 
-    /// Three nodes whose stream is a topic.
+    /// Starts three nodes whose stream is a topic.
     pub async fn with_topic() -> Self {
         Self::build(3, async |registers, key| put_topic(registers, key).await).await
     }
@@ -447,7 +451,7 @@ impl ReplicaCluster {
         cluster
     }
 
-    /// Serves a node's RPC at an address of the memory network, and connects the others to it.
+    /// Starts a node's RPC server on the in-memory network, and connects the other nodes to it.
     async fn serve(&self, node: usize, net: &Arc<MemoryNet>, spawn: &Arc<dyn Spawn>) {
         let addr: SocketAddr = format!("127.0.0.1:{}", 7_000 + node).parse().unwrap();
         let listener = net.bind(addr).await.unwrap();
@@ -474,15 +478,15 @@ impl ReplicaCluster {
         }
     }
 
-    /// Runs an operation, and waits for the requests that it leaves behind. Answers that are held back are
-    /// not waited for.
+    /// Runs an operation and waits for its remaining in-flight requests, but not for responses that
+    /// are being held.
     async fn complete<T>(&self, operation: impl Future<Output = T>) -> T {
         let outcome = operation.await;
         self.0.in_flight.wait_idle().await;
         outcome
     }
 
-    /// All links of a node, in both directions.
+    /// Returns all links of a node, in both directions.
     fn links_of(&self, node: usize) -> impl Iterator<Item = &Arc<Link>> {
         let members = &self.0.members;
         members.iter().map(move |member| &member.links[node]).chain(&members[node].links)
@@ -492,30 +496,31 @@ impl ReplicaCluster {
         self.links_of(node).for_each(|link| link.is_up.store(false, Ordering::SeqCst));
     }
 
-    /// Makes the links to and from a node work again.
+    /// Restores the links to and from a node.
     pub async fn revive(&self, node: usize) {
         self.0.in_flight.wait_idle().await;
         self.links_of(node).for_each(|link| link.is_up.store(true, Ordering::SeqCst));
     }
 
-    /// Breaks the links between two nodes.
+    /// Cuts the links between two nodes.
     pub fn cut(&self, a: usize, b: usize) {
         let members = &self.0.members;
         members[a].links[b].is_up.store(false, Ordering::SeqCst);
         members[b].links[a].is_up.store(false, Ordering::SeqCst);
     }
 
-    /// From now on node 0 gets this node's answers under another node's id.
+    /// Makes this node's responses to node 0 carry a different node id.
     pub fn spoof_node_id(&self, node: usize) {
         self.0.members[0].links[node].is_spoofed.store(true, Ordering::SeqCst);
     }
 
-    /// Lets a node forget the keys whose window is over on all replicas.
+    /// Makes a node garbage-collect the deduplication keys that have expired on all replicas.
     pub async fn collect_keys(&self, node: usize) {
         self.0.members[node].maintenance.collect_keys().await;
     }
 
-    /// Lets a node remove what it would not keep under a layout without it. Returns from how many streams.
+    /// Makes a node drop the data that it would not store under a layout without it. Returns the
+    /// number of affected streams.
     pub async fn drop_as_removed(&self, node: usize) -> usize {
         let Member { coordinator, repairer, .. } = &self.0.members[node];
         let current = coordinator.layouts().current();
@@ -525,7 +530,8 @@ impl ReplicaCluster {
         repairer.drop_moved(&next).await.unwrap()
     }
 
-    /// Lets a node that rested and has returned remove what it may not keep. Returns from how many streams.
+    /// Makes a node drop the data that it must discard when rejoining after exclusion. Returns the
+    /// number of affected streams.
     pub async fn drop_as_rejoining(&self, node: usize) -> usize {
         let Member { coordinator, repairer, .. } = &self.0.members[node];
         let current = coordinator.layouts().current();
@@ -537,18 +543,18 @@ impl ReplicaCluster {
         repairer.drop_moved(&next).await.unwrap()
     }
 
-    /// Whether a node knows the name of a message.
+    /// Returns whether a node knows a message id.
     pub async fn is_known(&self, node: usize, dot: Dot) -> bool {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         cell.decide(|stream| stream.is_known(dot))
     }
 
-    /// Holds back the answers that `from` gets from `to`.
+    /// Holds the responses from `to` to `from`.
     pub fn hold_between(&self, from: usize, to: usize) {
         self.0.members[from].links[to].is_held.store(true, Ordering::SeqCst);
     }
 
-    /// Loses the next answer of `to` to an operation that `from` forwards to it.
+    /// Drops the response to the next operation that `from` forwards to `to`.
     pub fn drop_next_response(&self, from: usize, to: usize) {
         self.0.members[from].links[to].drops_next_response.store(true, Ordering::SeqCst);
     }
@@ -559,7 +565,7 @@ impl ReplicaCluster {
         link.changed.notify_waiters();
     }
 
-    /// Returns once `to` has answered `from` (the answer may still be held back).
+    /// Waits until `to` has responded to `from`. The response may still be held.
     pub async fn wait_for_response_between(&self, from: usize, to: usize) {
         let link = &self.0.members[from].links[to];
         link.wait_until(|| link.response_count.load(Ordering::SeqCst) > 0).await;
@@ -577,12 +583,12 @@ impl ReplicaCluster {
         self.0.members[0].links[node].is_duplicating.store(true, Ordering::SeqCst);
     }
 
-    /// Returns once the node has answered node 0 (its answer may still be held back).
+    /// Waits until the node has responded to node 0. The response may still be held.
     pub async fn wait_for_response(&self, node: usize) {
         self.wait_for_response_between(0, node).await;
     }
 
-    /// Lets time pass at all nodes at once.
+    /// Advances the clocks of all nodes together.
     pub fn advance_time(&self, time: Duration) {
         let ms = u64::try_from(time.as_millis()).unwrap();
         self.0.offset_clock.0.fetch_add(ms, Ordering::SeqCst);
@@ -593,14 +599,14 @@ impl ReplicaCluster {
         self.0.offset_clock.1.fetch_add(u64::try_from(step.as_millis()).unwrap(), Ordering::SeqCst);
     }
 
-    /// Repairs the stream of a node from another one.
+    /// Repairs a node's replica from another node.
     pub async fn catch_up(&self, node: usize, from: u64) {
         let member = &self.0.members[node];
         member.repairer.catch_up(&member.stream.with_new_deadline(), NodeId(from)).await.unwrap();
     }
 
-    /// Lets a node take the stream over from other nodes, as in a change of the layout. Returns whether it
-    /// is sure to have all messages then.
+    /// Makes a node copy the stream from other nodes, as in a layout change. Returns whether it is
+    /// then certain to have all messages.
     pub async fn take_over(&self, node: usize, from: &[usize]) -> bool {
         let Member { repairer, stream, .. } = &self.0.members[node];
         let mut copies = BTreeMap::from([(NodeId(node as u64), PeerCopy::Complete)]);
@@ -613,18 +619,18 @@ impl ReplicaCluster {
         repairer.is_fully_copied(stream, &copies)
     }
 
-    /// The size of the largest repair request from one node to another, in bytes.
+    /// Returns the size in bytes of the largest repair request from one node to another.
     pub fn max_repair_bytes(&self, from: usize, to: usize) -> usize {
         self.0.members[from].links[to].max_repair_bytes.load(Ordering::SeqCst)
     }
 
-    /// Returns once `from` has sent a repair request to `to`.
+    /// Waits until `from` has sent a repair request to `to`.
     pub async fn wait_for_repair_request(&self, from: usize, to: usize) {
         let link = &self.0.members[from].links[to];
         link.wait_until(|| link.max_repair_bytes.load(Ordering::SeqCst) > 0).await;
     }
 
-    /// Starts the repair workers of all nodes.
+    /// Starts the repair tasks of all nodes.
     pub fn start_repair(&self) {
         for member in &self.0.members {
             let tasks = TaskRegistry::new(Arc::new(SystemClock));
@@ -632,61 +638,62 @@ impl ReplicaCluster {
         }
     }
 
-    /// Breaks one link, in one direction.
+    /// Cuts a link in one direction.
     pub fn cut_one_way(&self, from: usize, to: usize) {
         self.0.members[from].links[to].is_up.store(false, Ordering::SeqCst);
     }
 
-    /// Lets a node check all its grants, whatever their age.
+    /// Makes a node check all its lease grants, regardless of their age.
     pub async fn check_grants(&self, node: usize) {
         self.complete(self.0.members[node].maintenance.check_grants(Duration::ZERO)).await;
     }
 
-    /// Cuts all message rows on a node's disk in half.
+    /// Truncates all message rows on a node's disk to half their length.
     pub async fn corrupt_messages(&self, node: usize) {
         self.corrupt_table(node, Table::Messages).await;
     }
 
-    /// The parts of a node, for tests that call them directly.
+    /// Returns a node's components, for tests that call them directly.
     pub fn components(&self, node: usize) -> (&Arc<Replica>, &Arc<Maintenance>, StreamRef) {
         let Member { replica, maintenance, stream, .. } = &self.0.members[node];
         (replica, maintenance, stream.with_new_deadline())
     }
 
-    /// Whether a node's disk fails to read payloads.
+    /// Sets whether payload reads fail on a node's disk.
     pub fn fail_reads(&self, node: usize, fail: bool) {
         self.0.disks[node].fail_journal_reads(fail);
     }
 
-    /// Fills the disk of a node to the last byte, or makes room again.
+    /// Fills a node's disk completely, or removes the size limit.
     pub fn set_disk_full(&self, node: usize, is_full: bool) {
         self.0.disks[node].set_cap(is_full.then_some(0));
     }
 
-    /// Whether a node knows that its disk is full.
+    /// Returns whether a node has detected that its disk is full.
     pub fn is_full(&self, node: usize) -> bool {
         self.0.members[node].replica.store().is_full()
     }
 
-    /// Damages a table on a node's disk and unloads the stream. Returns whether the table had any rows.
+    /// Corrupts a table on a node's disk and unloads the stream. Returns whether the table had any
+    /// rows.
     pub async fn corrupt_and_unload(&self, node: usize, table: Table) -> bool {
         let count = self.corrupt_table(node, table).await;
         self.unload(node);
         count > 0
     }
 
-    /// Drops the stream from a node's memory: the next request loads it from the disk.
+    /// Evicts the stream from a node's memory, so that the next request loads it from disk.
     pub fn unload(&self, node: usize) {
         self.0.members[node].replica.forget(STREAM);
     }
 
-    /// Lets a replica lose its message rows, and notice that its copy is damaged.
+    /// Deletes a replica's message rows, and makes the replica detect that it is corrupt.
     pub async fn lose_messages(&self, node: usize) {
         self.lose_rows(node, Table::Messages).await;
         self.mark_corrupt(node).await;
     }
 
-    /// Deletes all rows of a node's table. Returns how many there were.
+    /// Deletes all rows of a node's table, and returns their number.
     pub async fn lose_rows(&self, node: usize, table: Table) -> usize {
         let store = self.0.members[node].replica.store();
         let rows = store.keys(table, Bound::Unbounded, Bound::Unbounded, 100).unwrap();
@@ -696,18 +703,19 @@ impl ReplicaCluster {
         count
     }
 
-    /// Lets one node have another one read its messages back. Returns whether they are intact.
+    /// Makes one node request that another verify its stored messages. Returns whether they are
+    /// intact.
     pub async fn verify_on_peer(&self, node: usize, other: usize) -> bool {
         self.0.members[node].repairer.verify_on_peer(STREAM, NodeId(other as u64)).await.unwrap()
     }
 
-    /// Damages a replica's meta row, and lets it run into that.
+    /// Corrupts a replica's metadata row, and triggers a read that detects the corruption.
     pub async fn mark_corrupt(&self, node: usize) {
         assert!(self.corrupt_and_unload(node, Table::Streams).await);
         assert!(self.0.members[node].replica.cell(STREAM).await.is_err());
     }
 
-    /// Takes a damaged replica through all steps of its repair.
+    /// Runs all steps of the resync of a corrupt replica.
     pub async fn resync(&self, node: usize) {
         assert!(
             !self.resync_step(node).await,
@@ -717,14 +725,14 @@ impl ReplicaCluster {
         assert!(self.resync_step(node).await, "the resync should have finished");
     }
 
-    /// Lets a node take the next step in repairing its damaged streams. Returns whether none is left.
+    /// Runs the next resync step for a node's corrupt streams. Returns whether none remain.
     pub async fn resync_step(&self, node: usize) -> bool {
         let Member { repairer, replica, .. } = &self.0.members[node];
         repairer.resync_corrupt().await;
         replica.corruption().is_empty()
     }
 
-    /// Cuts all rows of a node's table in half. Returns how many there are.
+    /// Truncates all rows of a node's table to half their length, and returns their number.
     async fn corrupt_table(&self, node: usize, table: Table) -> usize {
         let store = self.0.members[node].replica.store();
         let rows = store.scan(table, Bound::Unbounded, Bound::Unbounded, 100).unwrap();
@@ -741,25 +749,26 @@ impl ReplicaCluster {
         count
     }
 
-    /// Notes at a node that a message's payload does not open.
+    /// Marks a message's payload as corrupt on a node.
     pub async fn mark_message_corrupt(&self, node: usize, position: Position) -> bool {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         cell.decide(|stream| stream.mark_corrupt(position))
     }
 
-    /// How many messages are under lease at one replica.
+    /// Returns the number of leased messages on one replica.
     pub async fn leased_count(&self, node: usize) -> usize {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         cell.decide(|stream| stream.in_flight(SubscriptionId::QUEUE))
     }
 
-    /// How many holes a node has.
+    /// Returns the number of corrupt messages on a node.
     pub async fn corrupt_count(&self, node: usize) -> usize {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         cell.decide(|stream| stream.corrupt_count())
     }
 
-    /// Leases a message at one replica only, like a coordinator that dies before it has asked the others.
+    /// Leases a message on one replica only, like a coordinator that crashes before contacting the
+    /// other replicas.
     pub async fn lease_only_at(
         &self,
         node: usize,
@@ -784,7 +793,7 @@ impl ReplicaCluster {
         }
     }
 
-    /// The nodes that replicate the stream, in preference order, and the other nodes.
+    /// Returns the nodes that replicate the stream, in preference order, and the remaining nodes.
     pub fn replicas_and_others(&self) -> (Vec<usize>, Vec<usize>) {
         let replicas: Vec<usize> = self.0.members[0]
             .stream
@@ -815,7 +824,7 @@ impl ReplicaCluster {
             .unwrap()
     }
 
-    /// The leases that a node finds on a message.
+    /// Returns the active leases that a node finds on a message.
     pub async fn active_leases_at(
         &self,
         node: usize,
@@ -856,7 +865,7 @@ impl ReplicaCluster {
         self.complete(operations.purge(&stream.with_new_deadline(), reader)).await
     }
 
-    /// The digest of the stream at each node.
+    /// Returns the stream's digest on each node.
     pub async fn digests(&self) -> Vec<u64> {
         let mut digests = Vec::new();
         for member in &self.0.members {
@@ -888,20 +897,22 @@ impl ReplicaCluster {
         .remove(0)
     }
 
-    /// Has a node coordinate a send itself, as after a failover, even if it has a key or a group.
+    /// Makes a node coordinate a send itself, as after a failover, even if the message has a key or
+    /// a group.
     pub async fn coordinate_at(&self, node: usize, message: NewMessage) -> StoreOutcome {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let (operations, stream) = (&self.0.members[node].operations, self.forwarded_to(node));
         self.complete(operations.store(&stream, &sender, vec![message], false)).await.remove(0)
     }
 
-    /// The stream of an operation that was forwarded to a node, and so runs there.
+    /// Returns the stream reference of an operation that was forwarded to a node and therefore runs
+    /// there.
     fn forwarded_to(&self, node: usize) -> StreamRef {
         let deadline = Deadline::forwarded(Duration::from_secs(60));
         StreamRef { deadline, ..self.0.members[node].stream.clone() }
     }
 
-    /// Has node 0 coordinate a send of another user. It does not wait for the replicas beyond a majority.
+    /// Makes node 0 coordinate a send for another user. Waits only for a majority of the replicas.
     pub async fn send_by(&self, user: u8, message: NewMessage) -> StoreOutcome {
         let sender = Sender { id: UserId([user; 16]), name: format!("user-{user}") };
         let (operations, stream) = (&self.0.members[0].operations, self.forwarded_to(0));
@@ -933,7 +944,7 @@ impl ReplicaCluster {
         self.receive_as(node, (SubscriptionId::QUEUE, None), max, lease_ms).await
     }
 
-    /// Receives under an idempotency key.
+    /// Receives with an idempotency key.
     pub async fn receive_keyed_at(
         &self,
         node: usize,
@@ -944,7 +955,7 @@ impl ReplicaCluster {
         self.receive_as(node, (SubscriptionId::QUEUE, requester), max, lease_ms).await
     }
 
-    /// Forwards a receive to a node after its sender has given up and withdrawn it at all replicas.
+    /// Forwards a receive to a node after the requester has withdrawn it on all replicas.
     pub async fn receive_withdrawn_at(&self, node: usize) -> Result<Vec<Delivery>, ReceiveError> {
         let requester = RequesterId([8; 16]);
         for Member { replica, stream, .. } in &self.0.members {
@@ -971,7 +982,7 @@ impl ReplicaCluster {
         self.receive_as(node, (reader, None), 10, 5_000).await.unwrap()
     }
 
-    /// Puts a set of subscriptions without filters into force.
+    /// Activates a set of subscriptions without filters.
     pub async fn put_set_at(&self, node: usize, version: u64, readers: &[SubscriptionId]) {
         let filters = readers.iter().map(|id| (*id, Filter::default())).collect();
         let Member { operations, stream, .. } = &self.0.members[node];
@@ -1004,8 +1015,8 @@ impl ReplicaCluster {
         .await
     }
 
-    /// Receives one message with `auto_ack`, while the node is cut off from the others: the outcome of the
-    /// acknowledgement is unknown.
+    /// Receives one message with `auto_ack`, and partitions the node before the ack, so that the
+    /// ack's outcome is unknown.
     pub async fn receive_cut_off_at(&self, node: usize) -> Vec<Delivery> {
         let reader = (SubscriptionId::QUEUE, None);
         let mut batch = self.lease_at(node, reader, 1, 5_000).await.unwrap();
@@ -1018,7 +1029,7 @@ impl ReplicaCluster {
         batch.into_deliveries()
     }
 
-    /// A link from the queue to itself.
+    /// Returns a link from the queue to itself.
     fn self_link(&self, node: usize) -> DeliveryLink {
         let stream = &self.0.members[node].stream;
         DeliveryLink {
@@ -1030,7 +1041,7 @@ impl ReplicaCluster {
         }
     }
 
-    /// Browses all messages through a node. Returns how many are shown.
+    /// Browses all messages through a node, and returns the number listed.
     pub async fn browse_at(&self, node: usize) -> Result<usize, ReplicaError> {
         let Member { operations, stream, .. } = &self.0.members[node];
         let browse = BrowseOptions {
@@ -1046,12 +1057,12 @@ impl ReplicaCluster {
         page.map(|page| page.items.len())
     }
 
-    /// Moves all messages that were sent without a key along that link, through a node.
+    /// Moves all unkeyed messages along the queue's link to itself, through a node.
     pub async fn forward_at(&self, node: usize) -> Result<usize, ReplicaError> {
         self.forward_some_at(node, |dot| matches!(dot, Dot::Sequenced { .. })).await
     }
 
-    /// Moves the messages that `filter` selects along that link, through a node.
+    /// Moves the messages selected by `filter` along the queue's link to itself, through a node.
     pub async fn forward_some_at(
         &self,
         node: usize,
@@ -1063,13 +1074,13 @@ impl ReplicaCluster {
         self.complete(maintenance.forward(&link, positions)).await
     }
 
-    /// Closes the gaps in the numbers of the linked copies, through a node.
+    /// Closes the gaps in the sequence numbers of the linked copies, through a node.
     pub async fn close_gaps_at(&self, node: usize) {
         let (maintenance, link) = (&self.0.members[node].maintenance, self.self_link(node));
         maintenance.close_gaps(&link).await.expect("all replicas should respond");
     }
 
-    /// How many intervals of linked copies are in each node's context.
+    /// Returns the number of intervals of linked copies in each node's context.
     pub async fn interval_counts(&self) -> Vec<usize> {
         let mut counts = Vec::new();
         for member in &self.0.members {
@@ -1081,7 +1092,7 @@ impl ReplicaCluster {
         counts
     }
 
-    /// How many origins (a node and its boot number) are in each replica's context.
+    /// Returns the number of origins (node and incarnation) in each replica's context.
     pub async fn origin_counts(&self) -> Vec<usize> {
         let mut counts = Vec::new();
         for member in &self.0.members {
@@ -1091,13 +1102,13 @@ impl ReplicaCluster {
         counts
     }
 
-    /// Lets a node fold the origins that ended, and have no messages left, into one entry.
+    /// Makes a node merge the retired incarnations that have no messages left into one entry.
     pub async fn prune_incarnations_at(&self, node: usize) -> Option<()> {
         let Member { maintenance, stream, .. } = &self.0.members[node];
         maintenance.prune_incarnations(&stream.with_new_deadline()).await
     }
 
-    /// Receives, and waits for the notification that messages are ready.
+    /// Receives messages, waiting for a notification whenever none are ready.
     pub async fn receive_within(
         &self,
         timeout: Duration,
@@ -1153,7 +1164,8 @@ impl ReplicaCluster {
             .await[0]
     }
 
-    /// The answers of `node` when `from` asks it for evidence about the stream.
+    /// Sends each kind of repair request about the stream from `from` to `node`, and returns the
+    /// responses.
     pub async fn repair_responses(&self, from: usize, node: usize) -> Vec<RepairResponse> {
         let requests = [
             RepairRequest::Compare(NodeId(from as u64), vec![(STREAM, 1)]),
@@ -1171,7 +1183,8 @@ impl ReplicaCluster {
         responses
     }
 
-    /// Makes a node believe that all messages up to a number, of another node's boot, are done with.
+    /// Marks all messages of another node's incarnation as settled on one node, up to a sequence
+    /// number.
     pub async fn mark_settled(&self, node: usize, (origin, incarnation): (usize, u64), up_to: u64) {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         cell.decide(|stream| {
@@ -1182,12 +1195,12 @@ impl ReplicaCluster {
         });
     }
 
-    /// Gives a node the next version of the stream's record, with the same content.
+    /// Increments the version of the stream's record on a node without changing its content.
     pub async fn bump_record_at(&self, node: usize) {
         self.change_at(node, |_| ()).await;
     }
 
-    /// Makes a node believe that all nodes replicate the queue.
+    /// Changes one node's record of the queue so that all nodes are replicas.
     pub async fn replicate_everywhere_at(&self, node: usize) {
         let node_count = i32::try_from(self.0.members.len()).unwrap();
         self.change_at(node, |queue| queue.config.replicas = node_count).await;
@@ -1205,7 +1218,7 @@ impl ReplicaCluster {
         registers.change(key, record.version, draft).await.unwrap();
     }
 
-    /// Seals one replica against requests that name the first version of the stream's record.
+    /// Seals one replica against requests that carry the first version of the stream's record.
     pub async fn seal_at(&self, node: usize) {
         let Member { replica, stream, .. } = &self.0.members[node];
         let seal = Seal { record_version: 1, scope: SealScope::All, name: "q".into() };
@@ -1213,7 +1226,7 @@ impl ReplicaCluster {
         assert_eq!(sealed.response, Response::Sealed);
     }
 
-    /// Sends through a node that knows `record_version` of the stream's record.
+    /// Sends through a node that has `record_version` of the stream's record.
     pub async fn send_as_of(&self, node: usize, record_version: u64, text: &str) -> StoreOutcome {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
@@ -1222,13 +1235,13 @@ impl ReplicaCluster {
         self.complete(operations.store(&stream, &sender, messages, false)).await.remove(0)
     }
 
-    /// The answer of one replica to a request to store a message of this name.
+    /// Sends a store request for this message id to one replica only, and returns its response.
     pub async fn store_only_at(&self, node: usize, dot: Dot) -> Response {
         let header = self.0.members[node].stream.header();
         self.store_with_header(node, header, dot).await
     }
 
-    /// Stores a message under a key at one node only.
+    /// Stores a keyed message on one node only.
     pub async fn occupy_key_at(&self, node: usize, key: DedupKey) {
         let Member { replica, stream, .. } = &self.0.members[node];
         let window = DedupWindow::new(key, SystemClock.wall_ms(), 600_000);
@@ -1241,8 +1254,8 @@ impl ReplicaCluster {
         replica.handle(&Request::Store(op)).await.unwrap();
     }
 
-    /// Asks a node to store a message in a stream without a record. Returns the answer, and how many messages
-    /// the node then has on its disk.
+    /// Sends a node a store request for a stream that has no record. Returns the response and the
+    /// number of messages on the node's disk afterward.
     pub async fn store_unknown_at(&self, node: usize, dot: Dot) -> (Response, usize) {
         let Member { replica, stream, .. } = &self.0.members[node];
         let header = OpHeader { stream: Generation([9; 16]), ..stream.header() };
@@ -1255,8 +1268,8 @@ impl ReplicaCluster {
         self.0.members[node].replica.handle(&store_request(op_header, dot)).await.unwrap().response
     }
 
-    /// Has node 0 ask another node, as a spare, to store a message. Returns the answer, and how many messages
-    /// that node has on its disk when the answer comes.
+    /// Sends a store request from node 0 to another node as a spare replica. Returns the response
+    /// and the number of messages on that node's disk when it arrives.
     pub async fn store_at_spare(&self, node: usize, dot: Dot) -> (Response, usize) {
         let Member { replica, stream, .. } = &self.0.members[node];
         let peer = self.0.members[0].links[node].peer.lock().unwrap().clone().unwrap();
@@ -1266,7 +1279,7 @@ impl ReplicaCluster {
         (reply.response, stored.unwrap().len())
     }
 
-    /// Seals the stream for sends through a node, and counts its messages.
+    /// Seals the stream against sends through a node, and counts its messages.
     pub async fn seal_and_count_at(&self, node: usize) -> Option<u64> {
         let Member { coordinator, stream, .. } = &self.0.members[node];
         let record_version = stream.header().record_version;
@@ -1274,18 +1287,18 @@ impl ReplicaCluster {
         self.complete(coordinator.message_count(&stream.with_new_deadline(), Some(seal))).await
     }
 
-    /// The answer of one replica to a request that changes nothing.
+    /// Returns one replica's response to a stats request, which changes nothing.
     pub async fn stats_at(&self, node: usize) -> Response {
         let Member { replica, stream, .. } = &self.0.members[node];
         replica.handle(&Request::Stats(stream.header())).await.unwrap().response
     }
 
-    /// How many messages one replica has.
+    /// Returns the number of messages on one replica.
     pub async fn count(&self, node: usize) -> u64 {
         let request = Request::Stats(self.0.members[node].stream.header());
         match self.0.members[node].replica.handle(&request).await.unwrap().response {
             Response::Count(count) => count,
-            // The node is no replica and refuses to answer, so its copy is read directly.
+            // The node is not a replica and rejects the request, so read its data directly.
             Response::Rejected(ReplicaError::NotMember) => {
                 let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
                 cell.decide(|stream| stream.count())
@@ -1295,7 +1308,7 @@ impl ReplicaCluster {
     }
 }
 
-/// A request to store one message, whose payload does not open.
+/// Builds a request to store one message whose payload cannot be decrypted.
 fn store_request(op_header: OpHeader, dot: Dot) -> Request {
     let hlc = Hlc { wall_ms: SystemClock.wall_ms(), logical: 0, node: NodeId(0) };
     let header = Header::new((hlc, dot), UserId([1; 16]), [0; 32]);

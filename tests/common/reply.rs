@@ -1,4 +1,4 @@
-//! What a client can conclude from an answer, or from none.
+//! Derives the outcome of an operation from its response, or from the lack of one.
 
 use super::check::Outcome;
 use serde_json::Value;
@@ -9,12 +9,12 @@ pub enum Reply {
     Response(u16, Value),
     /// The request was never sent.
     NotSent,
-    /// No answer came: the outcome is unknown.
+    /// No response arrived, so the outcome is unknown.
     Lost,
 }
 
 impl Reply {
-    /// The outcome of sending one message, when the answer has no result for it.
+    /// Returns the outcome of sending one message when the response has no per-message result.
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::NotSent => Outcome::NotStored,
@@ -26,7 +26,7 @@ impl Reply {
         }
     }
 
-    /// The outcome of a settlement.
+    /// Returns the outcome of a settlement.
     pub fn settle_outcome(&self) -> Outcome {
         match self {
             Self::Response(200 | 204, _) => Outcome::Done,
@@ -36,7 +36,7 @@ impl Reply {
     }
 }
 
-/// The outcome of each message of one send.
+/// Returns the outcome of each message in a send.
 pub fn send_outcomes(reply: &Reply, count: usize) -> Vec<Outcome> {
     if let Reply::Response(201, body) = reply {
         let results = body["results"].as_array().unwrap();
@@ -48,12 +48,12 @@ pub fn send_outcomes(reply: &Reply, count: usize) -> Vec<Outcome> {
         };
         return results.iter().map(to_outcome).collect();
     }
-    // A problem names the outcome of the first item that failed, not of each.
+    // A problem response reports only the outcome of the first failed item.
     let is_503 = matches!(reply, Reply::Response(503, _));
     vec![if count > 1 && is_503 { Outcome::Unknown } else { reply.outcome() }; count]
 }
 
-/// Whether a queue's stats count no message in any state.
+/// Returns whether a queue's stats show no messages in any state.
 pub fn is_empty(stats: &Value) -> bool {
     let states = ["ready", "leased", "delayed", "dead"];
     states.iter().all(|state| stats[state].as_i64().unwrap() == 0)

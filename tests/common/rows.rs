@@ -1,4 +1,4 @@
-//! Finds the rows of a store in its files, so that tests can damage them.
+//! Locates rows in a store's files so that tests can corrupt them.
 
 use super::fault_disk::{FaultDisk, SMALL_STORE, files_of, image_of};
 use std::ops::Bound;
@@ -6,16 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 use tertulia_store::{FileDisk, Row, Store, Table};
 
-/// How many rows of a table are candidates for damage.
+/// Maximum number of rows per table that are candidates for corruption.
 const ROWS_MAX: usize = 1_000;
 
-/// The image of the store in a folder.
+/// Reads the image of the store in a directory.
 pub fn read_store(dir: &Path) -> Vec<u8> {
     let [tables, journal] = FileDisk::FILES.map(|name| std::fs::read(dir.join(name)).unwrap());
     image_of([&tables, &journal])
 }
 
-/// Puts an image into a folder, in the place of the store that may be there.
+/// Writes an image to a directory, replacing any existing store.
 pub fn write_store(dir: &Path, image: &[u8]) {
     std::fs::create_dir_all(dir).unwrap();
     for (name, bytes) in FileDisk::FILES.iter().zip(files_of(image)) {
@@ -23,7 +23,8 @@ pub fn write_store(dir: &Path, image: &[u8]) {
     }
 }
 
-/// The first whole rows of a table, each as it lies in the file; none if the store does not open.
+/// Returns the first intact rows of a table in their on-disk encoding, or no rows if the store
+/// cannot be opened.
 pub fn stored_rows(image: &[u8], table: Table) -> Vec<Vec<u8>> {
     let copy = Arc::new(FaultDisk::with_image(image.to_vec()));
     let Ok(store) = Store::open(copy, &SMALL_STORE) else { return Vec::new() };
@@ -32,13 +33,14 @@ pub fn stored_rows(image: &[u8], table: Table) -> Vec<Vec<u8>> {
     rows.unwrap_or_default().into_iter().filter_map(encode_intact).collect()
 }
 
-/// A row as it lies in the file: its tag, a checksum over that, the key and the bytes, and the bytes.
+/// Encodes a row as on disk: the tag, a checksum of the tag, key and value, and the value.
 fn encode_row(key: &[u8], Row { tag, bytes }: &Row) -> Vec<u8> {
     let checksum = crc32c::crc32c(&[&[*tag][..], key, bytes].concat()).to_le_bytes();
     [&[*tag][..], &checksum, bytes].concat()
 }
 
-/// Every offset at which the file has a row: the store leaves older copies of pages about.
+/// Returns every offset at which a row occurs. There can be several, because old copies of pages
+/// remain in the file.
 pub fn offsets_of(image: &[u8], row: &[u8]) -> Vec<usize> {
     (0..image.len())
         .filter(|offset| image[*offset] == row[0] && image[*offset..].starts_with(row))

@@ -1,10 +1,10 @@
-//! The real binary, serving HTTPS from a folder of its own, and a client of it.
+//! The real binary serving HTTPS from a temporary directory, together with a client.
 
 use super::process::Process;
 use serde_json::Value;
 use std::net::IpAddr;
 
-/// A serving node in a folder of its own.
+/// A running node with its own temporary directory.
 pub struct TestServer {
     process: Process,
     client: reqwest::Client,
@@ -19,7 +19,7 @@ pub enum Auth {
     Basic(String, String),
 }
 
-/// An answer.
+/// An HTTP status and its JSON body.
 #[derive(Debug)]
 pub struct TestResponse {
     pub status: u16,
@@ -35,17 +35,17 @@ impl TestServer {
         Self { client: process.client(None), process, _dir: dir }
     }
 
-    /// All that the node has logged.
+    /// Returns everything that the node has logged.
     pub fn log(&self) -> String {
         self.process.log()
     }
 
-    /// A client that trusts the node, and calls from this address if given.
+    /// Returns a client that trusts the node and connects from `address`, if given.
     pub fn client_from(&self, address: Option<IpAddr>) -> reqwest::Client {
         self.process.client(address)
     }
 
-    /// One request by the usual client.
+    /// Sends a request with the default client.
     pub async fn call(
         &self,
         method: &str,
@@ -56,7 +56,7 @@ impl TestServer {
         self.call_with(&self.client, "", method, path, auth, body).await
     }
 
-    /// One request by the given client, with the given request id unless that is empty.
+    /// Sends a request with the given client. An empty `request_id` omits the header.
     pub async fn call_with(
         &self,
         client: &reqwest::Client,
@@ -81,7 +81,7 @@ impl TestServer {
         }
         let response = request.send().await.unwrap();
         let status = response.status().as_u16();
-        // An event stream has no end, so its body is not read.
+        // An event stream never ends, so its body is not read.
         let content_type = response.headers().get("content-type");
         if content_type.is_some_and(|content_type| content_type == "text/event-stream") {
             return TestResponse { status, body: Value::Null };

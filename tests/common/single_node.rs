@@ -1,4 +1,4 @@
-//! A whole node in this process, on a disk that can lose its power and a clock that is moved.
+//! A complete in-process node with a fault-injecting disk and a manual clock.
 
 use super::fault_disk::{FaultDisk, SMALL_STORE};
 use super::memory_net::MemoryNet;
@@ -12,9 +12,9 @@ use tertulia_node::config::Settings;
 use tertulia_node::{Node, NodeDeps};
 use tertulia_security::ClusterSecret;
 
-/// The address that tests call from.
+/// The client address used by tests.
 pub const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// A small deterministic source of numbers.
+/// A small deterministic random number generator.
 #[derive(Clone, Debug)]
 pub struct SeededRng(u64);
 
@@ -31,10 +31,10 @@ impl SeededRng {
     }
 }
 
-/// The password of all users.
+/// The password of all test users.
 pub const PASSWORD: &str = "correct horse battery";
 
-/// A clock that only tests move. It runs on across restarts of the node.
+/// A clock that advances only when a test moves it. It keeps its time across node restarts.
 #[derive(Debug)]
 pub struct ManualClock(AtomicU64);
 

@@ -1,7 +1,7 @@
-//! kill -9 of the real binary under load, 20 times, over HTTPS: nothing acknowledged is lost, nothing settled
-//! or deleted returns, fences rise, the session and the leases survive. A keyed send is one message across
-//! all restarts, a publish is one copy in the linked queue, and dead letters are redriven or move to the
-//! queue for them.
+//! Kills the real binary with SIGKILL 20 times under HTTPS load. No acknowledged message is lost,
+//! no settled or deleted message reappears, fencing tokens increase, and the session and leases
+//! survive. A keyed send remains one message across restarts, a publish creates exactly one copy in
+//! the linked queue, and dead letters are redriven or moved to the dead-letter queue.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../common/mod.rs"]
@@ -18,14 +18,15 @@ use std::time::{Duration, Instant};
 const KILLS: u64 = 20;
 const SENDERS: u64 = 8;
 const CONSUMERS: u64 = 6;
-/// Its messages become dead letters after two failures, and are redriven.
+/// The main queue. Its messages are dead-lettered after two failures, and later redriven.
 const QUEUE: &str = "q";
-/// Its messages become dead letters after the first failure, and move to `GRAVES`.
+/// A queue whose messages move to `DLQ` after the first failure.
 const FAILING_QUEUE: &str = "mortal";
 const DLQ: &str = "graves";
-/// A topic that is linked to the first queue.
+/// A topic that is linked to the main queue.
 const TOPIC: &str = "news";
-/// Added to the fences of `GRAVES`: a message is received there only after its last receive from `MORTAL`.
+/// Added to the fencing tokens from `DLQ`, because a message is received there only after its last
+/// receive from `FAILING_QUEUE`.
 const DLQ_FENCE_OFFSET: i64 = 1 << 40;
 
 /// A keyed send, which may be repeated after any restart.
@@ -37,7 +38,7 @@ struct KeyedSend {
     incarnation: u64,
 }
 
-/// Counts that the history does not have.
+/// Counters for events that the history does not record.
 #[derive(Debug, Default)]
 struct Counts {
     repeats: AtomicU64,
@@ -91,7 +92,7 @@ impl Load {
             self.history.record(Event::Sending { body: body.clone() });
         }
         let request = json!({ "messages": messages });
-        // No answer: the outcome is unknown.
+        // Without a response, the outcome is unknown.
         let Some((status, response)) = self.post(&format!("{path}/messages"), &request, key).await
         else {
             return Vec::new();
@@ -117,8 +118,8 @@ impl Load {
         ids
     }
 
-    /// Sends under a new key, or repeats an earlier keyed send, perhaps from before a restart: it stays one
-    /// message with one id [G8].
+    /// Sends with a new key, or repeats an earlier keyed send, possibly from before a restart. A
+    /// repeat must remain one message with one id [G8].
     async fn send_keyed(&self, rng: &mut SeededRng, path: String, new_body: String) {
         let send = {
             let mut keyed = self.keyed.lock().unwrap();
@@ -199,7 +200,7 @@ impl Load {
         }
     }
 
-    /// Deletes a message: once that is answered, no later receive may get it.
+    /// Deletes a message. Once the deletion has succeeded, no later receive may return the message.
     async fn delete_message(&self, body: &str, id: &str) {
         self.history.record(Event::Acking { body: body.to_owned() });
         if self.delete(&format!("queues/{QUEUE}/messages/{id}")).await == Some(204) {
@@ -256,7 +257,7 @@ impl Load {
                 _ => (QUEUE, 1),
             };
             for leased in self.receive(queue, 10, wait_seconds, 2).await {
-                // Some leases are left to lapse.
+                // Some leases are left to expire.
                 match rng.below(8) {
                     0 => {}
                     1..4 => self.fail(&leased).await,
@@ -269,7 +270,7 @@ impl Load {
         }
     }
 
-    /// Whether no queue has a message in any state.
+    /// Returns whether no queue has a message in any state.
     async fn is_empty(&self) -> bool {
         for queue in [QUEUE, FAILING_QUEUE, DLQ] {
             let url = format!("{}/v1/queues/{queue}", self.url);
@@ -284,8 +285,8 @@ impl Load {
         true
     }
 
-    /// Receives and acknowledges all messages, dead letters too. Leases of at most 2 s lapse meanwhile, and
-    /// messages that a crash left in the topic arrive by themselves.
+    /// Receives and acks all messages, including dead letters. Leases last at most 2 s and expire
+    /// during the drain, and messages that a crash left in the topic are forwarded automatically.
     async fn drain(&self) {
         let deadline = Instant::now() + Duration::from_secs(60);
         let mut wait_seconds = 0;
@@ -303,12 +304,12 @@ impl Load {
                 return;
             }
             assert!(Instant::now() < deadline, "the queues did not drain (C-DRAIN): {unsettled:?}");
-            // All queues looked empty: the next receives wait for messages.
+            // All queues looked empty, so the next receives use long polling.
             wait_seconds = 1;
         }
     }
 
-    /// Receives and acknowledges the messages that are ready. Returns how many there were.
+    /// Receives and acks the ready messages, and returns their number.
     async fn ack_ready(&self, queue: &str, wait_seconds: u32) -> usize {
         let leased = self.receive(queue, 100, wait_seconds, 30).await;
         let receipt = |leased: &Leased| leased.lease.rsplit('/').next().unwrap().to_owned();
@@ -329,7 +330,7 @@ impl Load {
     }
 }
 
-/// A message under a lease.
+/// A leased message.
 struct Leased {
     lease: String,
     body: String,
@@ -392,7 +393,7 @@ async fn g1_g4_g5_g8_g14_g15_guarantees_hold_across_kills_under_load() {
             clients
                 .spawn(load.clone().run_consumer(SeededRng::new(incarnation * 100 + SENDERS + c)));
         }
-        // The node is killed after some load, in the middle of the clients' requests.
+        // Kill the node after some load, while requests are in flight.
         history.wait_for_events(300 + usize::try_from(rng.below(1_200)).unwrap()).await;
         broker.kill();
         load.is_killed.store(true, Ordering::SeqCst);
@@ -403,7 +404,7 @@ async fn g1_g4_g5_g8_g14_g15_guarantees_hold_across_kills_under_load() {
     let broker = Process::start(dir.path(), &[]).await;
     let load = load(KILLS, &broker, &token);
     load.drain().await;
-    // All keyed sends are repeated: they are the same messages, so none may be delivered.
+    // Repeat all keyed sends. They are duplicates, so none may be delivered.
     let keyed_sends = keyed.lock().unwrap().clone();
     for chunk in keyed_sends.chunks(16) {
         futures_util::future::join_all(chunk.iter().map(|send| load.repeat(send))).await;

@@ -1,5 +1,6 @@
-//! A whole node under load loses its power, 300 times: each write that was not synced is lost, kept or torn.
-//! Nothing acknowledged is lost, nothing settled returns, fences rise, sessions survive.
+//! Cuts the power of a complete node under load, with 300 seeds. Each unsynced write is lost,
+//! survives or is torn. No acknowledged message is lost, no settled message reappears, fencing
+//! tokens increase, and sessions survive.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../common/mod.rs"]
@@ -28,7 +29,7 @@ fn text(body: &Body) -> String {
     }
 }
 
-/// Keyed sends: their keys and bodies. They are repeated at any time, also after a restart.
+/// The keys and bodies of keyed sends, which may be repeated at any time, even after a restart.
 type KeyedSends = Arc<Mutex<Vec<(String, String)>>>;
 
 struct Load {
@@ -61,8 +62,8 @@ impl Load {
         }
     }
 
-    /// Sends under a new key, or repeats an earlier keyed send: it stays one message [G8]. The checkers would
-    /// see a second delivery after the ack of the first.
+    /// Sends with a new key, or repeats an earlier keyed send, which must remain one message [G8].
+    /// The checkers would report a duplicate as a delivery after an ack.
     async fn send_keyed(&self, rng: &mut SeededRng, new_body: String) {
         let (key, body) = {
             let mut keyed = self.keyed.lock().unwrap();
@@ -85,7 +86,7 @@ impl Load {
         }
     }
 
-    /// Publishes to a topic that is linked to the queue: exactly one copy arrives there [G15].
+    /// Publishes to a topic that is linked to the queue, where exactly one copy must arrive [G15].
     async fn publish(&self, body: String) {
         self.history.record(Event::Sending { body: body.clone() });
         let message = vec![OutgoingMessage::from_body(Body::Text(body.clone()))];
@@ -147,7 +148,7 @@ impl Load {
         }
     }
 
-    /// One client: sends, receives and settles at random, until the power fails.
+    /// Runs one client, which sends, receives and settles at random until the power fails.
     async fn client(&self, mut rng: SeededRng, name: String) {
         for n in 0..200 {
             match rng.below(6) {
@@ -178,7 +179,8 @@ impl Load {
 }
 
 impl Load {
-    /// Receives and acknowledges all messages, dead letters too, and those that a crash left in the topic.
+    /// Receives and acks all messages, including dead letters and messages that a crash left in the
+    /// topic.
     async fn drain(&self) {
         let mut has_dead_letters = false;
         for _ in 0..20 {
@@ -201,7 +203,8 @@ impl Load {
                 )
                 .await
                 .unwrap();
-            // A message that failed too often becomes a dead letter, which can be redriven, a moment later.
+            // A message that has failed too often is dead-lettered after a short delay, and can
+            // then be redriven.
             let queue = self.broker.objects.get_queue(&self.caller, QUEUE).await.unwrap();
             has_dead_letters = self.broker.messages.queue_stats(&queue).await.unwrap().dead > 0;
             if redriven.moved == 0 && !should_wait && !has_dead_letters {
@@ -239,7 +242,7 @@ async fn run(seed: u64) -> CheckResult {
             let session = broker.access.log_in("alice", PASSWORD, 3_600, LOCALHOST).await.unwrap();
             token = session.token.as_str().to_owned();
             let caller = authenticate(&broker, &token).await;
-            // Some messages become dead letters, and are redriven at the end.
+            // Some messages are dead-lettered, and redriven at the end.
             let config = QueueChange { max_failures: Some(2), ..QueueChange::default() };
             broker.objects.put_queue(&caller, QUEUE, config).await.unwrap();
             broker.objects.put_topic(&caller, TOPIC, TopicChange::default()).await.unwrap();
@@ -262,8 +265,8 @@ async fn run(seed: u64) -> CheckResult {
                 (SeededRng::new(seed * 31 + round * 7 + c), format!("s{seed}l{round}c{c}"));
             clients.spawn(async move { load.client(rng, name).await });
         }
-        // The power fails after some more syncs, in the middle of the clients' requests; sometimes during a
-        // commit, whose sync hangs until then.
+        // The power fails after a few more syncs, while requests are in flight. Sometimes it fails
+        // during a commit whose sync is blocked.
         let cut_at = disk.syncs() + 1 + rng.below(40);
         while disk.syncs() < cut_at && !clients.is_empty() {
             if tokio::time::timeout(Duration::from_micros(200), clients.join_next()).await.is_ok() {
@@ -286,7 +289,7 @@ async fn run(seed: u64) -> CheckResult {
     clock.advance_ms(200_000);
     let load = Load { broker, caller, history: history.clone(), keyed: keyed.clone() };
     load.drain().await;
-    // All keyed sends are repeated: they are the same messages, so none may be delivered again.
+    // Repeat all keyed sends. They are duplicates, so none may be delivered again.
     let count = keyed.lock().unwrap().len();
     for _ in 0..count {
         load.send_keyed(&mut rng, format!("s{seed}-last")).await;
@@ -356,8 +359,8 @@ async fn r6_no_response_while_fsync_is_blocked() {
     node.stop().await;
 }
 
-/// A restored folder has forgotten a start. If its boot number were used again, receipts and ids of messages
-/// from that start would fit new messages.
+/// A restored data directory has no record of a later start. If that incarnation were reused, its
+/// receipts and message ids would match new messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r10_restored_data_dir_does_not_reuse_incarnation() {
     let (disk, clock) = (FaultDisk::new(), ManualClock::new());

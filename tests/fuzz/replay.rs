@@ -1,5 +1,5 @@
-//! Checks the laws of `tests/fuzz/` on inputs that are the same in every run: the committed ones of
-//! `tests/fuzz/seeds`, and many more that are made of them. `cargo fuzz` tries others.
+//! Checks the fuzz invariants on deterministic inputs: the committed seeds in `tests/fuzz/seeds`,
+//! and many mutations of them. Use `cargo fuzz` to search for new inputs.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../common/mod.rs"]
@@ -10,11 +10,11 @@ mod invariants;
 use common::single_node::SeededRng;
 use std::path::Path;
 
-/// Inputs for each law, beside its seeds.
+/// Number of generated inputs per target, in addition to its seeds.
 const INPUTS: usize = 20_000;
 const BYTES_MAX: usize = 4_096;
 
-/// Prints the input on which a law was broken.
+/// Prints the target and the input if it is dropped during a panic.
 struct FailureReporter<'a>(&'a str, &'a [u8]);
 
 impl Drop for FailureReporter<'_> {
@@ -33,7 +33,7 @@ fn read_seeds(target: &str) -> Vec<Vec<u8>> {
     paths.iter().map(|path| std::fs::read(path).unwrap()).collect()
 }
 
-/// An input made of the seeds by a few changes.
+/// Returns a random seed with a few mutations applied.
 fn random_input(seeds: &[Vec<u8>], rng: &mut SeededRng) -> Vec<u8> {
     fn below(rng: &mut SeededRng, bound: usize) -> usize {
         usize::try_from(rng.below(bound.max(1) as u64)).unwrap()

@@ -1,6 +1,7 @@
-//! Checks the source for what neither Cargo nor Clippy enforces: the order of modules inside a crate, the size of
-//! files and functions, metric names, rule ids, and the lines that every manifest needs. Files are read as tokens,
-//! so a path counts wherever it appears: in a `use`, a body, a macro, or a string inside an attribute.
+//! Checks source rules that neither Cargo nor Clippy enforces: module order within a crate, file
+//! and function sizes, metric names, rule ids, and required manifest lines. Files are parsed as
+//! tokens, so a path is found wherever it appears: in a `use`, a function body, a macro, or a
+//! string inside an attribute.
 
 #![allow(clippy::unwrap_used)]
 
@@ -12,54 +13,54 @@ use syn::spanned::Spanned as _;
 use syn::visit::Visit;
 use tertulia_node::telemetry::names::METRICS;
 
-/// Modules inside a crate, lowest first: each may use only those before it.
+/// The modules of each crate, lowest layer first. A module may use only those listed before it.
 const MODULE_ORDER: &[(&str, &[&str])] = &[
     ("replication", &["replica", "quorum", "repair", "operations", "maintenance", "server"]),
     ("broker", &["records", "access", "objects", "messages", "cluster", "stats"]),
 ];
 
-/// Crates whose decisions must not depend on the order of a hash table.
+/// Crates whose decisions must not depend on hash table iteration order.
 const DETERMINISTIC_CRATES: &[&str] = &["protocol", "replication", "metadata", "broker"];
 
 const FILE_LINES_MAX: usize = 500;
 const FUNCTION_LINES_MAX: usize = 70;
-/// Files that are one long table.
+/// Files under this path are long tables, so the size limits do not apply.
 const TABLE_DIR: &str = "src/api/spec/";
 
-/// A path that a file uses.
+/// A use of a path in a file.
 #[derive(Debug)]
 struct PathUse {
     line: usize,
-    /// The module that uses it.
+    /// The module that contains the use.
     module: Vec<String>,
     names: Vec<String>,
 }
 
-/// A call that records a metric.
+/// A macro call that records a metric.
 struct MetricUse {
     line: usize,
     kind: String,
     name: String,
 }
 
-/// What was found in the tokens of a file.
+/// The items found in the tokens of a file.
 #[derive(Default)]
 struct FileScan {
     paths: Vec<PathUse>,
     metrics: Vec<MetricUse>,
-    /// First and last lines of the parts that are compiled for tests only.
+    /// The first and last line of each test-only section.
     tests: Vec<(usize, usize)>,
-    /// Modules declared here that have files of their own.
+    /// The modules that this file declares and that live in separate files.
     declarations: Vec<ModuleDecl>,
     /// The `#[path = "…"]` of the next module.
     next_file: Option<String>,
 }
 
-/// A module declared with a file of its own.
+/// A declaration of a module that lives in a separate file.
 struct ModuleDecl {
     line: usize,
     module: Vec<String>,
-    /// The file from its `#[path]`, if it has one.
+    /// The file named by its `#[path]` attribute, if any.
     file: Option<String>,
 }
 
@@ -74,8 +75,8 @@ impl FileScan {
         self.tests.iter().any(|(first, last)| (*first..=*last).contains(&line))
     }
 
-    /// `line` is the line of the string that the tokens come from, if any; `scan_strings`: whether strings are
-    /// read as tokens too.
+    /// Scans `stream` recursively. If the tokens come from a string literal, `line` is that
+    /// literal's line. If `scan_strings` is set, string literals are parsed as tokens too.
     fn walk(
         &mut self,
         stream: TokenStream,
@@ -114,7 +115,8 @@ impl FileScan {
         }
     }
 
-    /// Reads an attribute at `at..end`, with the strings in it. `cfg(test)` marks the item behind it.
+    /// Scans the attribute at `index..end`, including its strings. `cfg(test)` marks the following
+    /// item as test-only.
     fn scan_attribute(
         &mut self,
         tokens: &[TokenTree],
@@ -175,7 +177,7 @@ impl FileScan {
         index + 2
     }
 
-    /// Notes a metric where `rest` is the call of one of the recording macros.
+    /// Records a metric if `rest` is the remainder of a metrics macro call.
     fn record_metric(&mut self, line: usize, kind: &str, rest: &[TokenTree]) {
         let [bang, TokenTree::Group(inner), ..] = rest else { return };
         if !["counter", "gauge", "histogram"].contains(&kind) || !is_punct(bang, '!') {
@@ -187,8 +189,8 @@ impl FileScan {
         }
     }
 
-    /// Reads the path that begins at `index`, with all branches of a `use` tree; returns where it
-    /// ends.
+    /// Scans the path that starts at `index`, including all branches of a `use` tree. Returns the
+    /// index after the path.
     fn scan_path(
         &mut self,
         tokens: &[TokenTree],
@@ -266,7 +268,7 @@ fn text_of(literal: &proc_macro2::Literal) -> Option<String> {
     syn::parse_str::<syn::LitStr>(&literal.to_string()).ok().map(|text| text.value())
 }
 
-/// A rule and where it is broken.
+/// A violated rule and its location.
 #[derive(Debug, PartialEq, Eq)]
 struct Violation {
     rule: &'static str,
@@ -275,15 +277,15 @@ struct Violation {
     message: String,
 }
 
-/// A file that is checked.
+/// A source file to check.
 struct Source<'a> {
-    /// Like `src/api/lib.rs`.
+    /// The path relative to the repository root, such as `src/api/lib.rs`.
     path: String,
     /// The module path, starting with the crate's directory name.
     module: Vec<String>,
     text: &'a str,
     scan: FileScan,
-    /// Whether all of it is compiled for tests only.
+    /// Whether the whole file is test-only.
     test_only: bool,
     functions: usize,
     violations: Vec<Violation>,
@@ -339,7 +341,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Clippy does not see a banned unit struct that is used as a value by its full path.
+    /// Clippy misses a banned unit struct that is used as a value through its full path.
     fn check_entropy(&mut self, path: &PathUse) {
         if path.names.iter().any(|name| name == "OsRng" || name == "SysRng") {
             self.report("entropy", path.line, "use `tertulia_base::env::Rng`");
@@ -396,7 +398,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// The module path that `path` refers to; `None` if it does not start with `crate` or `super`.
+/// Returns the module path that `path` refers to, or `None` if it does not start with `crate` or
+/// `super`.
 fn resolve(path: &PathUse) -> Option<Vec<String>> {
     let super_count = path.names.iter().take_while(|name| *name == "super").count();
     let (prefix_len, skipped) = match super_count {
@@ -407,7 +410,7 @@ fn resolve(path: &PathUse) -> Option<Vec<String>> {
     Some(path.module[..prefix_len].iter().chain(&path.names[skipped..]).cloned().collect())
 }
 
-/// The module path of a file under `src/`.
+/// Returns the module path of a file under `src/`.
 fn module_of(path: &str) -> Vec<String> {
     let inner = path.strip_prefix("src/").unwrap().strip_suffix(".rs").unwrap();
     let mut module: Vec<String> = inner.split('/').map(str::to_owned).collect();
@@ -417,8 +420,8 @@ fn module_of(path: &str) -> Vec<String> {
     module
 }
 
-/// Collects functions with their first line and how many lines they have, signature included,
-/// attributes and docs left out.
+/// Collects each function's name, first line and line count. The count includes the signature but
+/// not attributes or docs.
 #[derive(Default)]
 struct Functions {
     found: Vec<(String, usize, usize)>,
@@ -462,7 +465,7 @@ fn collect_source_files(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// Gives files behind a `#[path]` their module, and marks those that are declared for tests only.
+/// Assigns the declared module path to files included with `#[path]`, and flags test-only files.
 fn resolve_modules(sources: &mut [Source<'_>]) {
     let mut path_modules = BTreeMap::new();
     let mut tests = BTreeSet::new();
@@ -564,7 +567,7 @@ fn workspace_hack_has_every_dependency() {
     }
 }
 
-/// The marks that a text cites, as in `[R24]` or `[R42, F3]`.
+/// Returns the rule ids that `text` cites, as in `[R24]` or `[R42, F3]`.
 fn rule_ids(text: &str) -> BTreeSet<String> {
     let is_rule_id = |word: &&str| {
         let (kind, number) = word.split_at_checked(1).unwrap_or_default();
@@ -576,7 +579,8 @@ fn rule_ids(text: &str) -> BTreeSet<String> {
     listed.flat_map(|(list, _)| list.split(", ")).filter(is_rule_id).map(str::to_owned).collect()
 }
 
-/// Each mark in the code must be explained in `docs/protocol.md`, and each guarantee in `docs/guarantees.md`.
+/// Every rule id in the code must be documented in `docs/protocol.md`, and every guarantee in
+/// `docs/guarantees.md`.
 #[test]
 fn every_rule_id_is_documented() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -605,7 +609,7 @@ fn every_rule_id_is_documented() {
     assert!(cited.len() > 50);
 }
 
-/// The rules that a file of this path and text breaks.
+/// Returns the rules that a file with this path and text violates.
 fn violated_rules(path: &str, text: &str) -> Vec<&'static str> {
     let text = format!("//! x\n{text}");
     let mut source = Source::read(path, &text);

@@ -1,7 +1,8 @@
-//! The guarantees' table of what works while nodes are away [G19], met by clusters of each size in it.
+//! Checks the availability table in the guarantees [G19] against a cluster of each size that it
+//! lists.
 //!
-//! The table is computed from the layout (`layout::placement`). Here clients count what works while one, two
-//! and three nodes are dead. They know nothing of the layout.
+//! The table is computed from the layout (`layout::placement`). Here, clients that know nothing
+//! about the layout count the requests that succeed while one, two and three nodes are down.
 
 use crate::cluster::{CLIENTS, Cluster};
 use crate::connection::{ApiRequest, Connection, Reply};
@@ -17,17 +18,17 @@ use tertulia_base::limits::{OPERATION_TIMEOUT, RECORD_CACHE_TTL};
 use tokio::time::sleep;
 
 const SEED: u64 = 1;
-/// How many queues, names and sign-ins are tried for a cell of the table.
+/// The number of sends, queue creations and logins that are attempted per table cell.
 const ATTEMPTS: usize = 100;
-/// The time between two tries. Together they stay below the share that one address has of password hashing.
+/// The time between attempts. It keeps them below the per-address limit on password hashing.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(25);
-/// By how many standard deviations a count may differ from the table.
+/// The number of standard deviations by which a count may differ from the table.
 const DEVIATIONS: f64 = 3.5;
 
-/// The percentage of queues, names and sign-ins that work.
+/// The percentages of sends, queue creations and logins that succeed.
 type Percentages = [usize; 3];
 
-/// The table's row for so many nodes: the shares with one, two and three of them away.
+/// Returns the table row for a cluster size: the percentages with one, two and three nodes down.
 fn documented_row(nodes: usize) -> Vec<Percentages> {
     let prefix = format!("| {nodes} | 100 %");
     let row =
@@ -39,22 +40,24 @@ fn documented_row(nodes: usize) -> Vec<Percentages> {
     row.unwrap().split('|').skip(2).take(3).map(parse_cell).collect()
 }
 
-/// Whether a measured percentage fits the promised one. All and nothing are exact. Other shares are averages
-/// over all choices of dead nodes, so both the tries and this choice add to the variance.
+/// Returns whether a measured percentage matches the documented one. 0 % and 100 % must match
+/// exactly. Other values are averages over all choices of failed nodes, so both the sampling and
+/// that choice add to the variance.
 fn is_within_tolerance(measured: usize, documented: usize) -> bool {
     let probability = documented as f64 / 100.0;
     let deviation = 100.0 * (2.0 * probability * (1.0 - probability) / ATTEMPTS as f64).sqrt();
     measured.abs_diff(documented) as f64 <= DEVIATIONS * deviation
 }
 
-/// Clients of the first `alive` nodes.
+/// Clients that connect to the first `alive` nodes.
 struct Clients {
     shared: Rc<Shared>,
     alive: usize,
 }
 
 impl Clients {
-    /// Makes the request that `make_request` gives for each number, through any living node. Returns the successful answers.
+    /// Sends the request that `make_request` builds for each attempt, through any live node.
+    /// Returns the successful responses.
     async fn try_all(
         &self,
         method: Method,
@@ -77,10 +80,10 @@ impl Clients {
         join_all((0..ATTEMPTS).map(send_one)).await.into_iter().flatten().collect()
     }
 
-    /// Makes users, and queues to which everybody may send.
+    /// Creates users, and queues that any user may send to.
     async fn setup(&self) {
         Client::new(&self.shared, SEED, 0, self.alive).register().await;
-        // Until every node has heard from the others.
+        // Wait until every node has been in contact with its peers.
         sleep(RECORD_CACHE_TTL).await;
         let token = self.shared.token.borrow().clone();
         let results = [
@@ -98,7 +101,8 @@ impl Clients {
         );
     }
 
-    /// Queues and names are tried by a user that could sign in.
+    /// Measures the percentages. Sends and queue creations use a session from a successful login,
+    /// if there is one.
     async fn measure(&self) -> Percentages {
         let sessions = self.try_all(Method::POST, "", |n| ("/sessions".to_owned(), user(n))).await;
         let admin_token = self.shared.token.borrow().clone();
@@ -123,7 +127,7 @@ fn user(n: usize) -> Value {
     json!({ "username": format!("user{n}"), "password": PASSWORD })
 }
 
-/// Kills the last nodes of a cluster one by one, and measures after each.
+/// Kills the last nodes of a cluster one by one, and measures availability after each kill.
 fn measure_row(nodes: usize) -> Vec<Percentages> {
     let (shared, mut sim) = (Rc::new(Shared::default()), crate::build_sim(SEED));
     let cluster = Cluster::new(SEED, (nodes, nodes), shared.clone());
@@ -136,7 +140,7 @@ fn measure_row(nodes: usize) -> Vec<Percentages> {
         while row.len() < 3 && clients.alive > 1 {
             clients.alive -= 1;
             victim_slot.set(Some(clients.alive));
-            // Until no node believes any more what it has heard from the dead one.
+            // Wait until the cached records that the failed node confirmed have expired.
             sleep(RECORD_CACHE_TTL + Duration::from_secs(1)).await;
             row.push(clients.measure().await);
         }

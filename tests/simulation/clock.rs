@@ -1,4 +1,5 @@
-//! A node's clocks: boottime follows simulated time at a rate of its own, wall time also steps.
+//! A machine's clocks. Boottime follows simulated time at its own rate. Wall time does too, but can
+//! also step.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -8,13 +9,13 @@ const WALL_START_MS: i64 = 1_780_000_000_000;
 
 #[derive(Debug)]
 struct State {
-    /// Simulated time of the last change, in ms.
+    /// The simulated time of the last rate change or reboot.
     rebased_at_ms: u64,
-    /// Boottime at that moment, in ms.
+    /// The boottime at `rebased_at_ms`.
     boottime_ms: u64,
-    /// By how many parts per million the clock runs fast.
+    /// The drift in parts per million. Positive values make the clock run fast.
     fast_ppm: i64,
-    /// Wall time minus boottime, in ms.
+    /// Wall time minus boottime.
     wall_offset_ms: i64,
     kernel_boot_id: u64,
 }
@@ -23,7 +24,7 @@ struct State {
 #[derive(Debug)]
 pub struct SimClock(Mutex<State>);
 
-/// Simulated time since the run's start.
+/// Returns the simulated time since the start of the run.
 pub fn sim_now() -> Duration {
     turmoil::sim_elapsed().unwrap_or_default()
 }
@@ -50,7 +51,8 @@ impl State {
 }
 
 impl SimClock {
-    /// Accurate clocks start a few ms apart, others more than a minute.
+    /// Creates a machine's clocks. Accurate clocks start a few ms apart, and inaccurate ones more
+    /// than a minute apart.
     pub fn new(machine: u64, is_accurate: bool) -> Self {
         let error_ms = if is_accurate { 7 - 77_777 } else { 333 };
         Self(Mutex::new(State {
@@ -66,12 +68,12 @@ impl SimClock {
         apply(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Wall time jumps.
+    /// Steps the wall clock.
     pub fn step(&self, by_ms: i64) {
         self.apply(|state| state.wall_offset_ms += by_ms);
     }
 
-    /// Makes the clock run fast by `fast_ppm` parts per million, from `now_ms` of simulated time on.
+    /// Sets the drift in parts per million, starting at simulated time `now_ms`.
     pub fn set_rate(&self, now_ms: u64, fast_ppm: i64) {
         self.apply(|state| {
             state.rebase(now_ms);
@@ -79,7 +81,7 @@ impl SimClock {
         });
     }
 
-    /// The machine restarts: boottime begins at zero, wall time goes on.
+    /// Simulates a reboot: boottime restarts at zero, while wall time continues.
     pub fn reboot(&self, now_ms: u64) {
         self.apply(|state| {
             state.rebase(now_ms);

@@ -1,4 +1,4 @@
-//! The nodes of a run: machines with a disk and clocks that outlive the processes on them.
+//! The simulated cluster: machines whose disks and clocks outlive the processes that run on them.
 
 mod corruption;
 
@@ -26,23 +26,23 @@ use tertulia_security::ClusterSecret;
 use tokio::sync::Notify;
 use turmoil::Sim;
 
-/// The clients' machine, by name.
+/// The host name of the clients' machine.
 pub const CLIENTS: &str = "clients";
-/// The port for calls between nodes.
+/// The port for RPC between nodes.
 const PEER_PORT: u16 = 7421;
-/// After how many ms a process that ended by itself is started again.
+/// The delay before a process that exited is restarted.
 const RESTART_DELAY_MS: u64 = 500;
 
-/// For how many ms the machines that all lose their disks are down.
+/// How long the wiped machines stay down in the recovery test.
 const WIPED_DOWN_MS: u64 = 10_000;
 
-/// How often a running machine's disk is copied, in ms.
+/// The interval between backups of a running machine's disk.
 const BACKUP_INTERVAL_MS: u64 = 4_000;
 
-/// After how many ms without a network fault each node knows how far the others have come.
+/// After this long without a network fault, every node knows the progress of every other node.
 const PROGRESS_SYNC_MS: u64 = 2_000;
 
-/// The secret of the cluster.
+/// Returns the cluster secret.
 pub fn secret() -> ClusterSecret {
     ClusterSecret::parse(&"A".repeat(44)).unwrap()
 }
@@ -51,9 +51,9 @@ pub fn secret() -> ClusterSecret {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Process {
     Running,
-    /// It ended by itself.
+    /// The process exited for this reason.
     Exited(String),
-    /// It starts again at this time, in ms.
+    /// The process restarts at this time, in ms.
     Down(u64),
 }
 
@@ -63,29 +63,33 @@ struct Machine {
     clock: Arc<SimClock>,
     latency: Arc<DiskLatency>,
     process: RefCell<Process>,
-    /// How many processes have run on it.
+    /// The number of processes that have started on this machine.
     start_count: Cell<u64>,
-    /// Since when its node is up, in ms.
+    /// The time at which the node finished starting, or `None` if it is not up.
     up_since_ms: Cell<Option<u64>>,
-    /// Set while a power loss is due: what becomes of unsynced writes, and for how long the machine is down.
+    /// Set while a power loss is pending: the seed that decides which unsynced writes survive, and
+    /// the downtime in ms.
     pending_power_loss: Cell<Option<(u64, u64)>>,
-    /// Its node found that the disk is an older copy.
+    /// Whether the store is stale or unreadable, and must be set aside before the next start.
     is_store_unusable: Cell<bool>,
-    /// The node that last ran on it as one of several members, as the file `member` has it.
+    /// The contents of the `member` file: the last node that ran here as a member of a multi-node
+    /// cluster.
     member: Cell<Option<NodeId>>,
-    /// The member whose store was set aside here.
+    /// The member whose store was set aside on this machine.
     replaces: Cell<Option<NodeId>>,
-    /// Tells its process to end in order.
+    /// Requests a graceful shutdown of the process.
     shutdown: Notify,
-    /// All other disks are lost: its node is to go on as a cluster of its own.
+    /// Whether the next start must recover the node as a single-node cluster, because all other
+    /// disks are lost.
     must_recover: Cell<bool>,
-    /// Where and how its disk is damaged before its next process starts.
+    /// The row selector and the corruption to apply to the disk before the next process starts.
     pending_corruption: Cell<Option<(u64, Corruption)>>,
-    /// Set while the disk fails: the fate of unsynced writes at the process's end, and how long it is down.
+    /// Set while the disk is failing: the seed that decides which unsynced writes survive the exit,
+    /// and the downtime in ms.
     disk_failure: Cell<Option<(u64, u64)>>,
 }
 
-/// Looks once a second at what clients cannot see.
+/// Samples node state that clients cannot see, once per second.
 fn monitor_internals(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()> + use<> {
     let id = node.id().0;
     let (registers, replica) =
@@ -115,23 +119,23 @@ fn monitor_internals(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()
     }
 }
 
-/// All machines.
+/// All machines of a run.
 pub struct Cluster {
     seed: u64,
-    /// How many machines found the cluster: the first ones.
+    /// The number of machines that bootstrap the cluster. They come first in `machines`.
     initial_members: usize,
     machines: Vec<Machine>,
     shared: Rc<Shared>,
-    /// Faults that end by themselves, and when, in ms.
+    /// Temporary faults, each with the time in ms at which it is cleared.
     active_faults: RefCell<Vec<(u64, Fault)>>,
-    /// When the last network fault ended, in ms.
+    /// The time at which the last network fault was cleared.
     network_healed_ms: Cell<u64>,
-    /// How many processes were started on all machines.
+    /// The total number of process starts on all machines.
     pub starts: Cell<u64>,
 }
 
 impl Cluster {
-    /// `nodes` machines, of which the first `initial_members` found the cluster.
+    /// Creates `nodes` machines, of which the first `initial_members` bootstrap the cluster.
     pub fn new(
         seed: u64,
         (nodes, initial_members): (usize, usize),
@@ -157,7 +161,7 @@ impl Cluster {
         let machines = (0..nodes).map(machine).collect();
         let (active_faults, starts) = (RefCell::default(), Cell::default());
         *shared.nodes.borrow_mut() = vec![None; nodes];
-        // Every second large cluster is spread over three zones.
+        // Half of the large clusters are spread over three zones.
         let has_zones = nodes >= 5 && (seed / 16) % 2 == 1;
         let zone = |index| if has_zones { format!("hall-{}", index % 3) } else { String::new() };
         *shared.zones.borrow_mut() = (0..nodes).map(zone).collect();
@@ -174,7 +178,7 @@ impl Cluster {
         })
     }
 
-    /// What the node on machine `index` is started with.
+    /// Counts a new process start on a machine and returns the dependencies for its node.
     fn next_deps(&self, index: usize) -> NodeDeps {
         let machine = &self.machines[index];
         let start_count = machine.start_count.get() + 1;
@@ -198,24 +202,25 @@ impl Cluster {
         }
     }
 
-    /// A node's settings, as in any cluster: it knows the others only by their addresses. HTTP and calls
-    /// between nodes go without TLS: `aws-lc` takes its entropy from the kernel, and a handshake costs more
-    /// than the rest of a request. All above TLS is what production runs.
+    /// Returns a node's settings. As in a real cluster, the node knows its peers only by address.
+    /// TLS is disabled for HTTP and RPC, because `aws-lc` takes its entropy from the kernel and a
+    /// handshake costs more than the rest of a request. Everything above TLS is production code.
     fn settings(&self, index: usize) -> Settings {
         let address = |name: &str| turmoil::lookup(name).to_string();
         let mut settings = Settings::default();
         settings.http.listen = (Ipv4Addr::UNSPECIFIED, HTTP_PORT).into();
         settings.http.tls = false;
         settings.auth.registration = RegistrationPolicy::Open;
-        // The cache is so small that rows are read from the disk again, and damage is found.
+        // A tiny cache forces rows to be reread from disk, which exposes corruption.
         settings.store.cache_bytes = 1 << 16;
-        // A run passes many checkpoints.
+        // Small segments cause many checkpoints per run.
         settings.store.segment_bytes = [64 << 10, 256 << 10][index % 2];
         settings.cluster.zone = Zone::parse(&self.shared.zones.borrow()[index]).ok();
         let host = address(&self.machines[index].name);
         settings.http.advertise = Some(Advertise { host, port: HTTP_PORT });
         settings.cluster.listen = Some((Ipv4Addr::UNSPECIFIED, PEER_PORT).into());
-        // The founders know only each other, and a single one has no seeds. Later machines know all.
+        // Initial members list only each other as seeds, and a sole initial member has none. Nodes
+        // that join later list all machines.
         let seed_count =
             if index < self.initial_members { self.initial_members } else { self.machines.len() };
         if seed_count > 1 {
@@ -236,14 +241,14 @@ impl Cluster {
                 async move {
                     let reason = cluster.run_node(index).await;
                     *cluster.machines[index].process.borrow_mut() = Process::Exited(reason);
-                    // The harness ends what is left of the process.
+                    // `tick` then kills the remaining tasks of the process.
                     std::future::pending().await
                 }
             });
         }
     }
 
-    /// Runs a node until it ends by itself, and says why it ended.
+    /// Runs a node until it exits, and returns the reason.
     async fn run_node(&self, index: usize) -> String {
         let name = &self.machines[index].name;
         if self.machines[index].must_recover.take() {
@@ -285,17 +290,18 @@ impl Cluster {
                 | StartError::Replaced { .. }
                 | StartError::Unused { .. }),
             ) => {
-                // As `tertulia serve` does: the store is set aside, and a new node starts.
+                // Like `tertulia serve`, set the store aside and start a new node.
                 self.machines[index].is_store_unusable.set(true);
                 error.to_string()
             }
-            // No row keeps a node from starting, however its last process has ended.
+            // A corrupt row must never prevent a node from starting, regardless of how its last
+            // process exited.
             Err(error) if error.to_string().contains("corrupt") => panic!("{name}: {error}"),
             Err(error) => format!("failed to start: {error}"),
         }
     }
 
-    /// Does what `tertulia serve` does with the file `member`. Runs for ever.
+    /// Maintains the simulated `member` file as `tertulia serve` does. Never returns.
     async fn track_membership(&self, index: usize, node: &Node) {
         let machine = &self.machines[index];
         loop {
@@ -323,7 +329,8 @@ impl Cluster {
         self.shared.log(sim.elapsed(), event);
     }
 
-    /// Ends the process on a machine. Its disk ends first: a dead process writes nothing more.
+    /// Stops the process on a machine. Detaches the disk first, so that the dying process cannot
+    /// write to it.
     fn stop(&self, sim: &mut Sim<'_>, index: usize, kind: StopKind, down_ms: u64) {
         let machine = &self.machines[index];
         let now_ms = sim.elapsed().as_millis() as u64;
@@ -331,7 +338,7 @@ impl Cluster {
         machine.disk.borrow_mut().stop(kind, now_ms);
         if kind == StopKind::Wiped {
             self.shared.nodes.borrow_mut()[index] = None;
-            // A store that is set aside leaves the file `member`; a lost disk does not.
+            // The `member` file survives when a store is set aside, but not when the disk is lost.
             let member = machine.member.get().filter(|_| machine.is_store_unusable.take());
             machine.member.set(member);
             machine.replaces.set(member);
@@ -348,8 +355,9 @@ impl Cluster {
         *machine.process.borrow_mut() = Process::Down(now_ms + down_ms);
     }
 
-    /// Whether every node knows how far every other one has come. An older copy that is restored before that
-    /// may go unnoticed while the nodes that know are away: then two of three have failed.
+    /// Returns whether every node knows the progress of every other node. A backup that is restored
+    /// earlier may go undetected while the nodes that know better are down, which amounts to two
+    /// failures out of three.
     fn is_progress_known(&self, now_ms: u64) -> bool {
         let is_old_enough = |since_ms: u64| since_ms + PROGRESS_SYNC_MS <= now_ms;
         let has_network_fault =
@@ -362,14 +370,15 @@ impl Cluster {
                 .all(|machine| machine.up_since_ms.get().is_some_and(is_old_enough))
     }
 
-    /// Whether a machine's clock may be wrong. With good clocks that is one machine, if others outvote it.
+    /// Returns whether a machine's clock may be skewed. In runs with good clocks, only one machine
+    /// qualifies, and only if accurate clocks form a majority.
     fn may_skew_clock(&self, index: usize) -> bool {
         let is_tolerated =
             self.initial_members >= 3 && index == (self.seed / 8) as usize % self.initial_members;
         is_tolerated || !self.shared.has_good_clocks.get()
     }
 
-    /// Makes a fault happen.
+    /// Injects a fault.
     pub fn inject(&self, sim: &mut Sim<'_>, fault: &Fault) {
         self.log(sim, &format!("fault {fault:?}"));
         let now_ms = sim.elapsed().as_millis() as u64;
@@ -477,7 +486,7 @@ impl Cluster {
                 sim.set_link_max_message_latency(self.host(from), self.host(to), max);
                 clear_after(ms);
             }
-            // The fault cannot happen now: the node does not run, or the cluster may not lose it.
+            // Skip the fault: the node is not running, or the cluster cannot afford to lose it.
             _ => {}
         }
     }
@@ -515,7 +524,8 @@ impl Cluster {
         }
     }
 
-    /// Once a step: ends faults that are over, and starts processes that ended again.
+    /// Clears expired faults and restarts processes that have exited. Called once per simulation
+    /// step.
     pub fn tick(&self, sim: &mut Sim<'_>) {
         let now_ms = sim.elapsed().as_millis() as u64;
         let expired: Vec<(u64, Fault)> =
@@ -586,7 +596,7 @@ impl Cluster {
         }
     }
 
-    /// Ends all faults.
+    /// Clears all faults.
     pub fn heal(&self, sim: &mut Sim<'_>) {
         let active_faults = std::mem::take(&mut *self.active_faults.borrow_mut());
         for (_, fault) in active_faults {
@@ -598,7 +608,7 @@ impl Cluster {
             machine.clock.set_rate(sim.elapsed().as_millis() as u64, 0);
             machine.disk.borrow().heal();
             if machine.pending_power_loss.get().is_some() {
-                // The power loss was to strike in a disk operation that has not come.
+                // The disk operation that would have triggered the power loss never happened.
                 let (tear_seed, down_ms) = machine.pending_power_loss.take().unwrap_or_default();
                 self.stop(sim, index, StopKind::PowerLoss(tear_seed), down_ms);
             }

@@ -1,5 +1,5 @@
-//! How a client reaches the nodes: one request at a time, over HTTP, through the node that it is connected
-//! to. Each request and its answer go into the trace.
+//! A client's HTTP connection to the cluster. It carries one request at a time to the node that it
+//! is connected to. Every request and response is written to the trace.
 
 use crate::clock::sim_now;
 use crate::common::fault_disk::Xorshift;
@@ -18,23 +18,22 @@ use tertulia_api::spec::routes::route;
 use turmoil::net::TcpStream;
 
 pub const HTTP_PORT: u16 = 7420;
-/// How long a client waits for an answer, beside the `wait_s` of the request.
+/// How long a client waits for a response, in addition to the request's `wait_s`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub fn now_ns() -> u64 {
     sim_now().as_nanos() as u64
 }
 
-/// A request.
 pub struct ApiRequest<'a> {
     pub method: Method,
-    /// Below `/v1`.
+    /// The path relative to `/v1`.
     pub path: &'a str,
-    /// A session token; empty: none.
+    /// The bearer token, or an empty string for an anonymous request.
     pub token: &'a str,
     pub key: Option<&'a str>,
     pub body: Option<Value>,
-    /// For how many seconds longer than usual the client waits for an answer.
+    /// The number of seconds to add to the response timeout.
     pub wait_s: u64,
 }
 
@@ -56,7 +55,7 @@ fn build_request(
     request.body(Full::new(bytes)).unwrap()
 }
 
-/// Server-sent events. Dropping the stream closes its connection.
+/// A stream of server-sent events. Dropping it closes its connection.
 pub struct EventStream {
     body: Incoming,
     buffer: Vec<u8>,
@@ -64,7 +63,7 @@ pub struct EventStream {
 }
 
 impl EventStream {
-    /// The data of the next `message` event; `None` when the stream has ended.
+    /// Returns the data of the next `message` event, or `None` if the stream has ended.
     pub async fn next_message(&mut self) -> Option<Value> {
         loop {
             let Some(end) = self.buffer.windows(2).position(|pair| pair == b"\n\n") else {
@@ -81,12 +80,12 @@ impl EventStream {
     }
 }
 
-/// A client's connection to the nodes.
+/// A client's connection to one of the nodes.
 pub struct Connection {
     shared: Rc<Shared>,
     process: u64,
     nodes: usize,
-    /// The node that it is connected to.
+    /// The index of the connected node.
     pub node: u64,
     is_pinned: bool,
     rng: Xorshift,
@@ -100,7 +99,7 @@ impl Connection {
         Self { shared, process, nodes, node: 0, is_pinned: false, rng, sender }
     }
 
-    /// Drops the connection: the next request goes to any node.
+    /// Drops the connection, so that the next request goes to a random node.
     pub fn disconnect(&mut self) {
         self.sender = None;
     }
@@ -109,7 +108,8 @@ impl Connection {
         self.is_pinned
     }
 
-    /// From now on all requests go to the first node, or to any.
+    /// Sends all further requests to the first node if `is_pinned` is set, and to a random node
+    /// otherwise.
     pub fn pin_to_first_node(&mut self, is_pinned: bool) {
         (self.is_pinned, self.sender) = (is_pinned, None);
     }
@@ -147,7 +147,7 @@ impl Connection {
         reply
     }
 
-    /// Records the operation that the API's own router finds for a request, for `coverage`.
+    /// Records a request's operation id, as resolved by the API's router, for the `coverage` test.
     fn record_success(&self, method: &Method, path: &str) {
         let path = format!("/v1{}", path.split_once('?').map_or(path, |(path, _)| path));
         let operation = route(method.as_str(), &path).and_then(|matched| matched.operation);

@@ -11,7 +11,7 @@ const SEED: u64 = 1;
 /// The clients need a few simulated seconds. Only a failing test runs for this long.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
-/// Exemptions are listed instead of requirements, so that a new operation needs a client by default.
+/// Lists exemptions rather than requirements, so that a new operation needs a client by default.
 const EXEMPT_TAGS: [&str; 5] = ["users", "sessions", "api_keys", "stats", "operations"];
 const EXEMPT_IDS: [&str; 5] =
     ["list_queues", "list_topics", "get_topic", "list_subscriptions", "test_filters"];
@@ -21,7 +21,8 @@ fn needs_client(operation: &Operation) -> bool {
     !is_exempt && !operation.path.contains("/grants")
 }
 
-/// Runs the real clients against one healthy node, until each operation has succeeded for one of them.
+/// Runs the simulation's clients against one healthy node until every operation has succeeded at
+/// least once.
 #[test]
 fn every_message_operation_has_a_client() {
     if crate::env_number("SIM_SEED").is_some() {

@@ -1,5 +1,6 @@
-//! Queues and topics that the cluster reported as damaged, as two of three replicas are lost. What was sent
-//! or settled last may be gone, but nothing else: they must take and give messages again, and run empty.
+//! Checks for queues and topics that the cluster reported as at risk after two of three replicas
+//! were lost. Their latest sends and settlements may be lost, but they must accept and deliver
+//! messages again, and drain.
 
 use crate::common::check::invariants::{self, Bounds};
 use crate::common::check::{Line, Op, Outcome};
@@ -7,11 +8,11 @@ use crate::dead_letters::{DEAD_LETTER_QUEUE, SOURCE_QUEUE};
 use crate::topics::INBOX;
 use std::collections::BTreeSet;
 
-/// Whether a queue, or a topic that delivers into it, may have lost messages.
+/// Returns whether a queue, or a topic that delivers into it, may have lost messages.
 fn is_lossy(queue: &str, lossy_streams: &BTreeSet<String>) -> bool {
     let is_listed = |name: &str| lossy_streams.contains(name);
     match queue {
-        // The laws judge the two as one queue.
+        // The checker treats these two as one queue.
         SOURCE_QUEUE | DEAD_LETTER_QUEUE => {
             is_listed("queues/mortal") || is_listed("queues/morgue")
         }
@@ -26,16 +27,16 @@ fn is_lossy(queue: &str, lossy_streams: &BTreeSet<String>) -> bool {
     }
 }
 
-/// Whether a line belongs to a queue that may have lost messages.
+/// Returns whether a history entry belongs to a queue that may have lost messages.
 pub fn is_for_lossy_queue(line: &Line, lossy_streams: &BTreeSet<String>) -> bool {
     !lossy_streams.is_empty() && is_lossy(line.queue.as_deref().unwrap_or_default(), lossy_streams)
 }
 
-/// What must hold even after a loss: queues run empty again, and fences rise.
+/// Checks the invariants that hold even after data loss: queues drain, and fencing tokens increase.
 pub fn violations(lines: &[Line], bounds: Bounds) -> Vec<String> {
     let stuck = lines.iter().filter(|line| line.op == Op::Drain && line.outcome != Outcome::Done);
     let stuck = stuck.map(|line| format!("C-LOSS: {:?} did not drain", line.queue));
-    // A redriven dead letter has fences of both queues, which are not in order.
+    // A redriven dead letter has fencing tokens from both queues, which are not comparable.
     let comparable =
         lines.iter().filter(|line| line.queue.as_deref() != Some(SOURCE_QUEUE)).cloned();
     let regressed = invariants::check(&comparable.collect::<Vec<_>>(), bounds).fence_regressed;

@@ -1,5 +1,5 @@
-//! A queue whose dead letters move to another one [R33]. The laws judge the two as one queue: a message that
-//! is done with in one of them must not be delivered by the other.
+//! Clients of a queue that has a dead-letter queue [R33]. The checker treats the two as one queue:
+//! a message that is settled in one must not be delivered by the other.
 
 use crate::common::check::{Line, Op, Outcome};
 use crate::sometimes;
@@ -12,10 +12,11 @@ use tokio::task::JoinHandle;
 pub const SOURCE_QUEUE: &str = "mortal";
 pub const DEAD_LETTER_QUEUE: &str = "morgue";
 const CLIENTS: u64 = 2;
-/// Added to the fences of the second queue: greater than any fence that a message has before it dies.
+/// Added to the fencing tokens of the dead-letter queue. It exceeds any token that a message has
+/// before it is dead-lettered.
 const FENCE_OFFSET: i64 = 1 << 40;
 
-/// Makes both queues.
+/// Creates both queues.
 pub async fn setup(client: &mut Client) {
     client
         .put(
@@ -28,8 +29,8 @@ pub async fn setup(client: &mut Client) {
     client.put(&format!("queues/{SOURCE_QUEUE}"), &config).await;
 }
 
-/// Whether the dead letters of a queue move away by themselves. A client that redrives one may get the
-/// message twice, if the node that moved it crashed between the two queues.
+/// Returns whether a queue moves its dead letters to another queue. A client that redrives such a
+/// dead letter may receive it twice, if a node crashed in the middle of the move.
 pub fn has_dead_letter_queue(queue: &str) -> bool {
     queue == SOURCE_QUEUE
 }
@@ -41,7 +42,7 @@ async fn fail_messages(client: &mut Client) {
     }
 }
 
-/// Starts the clients, which run until the faults are over.
+/// Starts the clients, which run until the faults are cleared.
 pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>> {
     let tasks = (0..CLIENTS).map(|index| {
         let mut client = Client::new(shared, seed, 50 + index, nodes);
@@ -61,20 +62,21 @@ pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHa
     tasks.collect()
 }
 
-/// Empties the first queue and then the second.
+/// Drains the source queue and then the dead-letter queue.
 pub async fn drain(shared: &Rc<Shared>, seed: u64, nodes: usize) {
     let mut client = Client::new(shared, seed, 300, nodes);
     client.drain(SOURCE_QUEUE).await;
     client.drain(DEAD_LETTER_QUEUE).await;
 }
 
-/// Rewrites the history so that both queues are one.
+/// Rewrites the history so that the two queues appear as one.
 pub fn merge_queues(history: Vec<Line>, shared: &Shared) -> Vec<Line> {
     let is_completed_drain = |line: &Line| line.op == Op::Drain && line.outcome == Outcome::Done;
     let belongs_to = |queue: &str, line: &Line| line.queue.as_deref() == Some(queue);
     let is_drained =
         history.iter().any(|line| is_completed_drain(line) && belongs_to(DEAD_LETTER_QUEUE, line));
-    // The moved copy has an id of its own, and two copies have two.
+    // Each moved copy gets a new id, so renumber the ids per queue. Duplicate copies still get
+    // distinct numbers.
     let mut ids: BTreeMap<(bool, String), Vec<String>> = BTreeMap::new();
     let mut lines = Vec::new();
     for mut line in history {

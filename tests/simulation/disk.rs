@@ -1,5 +1,5 @@
-//! A node's disk across restarts, and how slow it is. Each process has a `FaultDisk` of its own, so that a
-//! dead one writes nothing more.
+//! A node's disk across restarts, and its latency. Each process gets its own `FaultDisk`, so that a
+//! dead process cannot write.
 
 use crate::common::fault_disk::{FaultDisk, Xorshift, files_of};
 use crate::common::rows::{offsets_of, stored_rows};
@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tertulia_store::Table;
 
-/// How long commits take.
+/// The simulated latency of commits.
 #[derive(Debug)]
 pub struct DiskLatency(Mutex<LatencyState>);
 
@@ -27,40 +27,40 @@ impl DiskLatency {
         Self(Mutex::new(LatencyState { rng: Xorshift::new(seed), max_us: SYNC_MAX_US }))
     }
 
-    /// How long the next commit waits.
+    /// Returns a random delay for the next commit.
     pub fn sample(&self) -> Duration {
         let mut state = self.0.lock().unwrap();
         let max_us = state.max_us;
         Duration::from_micros(state.rng.below(max_us) + max_us / 4)
     }
 
-    /// Sets about how long commits take; `None`: as on a healthy disk.
+    /// Sets the approximate commit latency. `None` restores that of a healthy disk.
     pub fn set(&self, sync_ms: Option<u64>) {
         self.0.lock().unwrap().max_us = sync_ms.map_or(SYNC_MAX_US, |ms| ms * 1_000);
     }
 }
 
-/// How a process on a disk ends, and what is left on the disk.
+/// How a process stops, which determines what remains on its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopKind {
-    /// The process is gone, the machine runs on.
+    /// The process is killed, but the machine stays up.
     Killed,
-    /// Each write that was not synced is kept, lost or torn, as this number decides.
+    /// Each unsynced write is preserved, lost or torn, depending on this seed.
     PowerLoss(u64),
-    /// The disk is empty.
+    /// The disk is emptied.
     Wiped,
-    /// An older copy of the disk is back. The number chooses among the copies that are kept.
+    /// The disk is restored from a backup. The number selects the backup.
     Restored(u64),
 }
 
-/// What happens to a stored row.
+/// How a stored row is corrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Corruption {
     FlippedBit,
-    /// Its whole page reads as zeros, including the keys and the other rows.
+    /// The row's entire page reads as zeros, including the keys and the other rows.
     ZeroedPage,
-    /// Reads of it fail with EIO until it is overwritten.
+    /// Reads of the row fail with EIO until it is overwritten.
     BadSector,
 }
 
@@ -68,27 +68,27 @@ pub enum Corruption {
 #[derive(Debug)]
 pub struct SimDisk {
     current: FaultDisk,
-    /// Whether a node has run on it: before that there is nothing to restore.
+    /// Whether a node has run on this disk. Until then, there is nothing to back up.
     has_data: bool,
     backups: VecDeque<Backup>,
 }
 
-/// What was durable at a time, in ms.
+/// The durable contents of the disk at `at_ms`.
 #[derive(Debug)]
 struct Backup {
     at_ms: u64,
     image: Vec<u8>,
 }
 
-/// How many rows are looked for in the file before damage is given up.
+/// The maximum number of rows to search the files for before a corruption fault is skipped.
 const CANDIDATE_ROWS_MAX: usize = 20;
-/// How many copies are kept.
+/// The number of backups that are retained.
 const BACKUPS_MAX: usize = 3;
-/// How old a copy must be to be restored. A node reports once a second to the others how far it has come, and
-/// they can only notice the loss of what was reported.
+/// The minimum age of a backup that may be restored. A node reports its progress once per second,
+/// and its peers can only detect the loss of reported progress.
 const BACKUP_AGE_MIN_MS: u64 = 3_000;
 
-/// The tables of streams, but for the messages.
+/// The tables that hold stream state, except for the messages table.
 const STREAM_TABLES: [Table; 7] = [
     Table::Streams,
     Table::Sizes,
@@ -99,10 +99,11 @@ const STREAM_TABLES: [Table; 7] = [
     Table::DedupKeys,
 ];
 
-/// The tables of records, and the node's own rows.
+/// The tables that hold metadata records and the node's own rows.
 pub const METADATA_TABLES: [Table; 3] = [Table::Node, Table::Records, Table::Acceptors];
 
-/// The table that damage strikes in a cluster. A third of it strikes metadata, a fifth messages.
+/// Selects the table to corrupt in a multi-node cluster: metadata a third of the time, and messages
+/// a fifth of the time.
 pub fn select_table(selector: u64) -> Table {
     match (selector >> 48) as usize % (3 * METADATA_TABLES.len()) {
         index if index < METADATA_TABLES.len() => METADATA_TABLES[index],
@@ -118,17 +119,17 @@ impl SimDisk {
         Self { current, has_data: false, backups }
     }
 
-    /// Notes that a node runs on it.
+    /// Records that a node has started on this disk.
     pub fn mark_used(&mut self) {
         self.has_data = true;
     }
 
-    /// The disk of the process that runs now.
+    /// Returns the disk of the current process.
     pub fn current(&self) -> &FaultDisk {
         &self.current
     }
 
-    /// Keeps what is durable, for a later [`StopKind::Restored`].
+    /// Saves the durable contents for a later [`StopKind::Restored`].
     pub fn take_backup(&mut self, now_ms: u64) {
         if !self.has_data {
             return;
@@ -139,9 +140,9 @@ impl SimDisk {
         self.backups.push_back(Backup { at_ms: now_ms, image: self.current.durable_image() });
     }
 
-    /// Damages a row in each place where the files have it: the store leaves older copies of pages about. If the
-    /// table is empty, a message is damaged instead, unless the table is one of metadata. Returns the table
-    /// that was hit.
+    /// Corrupts every occurrence of a row in the files, because the store leaves old copies of
+    /// pages behind. If a table other than a metadata table is empty, corrupts a message instead.
+    /// Returns the table that was hit, or `None` if no row was found.
     pub fn corrupt_row(
         &mut self,
         mut table: Table,
@@ -153,11 +154,12 @@ impl SimDisk {
         if rows.is_empty() && !METADATA_TABLES.contains(&table) {
             (table, rows) = (Table::Messages, stored_rows(&image, Table::Messages));
         }
-        // A zeroed block at the journal's end looks like a torn write, which the guarantees exclude.
+        // A zeroed block at the end of the journal looks like a torn write, which the guarantees
+        // exclude.
         let journal_bytes =
             if corruption == Corruption::ZeroedPage { files_of(&image)[1].len() } else { 0 };
         let image = &image[..image.len() - journal_bytes];
-        // A recent row may be in the journal alone: then the next row is tried.
+        // A recent row may exist only in the journal. In that case, try the next row.
         let candidates = rows.iter().cycle().skip(selector as usize % rows.len().max(1));
         for row in candidates.take(rows.len().min(CANDIDATE_ROWS_MAX)) {
             let offsets = offsets_of(image, row);
@@ -176,7 +178,7 @@ impl SimDisk {
         None
     }
 
-    /// Whether there is a copy that is old enough to be restored.
+    /// Returns whether a backup is old enough to be restored.
     pub fn has_restorable_backup(&self, now_ms: u64) -> bool {
         self.restorable_backups(now_ms) > 0
     }
@@ -185,7 +187,8 @@ impl SimDisk {
         self.backups.iter().filter(|backup| backup.at_ms + BACKUP_AGE_MIN_MS <= now_ms).count()
     }
 
-    /// Ends the disk of the running process, before the process itself ends, and makes that of the next one.
+    /// Detaches the disk from the running process and prepares it for the next one. Must be called
+    /// before the process is stopped.
     pub fn stop(&mut self, kind: StopKind, now_ms: u64) {
         self.current = match kind {
             StopKind::Killed => self.current.after_crash(),
@@ -204,7 +207,7 @@ impl SimDisk {
         };
     }
 
-    /// Ends all faults of the disk. Damage stays until the node repairs it.
+    /// Clears all disk faults. Corruption remains until the node repairs it.
     pub fn heal(&self) {
         self.current.fail_next_reads(0);
         self.current.fail_sync(false);

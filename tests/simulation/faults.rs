@@ -1,5 +1,5 @@
-//! What goes wrong in a run, and when: plain data, drawn from the seed, printed as JSON, replayed
-//! and shrunk.
+//! Fault schedules: which faults a run injects, and when. A schedule is plain data that is
+//! generated from the seed, and can be printed as JSON, replayed and shrunk.
 
 use crate::common::check::{Line, Outcome};
 use crate::common::fault_disk::Xorshift;
@@ -7,58 +7,63 @@ use crate::disk::Corruption;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A fault. Nodes are numbers from 0; in links the number after the last node is the clients' machine.
+/// An injected fault. Nodes are numbered from 0. In network faults, the number after the last node
+/// is the clients' machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum Fault {
-    /// The process is killed, and started again.
+    /// The process is killed and restarted.
     Kill { node: usize, down_ms: u64 },
-    /// The process is told to end, does so in order, and is started again.
+    /// The process shuts down gracefully and is restarted.
     Restart { node: usize },
-    /// The power fails during one of the next disk operations: `operations` says which.
+    /// The power fails after `operations` more disk operations. `tear_seed` decides which unsynced
+    /// writes survive.
     PowerLoss { node: usize, operations: u64, tear_seed: u64, down_ms: u64 },
-    /// Wall time jumps.
+    /// The wall clock jumps.
     ClockStep { node: usize, by_ms: i64 },
-    /// The clock runs fast or slow, within the bound.
+    /// The clock runs fast or slow, within the drift bound.
     ClockRate { node: usize, fast_ppm: i64 },
-    /// No message comes through, in both directions or in one.
+    /// All messages are dropped, in one or both directions.
     Partition { from: usize, to: usize, is_one_way: bool, ms: u64 },
-    /// Messages are held back, and then delivered all at once.
+    /// Messages are held back and then delivered in a burst.
     Hold { from: usize, to: usize, ms: u64 },
-    /// `per_mille` messages in a thousand break the link for a while; connections over it go silent.
+    /// Each message temporarily breaks the link with a probability of `per_mille` in 1000, which
+    /// stalls its connections.
     Loss { from: usize, to: usize, per_mille: u64, ms: u64 },
-    /// Messages take longer.
+    /// Message latency increases to at most `max_ms`.
     Delay { from: usize, to: usize, max_ms: u64, ms: u64 },
-    /// fsync fails: the process must end, and what was not synced is kept, lost or torn. With an even `tear_seed` the
-    /// machine runs on, and its cache still shows what was lost.
+    /// fsync fails, so the process must exit. Each unsynced write is preserved, lost or torn. If
+    /// `tear_seed` is even, the machine stays up and its page cache still shows the lost writes.
     FailSync { node: usize, tear_seed: u64, down_ms: u64 },
     /// Writes fail.
     FailWrites { node: usize, tear_seed: u64, down_ms: u64 },
-    /// The disk has only so many bytes left. With none, another program also takes every byte that comes free.
+    /// The disk has only `free_bytes` left. If that is 0, another program also consumes any space
+    /// that is freed.
     DiskFull { node: usize, free_bytes: u64, ms: u64 },
-    /// fsync takes about so long.
+    /// fsync takes about `sync_ms`.
     SlowSync { node: usize, sync_ms: u64, ms: u64 },
-    /// The machine stands still: nothing goes in or out, nothing is written.
+    /// The machine freezes: network traffic and disk writes stall.
     Pause { node: usize, ms: u64 },
-    /// A stored row is damaged; `is_offline`: while the process is stopped in order and started again.
+    /// A stored row is corrupted. If `is_offline` is set, this happens during a graceful restart.
     CorruptRow { node: usize, selector: u64, corruption: Corruption, is_offline: bool },
-    /// The next `count` reads fail, and later ones succeed again.
+    /// The next `count` reads fail.
     FailReads { node: usize, count: u64 },
-    /// The disk is empty after a restart.
+    /// The node restarts with an empty disk.
     Wipe { node: usize, down_ms: u64 },
-    /// An older copy of the disk is restored.
+    /// The disk is restored from an older backup.
     Restore { node: usize, down_ms: u64 },
-    /// Two processes are gone at once, for longer than other nodes believe their last answers.
+    /// Two processes are down at the same time, for longer than other nodes trust the records that
+    /// they confirmed.
     KillTwo { nodes: [usize; 2], down_ms: u64 },
-    /// Two disks are empty after a restart.
+    /// Two nodes restart with empty disks.
     WipeTwo { nodes: [usize; 2], down_ms: u64 },
 }
 
-/// When, in ms of simulated time, and what.
+/// Faults, each with its simulated injection time in ms.
 pub type Schedule = Vec<(u64, Fault)>;
 
-/// All kinds. The last ones destroy what a node has promised, or strike two nodes at once: they need other
-/// nodes that go on.
+/// All fault kinds. The last ones destroy durable state or hit two nodes together, so they require
+/// other nodes that keep running.
 const KINDS: [&str; 20] = [
     "kill",
     "restart",
@@ -83,12 +88,13 @@ const KINDS: [&str; 20] = [
 ];
 const SINGLE_NODE_KINDS: usize = 15;
 const THREE_NODE_KINDS: usize = 18;
-/// The least mean time between two times that two nodes are away, in ms.
+/// The minimum mean interval between `kill_two` faults.
 const KILL_TWO_INTERVAL_MIN_MS: f64 = 15_000.0;
-/// The mean time between attempts to destroy two disks, in ms. In most cases the cluster may not lose two.
+/// The mean interval between `wipe_two` faults. Most are skipped because the cluster cannot afford
+/// to lose two nodes.
 const WIPE_TWO_INTERVAL_MS: f64 = 5_000.0;
 
-/// The kinds that can happen among `nodes` nodes.
+/// Returns the fault kinds that apply to a cluster of `nodes` nodes.
 pub fn kinds(nodes: usize) -> Vec<&'static str> {
     let count = match nodes {
         5.. => KINDS.len(),
@@ -104,7 +110,7 @@ impl Fault {
         value["kind"].as_str().unwrap().to_owned()
     }
 
-    /// Whether it disturbs messages between nodes.
+    /// Returns whether the fault disrupts network traffic.
     pub fn is_network_fault(&self) -> bool {
         matches!(
             self,
@@ -117,16 +123,16 @@ impl Fault {
     }
 }
 
-/// First faults come after the clients' queues are made.
+/// Faults start after the clients have created their queues.
 const FIRST_FAULT_MS: u64 = 2_000;
 
-/// Whether one of three nodes is away for so long that it is put to rest, and another one goes away as soon
-/// as the first is back. Every sixteenth seed.
+/// Returns whether the seed tests exclusion, as one in sixteen does: one of three nodes is down
+/// long enough to be excluded, and a second node goes down as soon as the first one is back.
 pub fn has_exclusion(seed: u64) -> bool {
     seed % 16 == 11
 }
 
-/// When the first node is back, in ms, and for how long the other one is away then.
+/// The time at which the first node restarts. The second node is then down for `SECOND_DOWN_MS`.
 const REJOIN_MS: u64 = 21_500;
 const SECOND_DOWN_MS: u64 = 6_000;
 
@@ -142,7 +148,7 @@ fn exclusion_schedule(rng: &mut Xorshift) -> Schedule {
     ]
 }
 
-/// How many operations succeeded while one node was away and another one still copied what it had missed.
+/// Counts the operations that succeeded while one node was down and another was still catching up.
 pub fn count_successes_during_rejoin(
     schedule: &Schedule,
     catch_up_ms: &[u64],
@@ -163,19 +169,21 @@ pub fn count_successes_during_rejoin(
     completions.map(|at_ns| at_ns / 1_000_000).filter(is_in_window).count() as u64
 }
 
-/// Each kind of fault is on with p = 1/2, at a rate of its own between one in 30 s and one in 2 s.
+/// Generates the schedule for a seed. Each fault kind is enabled with probability 1/2, and gets its
+/// own mean interval between 2 s and 30 s.
 pub fn generate(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
     let mut rng = Xorshift::new(seed ^ 0x5eed_fa17);
     if has_exclusion(seed) && nodes == 3 {
         return exclusion_schedule(&mut rng);
     }
-    // A generator of its own, so that the seeds which once failed keep their other faults.
+    // Read faults use a separate generator, so that the regression seeds keep their other faults.
     let mut read_rng = Xorshift::new(seed ^ 0xbad_4ead);
     loop {
         let mut schedule = Schedule::new();
         for kind in kinds(nodes) {
             let rng = if kind == "fail_reads" { &mut read_rng } else { &mut rng };
-            // Few clusters are large enough to lose two nodes, so these kinds are always on there.
+            // Few clusters are large enough to lose two nodes, so those clusters always get these
+            // kinds.
             let hits_two_nodes = matches!(kind, "kill_two" | "wipe_two");
             if rng.below(2) == 0 && !hits_two_nodes {
                 continue;
@@ -208,9 +216,10 @@ fn random_fault(kind: &str, rng: &mut Xorshift, seed: u64, nodes: usize) -> Faul
     let down_ms = 20 + rng.below(3_000);
     let ms = 50 + rng.below(4_000);
     let tear_seed = rng.next();
-    // A link has at least one node; the other end may be the clients' machine.
+    // One end of a link is a node. The other end may be the clients' machine.
     let to = (node + 1 + rng.below(nodes as u64) as usize) % (nodes + 1);
-    // Faults that destroy one disk strike the same machine in all of a run, and the first only if it is alone.
+    // All faults that destroy a single disk hit the same machine throughout a run. That is node 0
+    // only in a single-node cluster.
     let victim = (1 + (seed / 4) as usize % (nodes - 1).max(1)) % nodes;
     let (from, to) = if rng.below(2) == 0 { (node, to) } else { (to, node) };
     match kind {
@@ -250,7 +259,7 @@ fn random_fault(kind: &str, rng: &mut Xorshift, seed: u64, nodes: usize) -> Faul
                 is_offline: !selector.is_multiple_of(3),
             }
         }
-        // The store tries a page three times, so some of these are hidden by retries and some are not.
+        // The store tries to read a page three times, so retries mask only some of these faults.
         "fail_reads" => Fault::FailReads { node: victim, count: 1 + rng.below(6) },
         "wipe" => Fault::Wipe { node: victim, down_ms },
         "restore" => Fault::Restore { node: victim, down_ms },
@@ -266,7 +275,7 @@ fn random_fault(kind: &str, rng: &mut Xorshift, seed: u64, nodes: usize) -> Faul
     }
 }
 
-/// How often each kind is in a schedule.
+/// Counts the faults of each kind in a schedule.
 pub fn count_by_kind(schedule: &Schedule) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     for (_, fault) in schedule {
@@ -275,8 +284,8 @@ pub fn count_by_kind(schedule: &Schedule) -> BTreeMap<String, u64> {
     counts
 }
 
-/// The smallest schedule found that still fails: first whole kinds are dropped, then halves,
-/// quarters and so on of what is left.
+/// Returns the smallest failing schedule that it can find. Drops entire fault kinds first, then
+/// halves, quarters and so on of the remaining faults.
 pub fn shrink(schedule: Schedule, fails: impl Fn(&Schedule) -> bool) -> Schedule {
     let mut smallest = schedule;
     for kind in KINDS {

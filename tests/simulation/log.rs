@@ -1,4 +1,4 @@
-//! The nodes' own log, with simulated time: it shows what clients cannot see.
+//! The nodes' own logs, with simulated timestamps. They show what clients cannot see.
 
 use crate::clock::sim_now;
 use tracing::Level;
@@ -6,10 +6,11 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
-/// Prints what `SIM_LOG` asks for, such as `tertulia=info`. The run stays as it is without the log.
+/// Prints the logs that `SIM_LOG` selects, such as `tertulia=info`. Logging does not affect the
+/// run.
 pub fn init() {
     let Ok(filter) = std::env::var("SIM_LOG") else { return };
-    // turmoil's span names the machine.
+    // turmoil's span identifies the machine.
     let targets = filter.parse::<Targets>().unwrap().with_target("turmoil::sim", Level::INFO);
     let timer: fn(&mut Writer<'_>) -> std::fmt::Result =
         |writer| write!(writer, "{:>6}", sim_now().as_millis());

@@ -1,12 +1,16 @@
-//! Whole nodes in one process and one thread: network, disk, clocks and entropy come from a seed, so a seed
-//! determines a run. Faults strike while clients work. Then all faults end, queues must run empty, and the
-//! laws of `common::check::invariants` judge what clients saw.
+//! Deterministic simulation: runs complete nodes in one process and on one thread. The network,
+//! disks, clocks and entropy all derive from a seed, so a seed determines a run. Faults are
+//! injected while clients work. Then all faults are cleared, the queues must drain, and the client
+//! history is checked against the invariants in `common::check`.
 //!
-//! `cargo test --release --test sim` runs `SIM_SEEDS` seeds from `SIM_FIRST` on, each in a process of its
-//! own: `tokio` counts its seeds by process. `SIM_SEED=7 cargo test --release --test sim -- --exact one_seed
-//! --nocapture` runs one; `SIM_TRACE=FILE` writes its trace, `SIM_SCHEDULE=FILE` takes the faults from a file
-//! as JSON. `SIM_SEED=7 SIM_SHRINK=1 cargo test --release --test sim -- --exact shrink --nocapture` looks for
-//! the fewest faults with which the seed still fails.
+//! `cargo test --release --test sim` runs `SIM_SEEDS` seeds starting at `SIM_FIRST`. Each seed runs
+//! in a separate process, because `tokio` derives its own seeds from a per-process counter.
+//!
+//! `SIM_SEED=7 cargo test --release --test sim -- --exact one_seed --nocapture` runs one seed.
+//! `SIM_TRACE=FILE` writes its trace, and `SIM_SCHEDULE=FILE` reads the faults from a JSON file.
+//!
+//! `SIM_SEED=7 SIM_SHRINK=1 cargo test --release --test sim -- --exact shrink --nocapture` searches
+//! for the smallest set of faults with which the seed still fails.
 #![allow(clippy::unwrap_used)]
 
 mod availability;
@@ -48,19 +52,21 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use workload::{DRAIN_TIMEOUT, Shared};
 
-/// The allocator of the product.
+/// The same allocator as in production.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// When the faults end.
+/// The simulated time at which all faults are cleared.
 const FAULT_PHASE_MS: u64 = 30_000;
 const LATENCY_MAX_MS: u64 = 12;
 const TICK: Duration = Duration::from_millis(2);
-/// The seeds of the slow tier. That many must reach every fault and every coverage point.
+/// The number of seeds in the slow tier. Together they must reach every fault kind and coverage
+/// point.
 const SEEDS: u64 = 200;
-/// The seeds of the fast tier, where an unoptimized seed takes half a minute.
+/// The number of seeds in the fast tier, where an unoptimized run takes half a minute.
 const SAMPLE_SEEDS: u64 = 2;
-/// A run that takes longer than this hangs, and is ended. CI runs seeds at a low priority beside other tests.
+/// A run that takes longer is considered hung and is killed. The limit is generous because CI runs
+/// seeds at low priority alongside other tests.
 const RUN_TIMEOUT_SECONDS: u64 = 600;
 const REPORT_PREFIX: &str = "SIM-REPORT ";
 
@@ -77,28 +83,30 @@ struct Report {
     sent: usize,
     delivered: usize,
     acked: usize,
-    /// Lines of queues that lost messages: the laws ask less of these.
+    /// The number of history entries for queues that may have lost messages. Weaker invariants
+    /// apply to them.
     lossy: usize,
     recovered: usize,
     duplicated: usize,
     lease_intervals: usize,
-    /// Operations on names whose outcome says something, and on rights.
+    /// The number of recorded operations on names. `permission_ops` counts those on permissions.
     name_ops: usize,
     permission_ops: usize,
-    /// Names with too many operations to be ordered.
+    /// The number of names with too many operations for the linearizability check.
     undecided: usize,
     faults: BTreeMap<String, u64>,
-    /// How often each point was reached that a night of runs has to reach.
+    /// The hit count of each coverage point.
     coverage: BTreeMap<String, u64>,
 }
 
-/// Collects the panics of the product and of the test: a panic in a task would otherwise go unseen.
+/// Collects panics in both the broker and the test. A panic in a spawned task would otherwise go
+/// unnoticed.
 fn collect_panics() -> Arc<Mutex<Vec<String>>> {
     let panics: Arc<Mutex<Vec<String>>> = Arc::default();
     let collected = panics.clone();
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        // redb's panics on a dead disk are caught by the store's writer.
+        // The store's writer catches the panics that redb raises on a failed disk.
         if !panic.location().is_some_and(|location| location.file().contains("/redb-")) {
             collected.lock().unwrap().push(format!("panic: {panic}"));
             previous_hook(panic);
@@ -107,9 +115,9 @@ fn collect_panics() -> Arc<Mutex<Vec<String>>> {
     panics
 }
 
-/// How many nodes a run has. Mostly three, which replicate everything; one in every fourth seed, four in
-/// every eighth, and five in every eighth, where any two may be lost. Or as many as [`planned_sizes`] needs, or
-/// `SIM_NODES`.
+/// Returns the number of nodes for a seed. Most seeds use three, which replicate everything. One
+/// seed in four uses a single node, one in eight uses four, and one in eight uses five, of which
+/// any two may be lost. Seeds with [`planned_sizes`] use five. `SIM_NODES` overrides the result.
 fn node_count(seed: u64) -> usize {
     let default = match seed % 8 {
         _ if !planned_sizes(seed).is_empty() => 5,
@@ -121,13 +129,14 @@ fn node_count(seed: u64) -> usize {
     env_number("SIM_NODES").unwrap_or(default) as usize
 }
 
-/// The numbers of members that the cluster is to have, one after the other: in every sixteenth seed, and in
-/// each with `SIM_RESIZE=1`. Empty: as many members as there are nodes.
+/// Returns the sequence of member counts that the cluster is resized to, for one seed in sixteen or
+/// if `SIM_RESIZE=1`. An empty list means that every node is a member.
 fn planned_sizes(seed: u64) -> &'static [usize] {
     if seed % 16 == 9 || env_number("SIM_RESIZE").is_some() { &[3, 5, 3, 1] } else { &[] }
 }
 
-/// How many of the nodes found the cluster; the others join while clients work. Or `SIM_BORN`.
+/// Returns how many nodes bootstrap the cluster. The other nodes join while clients work.
+/// `SIM_BORN` overrides the result.
 fn initial_member_count(seed: u64, nodes: usize) -> usize {
     let default = match seed % 8 {
         _ if !planned_sizes(seed).is_empty() => 1,
@@ -138,13 +147,14 @@ fn initial_member_count(seed: u64, nodes: usize) -> usize {
     env_number("SIM_BORN").map_or(default, |count| count as usize).min(nodes)
 }
 
-/// Whether a majority of the clocks stays right, as in three seeds of four. Only then do the laws about time apply.
-/// In the other seeds the clocks start minutes apart, and any of them may step by years.
+/// Returns whether a majority of the clocks stays accurate, which holds for three seeds in four.
+/// Timing invariants apply only to these seeds. In the other seeds, the clocks start minutes apart
+/// and any of them may step by years.
 fn has_good_clocks(seed: u64) -> bool {
     (seed / 16 + seed) % 4 != 3
 }
 
-/// The network and the time of a run.
+/// Builds the simulated network and time source for a run.
 fn build_sim(seed: u64) -> turmoil::Sim<'static> {
     turmoil::Builder::new()
         .rng_seed(seed)
@@ -207,11 +217,11 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
     history = dead_letters::merge_queues(history, &shared);
     history.extend(shared.topics.borrow().sends());
     if !has_good_clocks(seed) {
-        // A clock step may end a deduplication window between a send and its retry.
+        // A clock step may expire a deduplication window between a send and its retry.
         history.iter_mut().for_each(|line| line.key = None);
     }
     let lost = shared.lossy_streams.borrow();
-    // The scenarios promise nothing after a majority of disks was lost.
+    // The scenarios' invariants do not apply once a majority of replicas has been lost.
     violations.extend(shared.violations.take().into_iter().filter(|_| lost.is_empty()));
     let lossy = history
         .extract_if(.., |line| data_loss::is_for_lossy_queue(line, &lost))
@@ -273,7 +283,7 @@ fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
-/// Runs the seed that the environment names, on a new thread, which has asked for no entropy yet.
+/// Runs the seed in `SIM_SEED` on a new thread, which has not consumed any entropy yet.
 #[test]
 fn one_seed() {
     let Some(seed) = env_number("SIM_SEED") else { return };
@@ -294,7 +304,7 @@ fn one_seed() {
     assert!(report.violations.is_empty(), "seed {seed}: {:#?}", report.violations);
 }
 
-/// Runs a seed in a process of its own.
+/// Runs a seed in a child process.
 fn run_in_subprocess(seed: u64, extra_env: &[(&str, &Path)]) -> Report {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "one_seed", "--nocapture"]);
@@ -303,7 +313,8 @@ fn run_in_subprocess(seed: u64, extra_env: &[(&str, &Path)]) -> Report {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let id = child.id();
-    // The threads that read the pipes must not wait for ever: the watchdog ends a child that hangs.
+    // The watchdog kills a hung child, so that the threads that read its pipes do not block
+    // forever.
     let (done_tx, done_rx) = std::sync::mpsc::channel::<()>();
     let stdout = child.stdout.take().unwrap();
     let stderr = child.stderr.take().unwrap();
@@ -426,9 +437,9 @@ fn seeds() {
     assert!(count < SEEDS || points.values().all(|hits| *hits > 0), "{points:?}");
 }
 
-/// Seeds beyond the usual ones, which met rare failures: a purge that only one replica applied (331), a keyed
-/// publish at a node with an outdated layout (459), a change that waits for members that are lost (1415), and a
-/// folder from before its node joined (1613).
+/// Runs seeds outside the default range that exposed rare bugs: a purge that only one replica
+/// applied (331), a keyed publish on a node with an outdated layout (459), a layout change that
+/// waited for lost members (1415), and a data directory from before its node joined (1613).
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
 fn seeds_that_once_failed() {
@@ -441,7 +452,8 @@ fn seeds_that_once_failed() {
     }
 }
 
-/// A seed determines a run: the same seed gives the same trace, line by line, and another seed another trace.
+/// The same seed produces the same trace, line by line, and a different seed produces a different
+/// trace.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
 fn same_seed_produces_same_trace() {
@@ -466,8 +478,8 @@ fn same_seed_produces_same_trace() {
     println!("determinism: {} identical trace lines", first.lines().count());
 }
 
-/// An older copy of a folder is detected although one member is slow to commit: the slow member does not keep
-/// the others from learning in time how far the node had come.
+/// A restored older copy of a data directory is detected even if one member is slow to commit. The
+/// slow member must not delay the node's progress reports to the other members.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
 fn r4_stale_disk_is_detected_despite_slow_member() {
@@ -476,12 +488,12 @@ fn r4_stale_disk_is_detected_despite_slow_member() {
     }
     let dir = tempfile::tempdir().unwrap();
     let (faults, trace) = (dir.path().join("faults"), dir.path().join("trace"));
-    // A node reports once a second how far it has come. With one of these start times, its last report before
-    // the copy is made goes out when the other member is already slow.
+    // A node reports its progress once per second. With one of these start times, the other member
+    // is already slow when the node sends its last report before the backup is taken.
     for slow_from_ms in [10_600, 10_900, 11_200] {
         let schedule: Schedule = vec![
             (slow_from_ms, Fault::SlowSync { node: 2, sync_ms: 20_000, ms: 5_000 }),
-            // What was on the disk at 12 s.
+            // Restores the backup taken at 12 s.
             (15_010, Fault::Restore { node: 1, down_ms: 20 }),
         ];
         std::fs::write(&faults, serde_json::to_string(&schedule).unwrap()).unwrap();
@@ -496,7 +508,7 @@ fn r4_stale_disk_is_detected_despite_slow_member() {
     }
 }
 
-/// Looks for the fewest faults with which a seed still fails.
+/// Searches for the smallest set of faults with which a seed still fails.
 #[test]
 fn shrink() {
     let (Some(seed), Some(_)) = (env_number("SIM_SEED"), env_number("SIM_SHRINK")) else { return };

@@ -1,6 +1,7 @@
-//! Clients that contend for names, and clients that use rights which are revoked: queues are made and deleted
-//! again and again under few names, sessions end, grants are revoked, a user is deleted and registers again,
-//! through any node, while faults go on. `common::check::{names, rights}` judge it.
+//! Clients that contend for names, and clients that use permissions while they are being revoked.
+//! Through random nodes and during faults, they repeatedly create and delete queues under a few
+//! names, log out, revoke grants, and delete and re-register a user. The name and permission
+//! checkers in `common::check` validate the results.
 
 use crate::common::check::names::{self, Call, NEVER, NameOp};
 use crate::common::check::permissions::{self, PermissionAction as Action, PermissionOp};
@@ -17,32 +18,31 @@ use tokio::task::JoinHandle;
 
 /// The user who owns the queues.
 const OWNER: &str = "ned";
-/// The user who gets grants, is deleted, and registers again.
+/// The user who receives grants, and is repeatedly deleted and re-registered.
 const GUEST: &str = "bob";
-/// The queue that the guest may send to at times.
+/// The queue on which the guest is intermittently granted the send permission.
 const SHARED_QUEUE: &str = "shared";
 const NAMES: [&str; 2] = ["cup", "mug"];
 const NAME_CLIENTS: u64 = 3;
 const GUEST_CLIENTS: u64 = 2;
-/// Added to the freshness time, for clocks that run 1.5 % slow.
+/// Added to the record cache TTL to allow for clocks that run 1.5 % slow.
 const SLACK: Duration = Duration::from_secs(1);
-/// How much longer than another request a revocation may take, in s.
+/// The extra time that a client waits for the response to a revocation.
 const REVOKE_WAIT_S: u64 = 9;
-/// A revocation that took longer than this waited for a member that was away.
+/// A revocation that takes longer than this must have waited for an unreachable member.
 const SLOW_REVOCATION_NS: u64 = 5_000_000_000;
 
-/// What clients saw of names and rights.
+/// The recorded operations on names and permissions.
 #[derive(Default)]
 pub struct NamesLog {
     pub calls: Vec<Call>,
     pub permission_ops: Vec<PermissionOp>,
-    /// Sessions of the guest: token, and when the log-in was answered.
+    /// The guest's sessions: each token, with the time in ns at which its login returned.
     sessions: Vec<(String, u64)>,
-    /// How often the guest has registered.
     guest_registrations: u64,
 }
 
-/// The laws that were broken, with the operations that show it.
+/// Returns the violated invariants, with the operations that violate them.
 pub fn violations(log: &NamesLog) -> Vec<String> {
     let max_staleness = RECORD_CACHE_TTL + SLACK;
     let findings = names::check(&log.calls, max_staleness.as_nanos() as u64);
@@ -57,7 +57,7 @@ pub fn violations(log: &NamesLog) -> Vec<String> {
     violations
 }
 
-/// How often each point of `sometimes` was reached.
+/// Returns the hit counts of the coverage points for names and permissions.
 pub fn coverage_hits(log: &NamesLog) -> Vec<(&'static str, usize)> {
     let findings = names::check(&log.calls, u64::MAX);
     let is_revocation = |op: &&PermissionOp| op.action == Action::Revoked;
@@ -75,8 +75,9 @@ pub fn coverage_hits(log: &NamesLog) -> Vec<(&'static str, usize)> {
     ]
 }
 
-/// How often a name was created, deleted, found or said to be free while two members had been away for longer
-/// than the freshness time, so that no node believed a copy that only they had confirmed.
+/// Counts the operations that created, deleted, found or missed a name after two members had been
+/// down for longer than the record cache TTL. By then, no node trusts a cached record that only
+/// those two confirmed.
 pub fn count_during_double_outage(log: &NamesLog, outages: &[(u64, u64)]) -> u64 {
     let ns = |ms: u64| ms * 1_000_000;
     let ttl_ms = RECORD_CACHE_TTL.as_millis() as u64;
@@ -92,12 +93,12 @@ pub fn count_during_double_outage(log: &NamesLog, outages: &[(u64, u64)]) -> u64
     in_window.count() as u64
 }
 
-/// How many names had too many operations to be judged.
+/// Counts the names that had too many operations to be checked.
 pub fn count_undecided(log: &NamesLog) -> usize {
     names::check(&log.calls, u64::MAX).undecided
 }
 
-/// A client of either kind.
+/// A client of the name workload or the permission workload.
 struct Client {
     shared: Rc<Shared>,
     process: u64,
@@ -106,11 +107,11 @@ struct Client {
     rng: Xorshift,
     token: String,
     count: u64,
-    /// The etag that it saw last under each name.
+    /// The last etag that this client saw for each name.
     last_etags: [String; 2],
 }
 
-/// Starts all of them.
+/// Starts the clients, which run until the faults are cleared.
 pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>> {
     let client = |process| Client {
         shared: shared.clone(),
@@ -146,7 +147,7 @@ impl Client {
         self.shared.is_healed.get()
     }
 
-    /// One request in the client's session, mostly through another node than the last.
+    /// Sends one request in the client's session, usually over a new connection to a random node.
     async fn call(
         &mut self,
         method: Method,
@@ -185,7 +186,7 @@ impl Client {
         }
     }
 
-    /// Logs in as the owner, if need be; whether there is a session.
+    /// Logs in as the owner if necessary. Returns whether the client has a session.
     async fn ensure_owner_session(&mut self) -> bool {
         if self.token.is_empty() {
             self.register(OWNER).await;
@@ -220,7 +221,8 @@ impl Client {
                 self.pause(300).await;
                 continue;
             }
-            // All clients contend for one name most of the time, and now and then only create and delete.
+            // Most of the time, all clients contend for the same name. In periodic bursts, they
+            // only create and delete.
             let second = now_ns() / 1_000_000_000;
             let index = (second / 2 + u64::from(self.rng.below(6) == 0)) as usize % NAMES.len();
             let is_burst = second.is_multiple_of(5);
@@ -233,7 +235,7 @@ impl Client {
             }
             self.pause(if is_burst { 40 } else { 150 }).await;
         }
-        // At the end, each node is asked for each name.
+        // Finally, read each name once per node, each time through a random node.
         for name in NAMES {
             for _ in 0..self.nodes {
                 self.connection.disconnect();
@@ -243,7 +245,8 @@ impl Client {
         }
     }
 
-    /// Records an answer other than success.
+    /// Records an unsuccessful response. `unknown` is the action to record if the outcome is
+    /// unknown.
     fn record_failure(
         &mut self,
         name: &str,
@@ -329,11 +332,11 @@ impl Client {
         }
     }
 
-    /// The host owns the queue that the guest may send to. It grants and revokes that right, and deletes the
-    /// guest, who registers again at once.
+    /// Runs the admin client, which owns the shared queue. It grants and revokes the guest's send
+    /// permission, and deletes and immediately re-registers the guest.
     async fn grant_and_revoke(&mut self) {
         while !self.is_healed() {
-            // An administrator: the first user of all.
+            // Use the session of the first user, who is an administrator.
             self.token = self.shared.token.borrow().clone();
             match self.rng.below(10) {
                 0..2 => drop(
@@ -364,8 +367,8 @@ impl Client {
         self.record_permission(Self::grant_name(), started_ns, returned_ns, Action::Granted);
     }
 
-    /// Repeats the revocation until it is answered. A repeated one may be answered at once, and from then on
-    /// the right must be gone.
+    /// Revokes the grant, in up to three attempts. A retry may return immediately, and the
+    /// permission must be gone from then on.
     async fn revoke(&mut self) {
         let path = format!("/queues/{SHARED_QUEUE}/grants/{GUEST}");
         for _ in 0..3 {
@@ -396,7 +399,7 @@ impl Client {
             for (token, _) in sessions.iter().filter(is_older) {
                 self.record_permission(token.clone(), started_ns, now, Action::Revoked);
             }
-            // A new user of that name does not inherit the grants.
+            // A new user with the same name does not inherit the grants.
             self.record_permission(Self::grant_name(), started_ns, now, Action::Revoked);
         }
         if matches!(self.register(GUEST).await, Reply::Response(201, _)) {
@@ -404,7 +407,8 @@ impl Client {
         }
     }
 
-    /// A guest logs in, uses the session and its grants, logs out, and goes on trying.
+    /// Runs a guest client, which logs in, uses its session and grants, logs out, and then keeps
+    /// trying the revoked session.
     async fn use_permissions(&mut self) {
         while !self.is_healed() {
             if self.shared.names.borrow().guest_registrations == 0 {
@@ -427,7 +431,7 @@ impl Client {
         }
     }
 
-    /// Uses the session once: reads its own user, or sends.
+    /// Uses the session for one request, which either reads the current user or sends a message.
     async fn use_session(&mut self, token: &str) {
         let started_ns = now_ns();
         if self.rng.below(3) == 0 {
@@ -452,7 +456,7 @@ impl Client {
         self.record_permission(name, started_ns, now_ns(), action);
     }
 
-    /// Logs out; now and then through two nodes at once.
+    /// Logs out, sometimes through two connections concurrently.
     async fn log_out(&mut self, token: &str) {
         let is_concurrent = self.rng.below(3) == 0;
         let seed = self.rng.next();

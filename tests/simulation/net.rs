@@ -1,4 +1,4 @@
-//! The simulated network under a node.
+//! The simulated network that nodes use.
 
 use futures_util::future::BoxFuture;
 use std::io;
@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use tertulia_base::env::{ByteStream, DatagramSocket, Listener, Net};
 use turmoil::net::{TcpListener, TcpStream, UdpSocket};
 
-/// turmoil's TCP.
+/// Implements `Net` with turmoil's TCP and UDP.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimNet;
 

@@ -1,6 +1,7 @@
-//! The operator of the cluster: when a machine has lost its disk, its new node replaces the old one. Where
-//! there are more machines than copies, members leave, join again as new nodes, and change their weight while
-//! clients work. A member that is away may be put to rest. Some clusters grow and shrink by plan.
+//! The simulated operator. When a machine loses its disk, the operator replaces the old node with
+//! the new one. In clusters with more machines than replicas, it also drains members, adds them
+//! back as new nodes and changes weights while clients work. It may exclude an offline member, and
+//! it resizes some clusters according to a plan.
 
 use crate::clock::sim_now;
 use crate::common::fault_disk::Xorshift;
@@ -13,16 +14,16 @@ use serde_json::{Value, json};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The operator's number among the clients.
 const CLIENT_ID: u64 = 90;
 
 /// How long a restarted node may take to find out whether it is still a member.
 const MEMBERSHIP_CHECK_TIME: Duration = Duration::from_secs(6);
 
-/// With fewer members than this none is drained without need: a lost one could not be replaced then.
+/// Random changes apply only to clusters with at least this many members. In a smaller one, a lost
+/// member could not be replaced after a drain.
 const MEMBERS_MIN: usize = 4;
 
-/// An id as nodes write it.
+/// Formats a node id as the API does.
 fn format_id(node: u64) -> String {
     format!("{node:016x}")
 }
@@ -31,8 +32,8 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The change of the layout that is needed to have `target_size` members, by the current layout and the nodes on
-/// the machines.
+/// Returns the next layout change that is needed to reach `target_size` members, given the current
+/// layout and the node on each machine.
 fn needed_change(layout: &Value, machines: &[Option<u64>], target_size: usize) -> Option<Value> {
     let ids = |list: &Value| -> Vec<String> {
         list.as_array().into_iter().flatten().map(|node| text(node).to_owned()).collect()
@@ -52,7 +53,7 @@ fn needed_change(layout: &Value, machines: &[Option<u64>], target_size: usize) -
         (Some(lost), Some(new)) => {
             Some(json!({ "kind": "replace", "node": lost, "new_node": new }))
         }
-        // The lost member's machine comes back with a new node.
+        // Wait for the lost member's machine to restart with a new node.
         (Some(_), None) => None,
         (None, Some(new)) if remaining.len() < target_size => {
             Some(json!({ "kind": "join", "node": new }))
@@ -64,26 +65,27 @@ fn needed_change(layout: &Value, machines: &[Option<u64>], target_size: usize) -
     }
 }
 
-/// The order that gives up a member without a machine, if a change says that it waits for that.
+/// Returns a request to remove a lost member with `accept_loss`, if the current change is waiting
+/// for that.
 fn forced_removal(layout: &Value, machines: &[Option<u64>]) -> Option<Value> {
     let reasons = layout["change"]["waiting_for"].as_array()?.iter().map(text);
     let awaited = reasons.filter(|reason| reason.ends_with("accept_loss"));
     let awaited: Vec<&str> = awaited.filter_map(|reason| reason.split(' ').nth(1)).collect();
-    // A member that still has its disk comes back.
+    // A member that still has its disk will return.
     let may_return =
         machines.iter().flatten().any(|node| awaited.contains(&format_id(*node).as_str()));
     let node = awaited.first().filter(|_| !may_return)?;
     Some(json!({ "kind": "remove", "node": node, "accept_loss": true }))
 }
 
-/// Whether each member has a machine; its process may be down.
+/// Returns whether every member still exists on a machine, even if its process is down.
 fn all_members_present(layout: &Value, machines: &[Option<u64>]) -> bool {
     let is_present =
         |member: &Value| machines.iter().flatten().any(|node| format_id(*node) == member["node"]);
     layout["members"].as_array().into_iter().flatten().all(is_present)
 }
 
-/// Whether the layout has the right zone for each member.
+/// Returns whether the layout has the correct zone for every member.
 fn has_correct_zones(layout: &Value, shared: &Shared) -> bool {
     let nodes = shared.nodes.borrow();
     layout["members"].as_array().into_iter().flatten().all(|member| {
@@ -93,11 +95,11 @@ fn has_correct_zones(layout: &Value, shared: &Shared) -> bool {
     })
 }
 
-/// A random change, for when none is needed.
+/// Picks a random layout change, or none. Used when no change is needed.
 fn random_change(layout: &Value, rng: &mut Xorshift, must_exclude: bool) -> Option<Value> {
     let members = layout["members"].as_array()?;
     let node = &members[rng.below(members.len() as u64) as usize]["node"];
-    // The cluster refuses to rest a member that answers.
+    // The cluster rejects the exclusion of a reachable member.
     if must_exclude || rng.below(3) == 0 {
         return Some(json!({ "kind": "exclude", "node": node }));
     }
@@ -109,17 +111,19 @@ fn random_change(layout: &Value, rng: &mut Xorshift, must_exclude: bool) -> Opti
     }
 }
 
-/// Changes the layout where needed, from the first fault until all is whole again. `sizes`: the numbers of
-/// members that the cluster is to have, one after the other; none: as many as there are machines.
+/// Changes the layout as needed, until the faults are cleared and the cluster is healthy again.
+/// `sizes` is the sequence of member counts to resize the cluster to. If it is empty, every machine
+/// should be a member.
 pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
     let mut client = Client::new(&shared, seed, CLIENT_ID, nodes);
     let mut rng = Xorshift::new(seed ^ 0x1a_70_07);
     let (mut waiting_since, mut sizes) = (None, sizes.iter().copied().peekable());
     let (is_planned, mut is_resize_done) = (sizes.peek().is_some(), false);
     let mut target_size = sizes.next().unwrap_or(nodes);
-    // The kind of the last change, until it is done.
+    // The kind of the last requested change, until it completes.
     let mut pending_kind: Option<String> = None;
-    // A loss was accepted, but the answer did not come: the layout says what is given up.
+    // Set if a request with `accept_loss` had an unknown outcome. The layout then shows what is at
+    // risk.
     let mut is_loss_unconfirmed = false;
     if nodes == 1 {
         return;
@@ -142,7 +146,7 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
             let count = layout["members"].as_array().map_or(0, Vec::len);
             if is_stable && count == target_size {
                 match sizes.next() {
-                    // The time limit starts anew for each size.
+                    // The time limit restarts for each size.
                     Some(size) => (target_size, waiting_since) = (size, None),
                     None if is_planned && !is_resize_done => {
                         shared.hit(sometimes::RESIZED, 1);
@@ -152,8 +156,9 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
                 }
             }
             let needed = needed_change(layout, &shared.nodes.borrow(), target_size);
-            // To drain a node that still joins takes its change back. Done every time, no change that takes longer
-            // than a pause of this loop would ever end.
+            // Draining a node that is still joining cancels its join. If the operator always did
+            // that, a change that takes longer than one iteration of this loop would never
+            // complete.
             let joining = layout["change"]["joining"].as_array();
             let cancels_join = |command: &Value| {
                 command["kind"] == "drain"
@@ -162,7 +167,8 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
             let needed =
                 needed.filter(|command| !(shared.is_healed.get() && cancels_join(command)));
             let needed = needed.or_else(|| forced_removal(layout, &shared.nodes.borrow()));
-            // A cluster of two cannot lose one. During a change the members that hand over are still needed.
+            // A cluster of two cannot lose a member. During a change, the leaving members are still
+            // needed.
             if is_stable {
                 shared.may_lose_one.set(count >= 3 && target_size >= 3);
             }
@@ -176,13 +182,15 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
                 *corrupt == 0 || !shared.nodes.borrow().contains(&Some(*node))
             });
             let is_done = is_converged && is_intact && has_correct_zones(layout, &shared);
-            // A member that has just lost its disk needs no order yet: its successor is still starting.
+            // A member that has just lost its disk needs no change yet, because its replacement is
+            // still starting.
             let is_done = is_done && all_present && sizes.peek().is_none();
             let is_done = is_done && shared.restarting.borrow().is_empty();
             if is_done && count == target_size && shared.is_healed.get() {
                 return;
             }
-            // Two can be lost only while all nodes are members: half of the large clusters stay like that.
+            // Two members can be lost only while all nodes are members, so half of the large
+            // clusters get no random changes.
             let keeps_all_members = nodes >= 5 && (seed / 8).is_multiple_of(2);
             let may_experiment =
                 is_stable && !shared.is_healed.get() && !is_planned && !keeps_all_members;
@@ -211,13 +219,14 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
                 } else if matches!(reply, Reply::Response(422, _))
                     && !["exclude", "drain"].contains(&kind.as_str())
                 {
-                    // The new node's folder is from an earlier membership, which it finds out when it starts.
+                    // The new node's data directory is from an earlier membership, which the node
+                    // detects on restart.
                     let is_target = |node: &Option<u64>| {
                         node.is_some_and(|node| format_id(node) == target_node)
                     };
                     let index = shared.nodes.borrow().iter().position(is_target);
                     shared.restart_requests.borrow_mut().extend(index);
-                    // The node needs a while for that, as it asks others.
+                    // The check takes a while, because the node must query its peers.
                     tokio::time::sleep(MEMBERSHIP_CHECK_TIME).await;
                 }
             }

@@ -1,7 +1,8 @@
-//! Clients whose objects must last: each registers, makes an API key, a queue, a topic, a subscription and a
-//! link, through any node, and goes on to use them. Meanwhile nodes are away, come back or join, and learn of
-//! these objects in any order. What is not deleted must be there for its owner at every node [R40, R41]: an
-//! object that a node has not learned of yet is not gone.
+//! Clients that check that objects persist. Each registers a user, creates an API key, a queue, a
+//! topic, a subscription and a link through random nodes, and then reads them. During this, nodes
+//! go down, restart or join, and learn of the objects in any order. An object that has not been
+//! deleted must be visible to its owner on every node [R40, R41], even on a node that has not
+//! learned of it yet.
 
 use crate::clock::sim_now;
 use crate::common::fault_disk::Xorshift;
@@ -16,24 +17,24 @@ use tokio::task::JoinHandle;
 
 const CLIENTS: u64 = 2;
 
-/// An object that must last.
+/// An object that must persist.
 #[derive(Clone)]
 struct TrackedObject {
-    /// The path under which its owner finds it.
+    /// The API path at which its owner reads it.
     path: String,
     /// Its owner's API key.
     secret: Rc<str>,
     since_ns: u64,
 }
 
-/// What keepers saw.
+/// The tracked objects and the violations found so far.
 #[derive(Default)]
 pub struct PersistenceLog {
     objects: Vec<TrackedObject>,
     violations: Vec<String>,
 }
 
-/// The objects that were missing, and requests that were wrongly refused.
+/// Returns the violations: missing objects and wrongly rejected requests.
 pub fn violations(log: &PersistenceLog) -> impl Iterator<Item = String> {
     log.violations.iter().map(|message| format!("C-KEEP: {message}"))
 }
@@ -46,7 +47,8 @@ struct PersistenceClient {
     count: u64,
 }
 
-/// Starts the clients. They run until the faults are over, and then look at each object once more.
+/// Starts the clients. They run until the faults are cleared, and then check every object once
+/// more.
 pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>> {
     let tasks = (0..CLIENTS).map(|index| {
         let process = 60 + index;
@@ -72,7 +74,7 @@ impl PersistenceClient {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
-    /// One request, mostly through another node than the last.
+    /// Sends one request, usually over a new connection to a random node.
     async fn call(
         &mut self,
         token: &str,
@@ -86,8 +88,9 @@ impl PersistenceClient {
         self.connection.call(ApiRequest { method, path, token, key: None, body, wait_s: 2 }).await
     }
 
-    /// Repeats a request until it succeeds. A refusal is an error, unless an earlier try may have been
-    /// carried out. `None` when it is refused, or when the faults end first.
+    /// Retries a request until it succeeds. A rejection is a violation, unless an earlier attempt
+    /// may have been applied. Returns `None` if the request is rejected or the faults are cleared
+    /// first.
     async fn call_with_retry(
         &mut self,
         token: &str,
@@ -100,7 +103,7 @@ impl PersistenceClient {
             match self.call(token, method.clone(), path, body.clone()).await {
                 Reply::Response(200..300, response) => return Some(response),
                 Reply::Response(404 | 409, _) if may_have_applied => return Some(Value::Null),
-                // A clock that is stepped ahead ends sessions, but not API keys.
+                // A forward clock step expires sessions, but not API keys.
                 Reply::Response(401, _) if token.starts_with("tts_") => return None,
                 Reply::Response(400..429, problem) => {
                     self.violation(&format!("{method} {path} was rejected: {problem}"));
@@ -142,7 +145,7 @@ impl PersistenceClient {
         }
     }
 
-    /// Registers a new user, and makes one object of each kind.
+    /// Registers a new user and creates one object of each kind.
     async fn create_objects(&mut self) -> Option<()> {
         self.count += 1;
         let name = format!("k{}-{}", self.process, self.count);
@@ -172,7 +175,7 @@ impl PersistenceClient {
             self.call_with_retry(&secret, Method::PUT, &path, Some(config)).await?;
             self.track(path, &secret);
         }
-        // One more key is deleted, by the id from the answer to its creation.
+        // Create a second key and delete it by the id in the response.
         let key_request = json!({ "name": "brief" });
         let temp_key =
             self.call_with_retry(&token, Method::POST, "/api-keys", Some(key_request)).await?;
@@ -187,7 +190,7 @@ impl PersistenceClient {
         self.shared.persistence.borrow_mut().objects.push(object);
     }
 
-    /// Looks for an object of any client, mostly a new one.
+    /// Reads a random object of any client, preferring recent ones.
     async fn check_random_object(&mut self) {
         let object = {
             let objects = &self.shared.persistence.borrow().objects;
@@ -212,7 +215,7 @@ impl PersistenceClient {
         }
     }
 
-    /// After the faults the object must be there, and active.
+    /// Checks that the object exists and becomes active once the faults are cleared.
     async fn check_after_healing(&mut self, object: &TrackedObject) {
         let (deadline, violations_before) =
             (sim_now() + DRAIN_TIMEOUT, self.shared.persistence.borrow().violations.len());

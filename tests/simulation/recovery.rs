@@ -1,5 +1,5 @@
-//! The end of some runs: all members but one lose their disks at once, and the one that is left goes on as a
-//! cluster of its own, whatever the cluster went through before.
+//! The final phase of some runs: all members but one lose their disks at the same time, and the
+//! survivor recovers as a single-node cluster. This must work regardless of the earlier faults.
 
 use crate::clock::sim_now;
 use crate::common::reply::Reply;
@@ -10,17 +10,16 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-/// This client's number.
 const CLIENT_ID: u64 = 91;
 const QUEUE: &str = "queues/kept";
 const MESSAGES: usize = 5;
 
-/// Whether a run ends this way: every sixteenth, with three members.
+/// Returns whether a run ends with a recovery. One seed in sixteen does, with three members.
 pub fn is_enabled(seed: u64) -> bool {
     seed % 16 == 3
 }
 
-/// Takes some messages under lease, or for good.
+/// Receives messages with the given request body. Returns an empty list if the request fails.
 async fn receive(client: &mut Client, request: Value) -> Vec<Value> {
     client.log_in().await;
     match client.call(Method::POST, &format!("/{QUEUE}/leases"), None, Some(request), 1).await {
@@ -29,7 +28,8 @@ async fn receive(client: &mut Client, request: Value) -> Vec<Value> {
     }
 }
 
-/// Checks that the messages which every member acknowledged are still there, and that fences have risen.
+/// Checks that messages stored on every member survive the recovery, and that fencing tokens keep
+/// increasing.
 pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize) {
     let mut client = Client::new(&shared, seed, CLIENT_ID, nodes);
     client.log_in().await;

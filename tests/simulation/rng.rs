@@ -1,12 +1,12 @@
-//! Entropy from the seed: nodes get it through the `Rng` seam, code that asks libc through a `getrandom` of
-//! our own.
+//! Entropy derived from the seed. Nodes get it through the `Rng` trait, and code that calls libc
+//! gets it from our override of `getrandom`.
 
 use crate::common::fault_disk::Xorshift;
 use std::cell::Cell;
 use std::sync::Mutex;
 use tertulia_base::rng::Rng;
 
-/// A node's entropy.
+/// A node's random number generator.
 pub struct SimRng(Mutex<Xorshift>);
 
 impl SimRng {
@@ -23,20 +23,20 @@ impl Rng for SimRng {
 }
 
 thread_local! {
-    /// One state per thread: other threads of the test binary do not change what a run gets.
+    /// The state is per thread, so that other threads of the test binary cannot affect a run.
     static STATE: Cell<u64> = const { Cell::new(0x9e37_79b9_7f4a_7c15) };
 }
 
-/// Seeds what this thread gets from libc. Call it before the thread has asked for entropy.
+/// Seeds `getrandom` for this thread. Must be called before the thread consumes any entropy.
 pub fn seed_thread(seed: u64) {
     STATE.with(|state| state.set(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1));
 }
 
-/// libc's `getrandom` in this binary: `RandomState`, `rand` and `uuid` ask it. Each thread has a stream of
-/// its own, and a run is one thread.
+/// Overrides libc's `getrandom` in this binary, which `RandomState`, `rand` and `uuid` call. Each
+/// thread has its own stream, and a run uses one thread.
 ///
 /// # Safety
-/// `buffer` holds `len` bytes, as libc's demands.
+/// `buffer` must be valid for writes of `len` bytes, as libc requires.
 #[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, _flags: u32) -> isize {
@@ -46,7 +46,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, _flags: u32) -> isiz
             x ^= x << 13;
             x ^= x >> 7;
             x ^= x << 17;
-            // SAFETY: `index` is below `len`.
+            // SAFETY: `index` is less than `len`.
             unsafe { *buffer.add(index) = (x >> 24) as u8 };
         }
         state.set(x);

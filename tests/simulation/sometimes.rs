@@ -1,11 +1,12 @@
-//! Situations that a night of runs has to reach: a workload that never reaches one proves nothing about it.
-//! Almost all are found in what clients saw, so that the product needs no code for them.
+//! Coverage points ("sometimes" assertions): situations that a full set of seeds must reach,
+//! because a workload proves nothing about a situation that never occurs. Almost all are derived
+//! from what clients observe, so the broker needs no instrumentation for them.
 
 use crate::common::check::{Line, Op, Outcome};
 use std::collections::BTreeMap;
 use tertulia_store::Table;
 
-/// Noted by clients and by the cluster as they run.
+/// Recorded by the clients and the cluster during a run.
 pub const SEND_DEDUPLICATED: &str = "a repeated keyed send was deduplicated";
 pub const DEAD_LETTER_RECEIVED: &str = "a dead letter was received";
 pub const REDRIVEN: &str = "dead letters were redriven";
@@ -54,7 +55,7 @@ pub const SERVED_DURING_REJOIN: &str =
     "two of three members served requests while one of them was catching up";
 pub const BATCH_SETTLED: &str = "several leases were settled in one request";
 pub const PUSHED: &str = "a message was pushed over an event stream";
-/// Noted by `scenarios`.
+/// Recorded by `scenarios`.
 pub const MOVED_BY_ID: &str = "a message was moved by its id";
 pub const REDRIVEN_TO_SOURCE_BY_ID: &str =
     "a message was redriven out of a dead-letter queue by its id";
@@ -71,15 +72,15 @@ pub const REDRIVEN_TO_SOURCE: &str = "a message was redriven out of a dead-lette
 pub const RESCHEDULED: &str = "a delayed message was rescheduled";
 pub const IN_ORDER: &str = "the order of a published group was checked";
 
-/// Found in the operations on names and rights.
+/// Derived from the operations on names and permissions.
 pub const CONCURRENT_CREATE: &str = "two clients created the same name concurrently";
 pub const DELETE_DURING_CREATE: &str = "a deletion overlapped a creation";
 pub const STALE_READ: &str = "a read was stale, within the bound";
 pub const SLOW_REVOCATION: &str = "a revocation waited for an unreachable node";
 pub const REVOKED_USE_REJECTED: &str = "the use of a revoked permission was rejected";
-/// Noted by the clients of `keepers`.
+/// Recorded by the `persistence` clients.
 pub const OBJECTS_CREATED: &str = "a new user created one object of each kind";
-/// Found in the history.
+/// Derived from the history.
 const UNKNOWN_SEND_DELIVERED: &str = "a send with an unknown outcome was delivered";
 const UNKNOWN_SEND_NOT_DELIVERED: &str = "a send with an unknown outcome was not delivered";
 const SEND_REJECTED: &str = "a send was definitely rejected";
@@ -157,7 +158,7 @@ const POINTS: &[&str] = &[
     KEY_RACE,
 ];
 
-/// The point for a change of the layout that was carried out.
+/// Returns the coverage point for a completed layout change.
 pub fn for_change(kind: &str) -> &'static str {
     match kind {
         "join" => JOINED,
@@ -168,18 +169,18 @@ pub fn for_change(kind: &str) -> &'static str {
     }
 }
 
-/// The point for a damaged row of a table.
+/// Returns the coverage point for a corrupted row in `table`.
 pub fn for_corrupt_row(table: Table) -> &'static str {
     CORRUPT_ROWS.iter().find(|(candidate, _)| *candidate == table).unwrap().1
 }
 
-/// All points, each with a count of zero.
+/// Returns all coverage points, each with a count of zero.
 pub fn zero_counts() -> BTreeMap<String, u64> {
     let corrupt_rows = CORRUPT_ROWS.iter().map(|(_, point)| point);
     POINTS.iter().chain(corrupt_rows).map(|point| ((*point).to_owned(), 0)).collect()
 }
 
-/// How often each point was reached in a run.
+/// Returns the hit count of each coverage point in a run.
 pub fn count_hits(
     history: &[Line],
     recorded: &BTreeMap<&'static str, u64>,

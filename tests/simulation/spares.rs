@@ -1,4 +1,5 @@
-//! The third replica puts off its fsync: that saves commits, and no client waits for it or for a slow disk.
+//! The spare replica defers its fsync. This saves commits, and clients wait neither for the
+//! deferred fsync nor for a slow disk.
 
 use crate::cluster::{CLIENTS, Cluster};
 use crate::connection::{ApiRequest, Connection, Reply};
@@ -16,10 +17,10 @@ use tokio::time::{Instant, sleep};
 const SEED: u64 = 1;
 const NODES: usize = 3;
 const MESSAGES: u64 = 200;
-/// How long a slow disk takes for a commit, and for how long it is slow, in ms.
+/// Both the commit latency of a slow disk and the duration of the fault.
 const SLOW_MS: u64 = 1_000;
 
-/// A client of the first node, and of one queue.
+/// A client that uses one queue through the first node.
 struct QueueClient {
     shared: Rc<Shared>,
     connection: Connection,
@@ -42,20 +43,22 @@ impl QueueClient {
         }
     }
 
-    /// Sends a message, and returns how long that took.
+    /// Sends a message and returns the latency.
     async fn send(&mut self) -> Duration {
         let started = Instant::now();
         self.call_ok(Method::POST, "/messages", json!({ "messages": [{ "body": "" }] })).await;
         started.elapsed()
     }
 
-    /// The commits of all nodes so far. Each node's number is noted once a second.
+    /// Returns the total number of commits on all nodes, after waiting for the counters, which are
+    /// sampled once per second.
     async fn total_commits(&self) -> u64 {
         sleep(Duration::from_millis(1_500)).await;
         self.shared.commits.borrow().values().sum()
     }
 
-    /// The commits of all nodes for one message that is sent, received and acknowledged.
+    /// Returns the mean number of commits on all nodes for a message that is sent, received and
+    /// acknowledged.
     async fn commits_per_message(&mut self) -> f64 {
         let before = self.total_commits().await;
         for _ in 0..MESSAGES {
@@ -67,13 +70,14 @@ impl QueueClient {
         (self.total_commits().await - before) as f64 / MESSAGES as f64
     }
 
-    /// The longest send while the disk of each node in turn becomes slow.
+    /// Returns the highest send latency while each node's disk is slowed down in turn.
     async fn longest_send(&mut self, slow_node: &Cell<Option<usize>>) -> Duration {
         let mut longest = Duration::ZERO;
         for round in 0..5 * NODES {
             for sent in 0..8 {
                 slow_node.set((sent == 4).then_some(round % NODES));
-                // No fsync that an earlier send has put off comes to the aid of the next one.
+                // Wait out any fsync that an earlier send deferred, so that it cannot speed up the
+                // next send.
                 sleep(SPARE_SYNC_DELAY).await;
                 longest = longest.max(self.send().await);
             }

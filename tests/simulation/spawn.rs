@@ -1,4 +1,5 @@
-//! Tasks in the simulation: all run on the host's one thread, in an order that the seed decides.
+//! Task spawning in the simulation. All tasks run on the host's single thread, in an order
+//! determined by the seed.
 
 use crate::disk::DiskLatency;
 use futures_util::future::BoxFuture;
@@ -9,7 +10,8 @@ use std::task::{Context, Poll};
 use tertulia_base::env::Spawn;
 use tokio::time::Sleep;
 
-/// Blocking work runs at once. What has its own thread in production is a task as slow as the disk.
+/// Runs blocking work inline. Work that has a dedicated thread in production becomes a task that is
+/// delayed by the disk latency.
 pub struct SimSpawn(pub Arc<DiskLatency>);
 
 impl Spawn for SimSpawn {
@@ -26,8 +28,9 @@ impl Spawn for SimSpawn {
     }
 }
 
-/// Makes the store's writer and its checkpoints as slow as the disk. It cannot wait within a commit without blocking the only
-/// thread, so it waits before each one: what is submitted meanwhile goes into that commit.
+/// Applies the disk latency to the store's writer and checkpoints. Waiting inside a commit would
+/// block the only thread, so the task waits before each commit. Writes submitted during the wait
+/// join that commit.
 struct DelayedTask {
     task: BoxFuture<'static, ()>,
     latency: Arc<DiskLatency>,

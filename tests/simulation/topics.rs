@@ -1,6 +1,6 @@
-//! Clients that publish to topics, and subscriptions that come and go. A published message counts as a send
-//! to each subscription that it matches, so the laws of queues judge topics too (C-CONS, G2). A link brings
-//! everything into a queue, exactly one copy each.
+//! Clients that publish to topics, and that create and delete subscriptions. A published message
+//! counts as a send to each subscription that it matches, so the queue invariants also cover topics
+//! (C-CONS, G2). A link must deliver exactly one copy of each message into a queue.
 
 use crate::common::check::{Line, Op, Outcome};
 use crate::common::reply::{is_empty, send_outcomes};
@@ -13,54 +13,56 @@ use std::rc::Rc;
 use tokio::task::JoinHandle;
 
 const TOPIC: &str = "topics/news";
-/// A topic that soon forgets keys. Its link leads into the same queue.
+/// A topic with a short deduplication window. Its link delivers into the same queue.
 const SHORT_DEDUP_TOPIC: &str = "topics/daily";
 const SHORT_DEDUP_LINK: &str = "topics/daily/subscriptions/link";
-/// For how long that topic remembers keys, and how long clients wait before they use a key again, in s.
+/// That topic's deduplication window. Clients wait for `KEY_REUSE_INTERVAL_S` before they reuse a
+/// key.
 const SHORT_DEDUP_WINDOW_S: u64 = 3;
 const KEY_REUSE_INTERVAL_S: u64 = 5;
-/// Stands for the routing key of messages to that topic, which no filter matches.
+/// Represents the routing key of that topic's messages, which no filter matches.
 const UNMATCHED_ROUTING_KEY: u64 = ROUTING_KEYS;
 const LINK: &str = "topics/news/subscriptions/link";
 /// The queue that the links deliver into.
 pub const INBOX: &str = "inbox";
 const PUBLISHERS: u64 = 2;
 const SUBSCRIBERS: u64 = 2;
-/// How many routing keys there are.
+/// The number of distinct routing keys.
 const ROUTING_KEYS: u64 = 3;
 
-/// One attempt to publish, with the number of its routing key.
+/// One publish attempt, with the number of its routing key.
 struct PublishAttempt {
     attempt: Line,
     routing_key: u64,
 }
 
-/// A subscription, from the first request for it to the last.
+/// A subscription and its lifetime.
 #[derive(Clone)]
 struct Subscription {
-    /// Its path, or the queue that it delivers into.
+    /// The subscription's path, or the queue that it delivers into.
     source: &'static str,
-    /// The one routing key that it filters for; `None`: all.
+    /// The routing key that it filters on, or `None` if it matches all messages.
     routing_key: Option<u64>,
     requested_ns: u64,
-    /// When its creation was answered.
+    /// The time at which the creation request returned.
     created_ns: u64,
-    /// When its deletion began.
+    /// The time at which the deletion request started.
     deleted_ns: Option<u64>,
 }
 
-/// What clients saw of the topic.
+/// The recorded publishes and subscriptions.
 #[derive(Default)]
 pub struct TopicsLog {
     published: Vec<PublishAttempt>,
     subscriptions: Vec<Subscription>,
-    /// Keyed attempts: key, body, routing key.
+    /// The key, body and routing key of each keyed publish.
     keyed_attempts: Vec<(String, String, u64)>,
 }
 
 impl TopicsLog {
-    /// What was published, as sends to the subscriptions that match. A subscription must get what was first
-    /// published after its creation was answered, and nothing that was answered before the creation began.
+    /// Converts the publishes into sends to the matching subscriptions. A subscription must receive
+    /// every message that was first published after its creation returned, and none whose publish
+    /// returned before its creation started.
     pub fn sends(&self) -> Vec<Line> {
         let mut sends = Vec::new();
         for PublishAttempt { attempt, routing_key } in &self.published {
@@ -91,7 +93,7 @@ impl TopicsLog {
     }
 }
 
-/// Makes the topic, the queue and the link between them.
+/// Creates the topics, the queue and the links between them.
 pub async fn setup(client: &mut Client) {
     let link = json!({ "deliver_to": INBOX });
     let config = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5 });
@@ -122,7 +124,7 @@ async fn publish(client: &mut Client) {
         if keyed.is_empty() || client.rng.below(3) == 0 {
             keyed.push((format!("key-{body}"), body.clone(), routing_key));
         }
-        // Mostly one of the last keys: that is where the races are.
+        // Prefer recent keys, which are the most likely to race.
         let offset = client.rng.below(keyed.len().min(4) as u64) as usize;
         let (chosen_key, chosen_body, chosen_routing_key) = keyed[keyed.len() - 1 - offset].clone();
         (key, body, routing_key) = (Some(chosen_key), chosen_body, chosen_routing_key);
@@ -138,9 +140,10 @@ async fn publish(client: &mut Client) {
     shared.topics.borrow_mut().published.push(PublishAttempt { attempt, routing_key });
 }
 
-/// Publishes a new content under an earlier key, long after the topic forgot the key. `round`: the number of
-/// the key, and whether nothing was stored under it yet. After any other outcome than "stored" the next
-/// publish takes a new key, as some replicas may have the message.
+/// Publishes a new body under an earlier key, well after the key's deduplication window has
+/// expired. `round` holds the key's number and whether the key is still unused. After any outcome
+/// other than "stored", the next publish uses a new key, because some replicas may have the
+/// message.
 async fn publish_with_reused_key(client: &mut Client, round: &mut (u64, bool)) {
     let (key, is_first) = *round;
     client.count += 1;
@@ -151,8 +154,8 @@ async fn publish_with_reused_key(client: &mut Client, round: &mut (u64, bool)) {
     let path = format!("/{SHORT_DEDUP_TOPIC}/messages");
     let reply = client.call(Method::POST, &path, Some(&key), Some(message), 0).await;
     attempt.outcome = match send_outcomes(&reply, 1)[0] {
-        // A replica that missed the previous message may have stored this one. Replicas settle that while
-        // they remember the key, which is not long enough here.
+        // A replica that missed the previous message may have stored this one. Replicas resolve
+        // such a conflict only within the deduplication window, which is too short here.
         Outcome::NotStored => Outcome::Unknown,
         outcome => outcome,
     };
@@ -166,7 +169,7 @@ async fn publish_with_reused_key(client: &mut Client, round: &mut (u64, bool)) {
     client.shared.topics.borrow_mut().published.push(published);
 }
 
-/// Makes a subscription, reads from it for a while, and mostly deletes it then.
+/// Creates a subscription, consumes from it for a while, and then usually deletes it.
 async fn run_subscription(client: &mut Client) {
     let shared = client.shared.clone();
     client.count += 1;
@@ -199,7 +202,7 @@ async fn run_subscription(client: &mut Client) {
     shared.topics.borrow_mut().subscriptions.push(subscription);
 }
 
-/// Starts the clients, which run until the faults are over.
+/// Starts the clients, which run until the faults are cleared.
 pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>> {
     let tasks = (0..PUBLISHERS + SUBSCRIBERS).map(|index| {
         let mut client = Client::new(shared, seed, 40 + index, nodes);
@@ -222,7 +225,7 @@ pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHa
     tasks.collect()
 }
 
-/// Waits until the links have delivered everything, and then empties the subscriptions that are left.
+/// Waits until the links have delivered everything, and then drains the remaining subscriptions.
 pub async fn drain(shared: &Rc<Shared>, seed: u64, nodes: usize) {
     let subscriptions = shared.topics.borrow().subscriptions.clone();
     let remaining = subscriptions.iter().filter(|subscription| subscription.deleted_ns.is_none());
@@ -254,7 +257,7 @@ async fn drain_links(client: &mut Client) {
         if is_done {
             return;
         }
-        // A message under a reused key waits until the previous one is settled.
+        // A message with a reused key waits until the previous one is settled.
         for lease in client.receive(INBOX, 100, 5).await {
             client.settle(&lease, Op::Ack, 0, "").await;
         }

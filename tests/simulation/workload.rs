@@ -1,4 +1,5 @@
-//! What clients do, over HTTP: few queues, few keys, much contention. All requests go into the history.
+//! The main client workload, over HTTP. It uses few queues and keys to create contention, and
+//! records its operations in the history.
 
 mod consumers;
 
@@ -25,66 +26,67 @@ use tertulia_security::Keys;
 
 pub const PASSWORD: &str = "correct horse battery";
 const QUEUES: [&str; 3] = ["jobs", "turns", AUTO_ACK_QUEUE];
-/// The queue whose clients receive with `auto_ack`.
+/// The queue whose consumers receive with `auto_ack`.
 const AUTO_ACK_QUEUE: &str = "once";
 const CLIENTS: u64 = 8;
-/// For how long queues may take to run empty after the last fault.
+/// How long queues may take to drain after the last fault.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the clients and the run share, on one thread.
+/// State that the clients and the harness share on one thread.
 #[derive(Default)]
 pub struct Shared {
-    /// What happened, a line each: equal for equal seeds.
+    /// One line per event. The same seed always produces the same trace.
     pub trace: RefCell<Vec<String>>,
     pub history: RefCell<Vec<Line>>,
-    /// How many requests clients have begun.
+    /// The number of requests that clients have started.
     pub operations: Cell<u64>,
     /// The ids of the API operations that have succeeded for a client.
     pub succeeded: RefCell<BTreeSet<&'static str>>,
-    /// Whether the faults are over.
+    /// Whether all faults have been cleared.
     pub is_healed: Cell<bool>,
-    /// Whether the trace is also printed, as it comes.
+    /// Whether trace lines are also printed as they are recorded.
     pub prints_trace: bool,
     pub token: RefCell<String>,
-    /// Keyed sends: queue, key, body.
+    /// The queue, key and body of each keyed send.
     pub keyed_sends: RefCell<Vec<(&'static str, String, String)>>,
-    /// How often each point of `sometimes` was reached.
+    /// The hit count of each coverage point in `sometimes`.
     pub coverage: RefCell<BTreeMap<&'static str, u64>>,
-    /// What clients saw of names and rights.
+    /// The recorded operations on names and permissions.
     pub names: RefCell<NamesLog>,
-    /// What keepers saw.
+    /// The objects that must persist, and the violations found for them.
     pub persistence: RefCell<PersistenceLog>,
-    /// What clients saw of the topic.
+    /// The recorded publishes and subscriptions.
     pub topics: RefCell<TopicsLog>,
-    /// The node on each machine, once it has started.
+    /// The id of the node on each machine, once it has started.
     pub nodes: RefCell<Vec<Option<u64>>>,
     /// Whether the cluster is large enough for one member to lose its disk.
     pub may_lose_one: Cell<bool>,
-    /// Whether two members may lose their disks at once.
+    /// Whether two members may lose their disks at the same time.
     pub may_lose_two: Cell<bool>,
-    /// Queues and topics that may have lost messages, as the cluster reported.
+    /// The queues and topics that the cluster reported as at risk of data loss.
     pub lossy_streams: RefCell<BTreeSet<String>>,
-    /// How many streams are damaged, for each node.
+    /// The number of corrupt streams, by node id.
     pub corrupt_streams: RefCell<BTreeMap<u64, usize>>,
-    /// The number of each node's last commit.
+    /// The last commit number, by node id.
     pub commits: RefCell<BTreeMap<u64, u64>>,
-    /// The zone of each machine; empty: none.
+    /// The zone of each machine, or an empty string if it has none.
     pub zones: RefCell<Vec<String>>,
-    /// From when until when two of five members were away, in ms.
+    /// The start and end, in ms, of each period in which two of five members were down.
     pub double_outages: RefCell<Vec<(u64, u64)>>,
-    /// When a resting member was seen to copy what it had missed, in ms.
+    /// The times at which an excluded member was seen catching up.
     pub catch_up_ms: RefCell<Vec<u64>>,
-    /// The machine whose disk is to be the only one left.
+    /// The only machine that keeps its disk in the recovery test. Setting this triggers the loss of
+    /// all other disks.
     pub survivor: Cell<Option<usize>>,
-    /// Machines whose process the operator wants restarted.
+    /// The machines whose process the operator wants restarted.
     pub restart_requests: RefCell<BTreeSet<usize>>,
-    /// Machines whose node has yet to start again, and may then find its store unusable.
+    /// The machines whose node has not restarted yet, and may find its store unusable when it does.
     pub restarting: RefCell<BTreeSet<usize>>,
-    /// Whether a majority of the clocks stays right.
+    /// Whether a majority of the clocks stays accurate.
     pub has_good_clocks: Cell<bool>,
     /// Whether all scenarios run, instead of the half that the seed selects.
     pub runs_all_scenarios: bool,
-    /// The laws that `scenarios` found broken.
+    /// The invariant violations that `scenarios` found.
     pub violations: RefCell<Vec<String>>,
 }
 
@@ -93,7 +95,7 @@ impl Shared {
         *self.coverage.borrow_mut().entry(point).or_default() += count;
     }
 
-    /// Notes the loss of two members, and the queues and topics that are at risk by it.
+    /// Records the loss of two members, and the queues and topics that it puts at risk.
     pub fn record_loss(&self, at_risk: &Value) {
         self.hit(sometimes::LOST_TWO, 1);
         let names = at_risk.as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -109,7 +111,7 @@ impl Shared {
     }
 }
 
-/// One client: it makes one request at a time, over one connection.
+/// A client that sends one request at a time over one connection.
 pub struct Client {
     pub shared: Rc<Shared>,
     pub process: u64,
@@ -118,7 +120,7 @@ pub struct Client {
     pub count: u64,
 }
 
-/// Whether this is the path of a subscription, and not a queue's name.
+/// Returns whether `queue` is a subscription path rather than a queue name.
 fn is_subscription(queue: &str) -> bool {
     queue.contains('/')
 }
@@ -142,7 +144,7 @@ impl Client {
         Self { shared: shared.clone(), process, connection, rng, count: 0 }
     }
 
-    /// One request, in the session that all clients of this workload share.
+    /// Sends one request, using the session that all clients of this workload share.
     pub async fn call(
         &mut self,
         method: Method,
@@ -167,13 +169,13 @@ impl Client {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
-    /// Registers the first user and logs in, each repeated until it succeeds.
+    /// Registers the first user and logs in, retrying each step until it succeeds.
     pub async fn register(&mut self) {
         self.connection.pin_to_first_node(true);
         let token = Keys::derive(&secret(), &Settings::default().cluster.name).setup_token();
         let credentials =
             json!({ "username": "alice", "password": PASSWORD, "setup_token": *token });
-        // After an answer that was lost, the token is used up (403) or the name is taken (409).
+        // After a lost response, the retry finds the token used (403) or the name taken (409).
         while !matches!(
             self.call(Method::POST, "/users", None, Some(credentials.clone()), 0).await,
             Reply::Response(201 | 403 | 409, _)
@@ -183,7 +185,7 @@ impl Client {
         self.log_in().await;
     }
 
-    /// Registers, logs in and makes the queues.
+    /// Registers, logs in and creates the queues.
     async fn setup(&mut self) {
         self.register().await;
         self.connection.pin_to_first_node(true);
@@ -199,7 +201,7 @@ impl Client {
         self.connection.pin_to_first_node(false);
     }
 
-    /// Makes an object; repeats the request until it succeeds.
+    /// Creates an object, retrying until the request succeeds.
     pub async fn put(&mut self, path: &str, config: &Value) {
         while !matches!(
             self.call(Method::PUT, &format!("/{path}"), None, Some(config.clone()), 0).await,
@@ -236,7 +238,8 @@ impl Client {
         line
     }
 
-    /// Enters operations into the history, with their outcomes. An unknown outcome has no time of return.
+    /// Adds operations and their outcomes to the history. An operation with an unknown outcome has
+    /// no return time.
     fn record(&self, mut lines: Vec<Line>, outcomes: &[Outcome]) {
         for (line, outcome) in lines.iter_mut().zip(outcomes) {
             line.outcome = *outcome;
@@ -274,7 +277,8 @@ impl Client {
         self.record(lines, &outcomes);
     }
 
-    /// Sends under a new key or an earlier one, perhaps while the first send under it is still open.
+    /// Sends with a new or an earlier idempotency key, possibly while the first send with that key
+    /// is still in flight.
     async fn send_keyed(&mut self, queue: &'static str) {
         let is_new_key = self.shared.keyed_sends.borrow().is_empty() || self.rng.below(3) == 0;
         if is_new_key {
@@ -284,7 +288,7 @@ impl Client {
         }
         let (queue, key, body) = {
             let keyed = self.shared.keyed_sends.borrow();
-            // Mostly one of the last keys: that is where the races are.
+            // Prefer recent keys, which are the most likely to race.
             let recent = keyed.len().min(6) as u64;
             let offset = if self.rng.below(5) == 0 { keyed.len() as u64 } else { recent };
             let offset = if is_new_key { 1 } else { 1 + self.rng.below(offset) };
@@ -334,7 +338,7 @@ impl Client {
         messages.iter().map(record).collect()
     }
 
-    /// Settles or extends one lease, and enters that into the history.
+    /// Settles or extends one lease and records the result in the history.
     pub async fn settle(&mut self, lease: &Lease, op: Op, lease_s: u64, outcome: &str) {
         let mut line = self.new_line(op, lease.queue, &lease.body);
         line.fence = Some(lease.fence);
@@ -358,7 +362,8 @@ impl Client {
         self.record(vec![line], &[result]);
     }
 
-    /// Receives one message with `auto_ack`. With several, some might be lost unseen with the answer [F12].
+    /// Receives one message with `auto_ack`. With a larger batch, a lost response could drop an
+    /// unknown number of messages [F12].
     async fn receive_auto_ack(&mut self, queue: &'static str) {
         let wait_s = self.rng.below(3);
         let request = json!({ "max_messages": 1, "auto_ack": true, "wait_seconds": wait_s });
@@ -427,7 +432,8 @@ impl Client {
         }
     }
 
-    /// Receives and acknowledges all messages, dead letters too, until the queue reports that it is empty.
+    /// Receives and acknowledges all messages, including dead letters, until the queue reports that
+    /// it is empty.
     pub async fn drain(&mut self, queue: &'static str) {
         let mut line = self.new_line(Op::Drain, queue, "");
         let deadline = sim_now() + DRAIN_TIMEOUT;
@@ -441,7 +447,7 @@ impl Client {
                 continue;
             }
             if is_subscription(queue) || queue == dead_letters::DEAD_LETTER_QUEUE {
-                // These dead letters are received. A redrive would fill the queue in which they first died.
+                // Receive these dead letters directly. A redrive would refill their source queue.
                 for lease in self.receive_from(queue, true, (100, 5, 0)).await {
                     self.settle(&lease, Op::Ack, 0, "").await;
                 }
@@ -449,7 +455,8 @@ impl Client {
                 self.redrive(queue).await;
             }
             let reply = self.call(Method::GET, &path_of(queue), None, None, 0).await;
-            // A replica that is ahead of the others may know of dead letters that have yet to move.
+            // A replica that is ahead of its peers may have dead letters that have not been moved
+            // yet.
             let is_exact = |stats: &Value| {
                 !dead_letters::has_dead_letter_queue(queue) || stats["approximate"] == false
             };
@@ -462,7 +469,7 @@ impl Client {
             self.pause(300).await;
         }
         if line.outcome != Outcome::Done {
-            // For the trace: the messages that each node still has.
+            // Write the messages that each node still has to the trace.
             for _ in 0..6 {
                 let path = format!("{}/messages?limit=20", path_of(queue));
                 self.call(Method::GET, &path, None, None, 0).await;
@@ -472,7 +479,7 @@ impl Client {
     }
 }
 
-/// Runs all clients, from the first queue made to the last one empty.
+/// Runs all clients, from creating the first queue to draining the last one.
 pub async fn run_clients(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &'static [usize]) {
     Client::new(&shared, seed, 0, nodes).setup().await;
     let spawn_worker = |process| {

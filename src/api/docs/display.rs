@@ -1,12 +1,12 @@
-//! The document as the page shows it. Generators get the whole one; a person needs the fields of a request in
-//! sight while trying it, and the errors out of the way.
+//! Adapts the OpenAPI document for Swagger UI, so that request fields are visible while trying an
+//! operation and errors are collapsed. Code generators get the unmodified document.
 
 use serde_yaml_ng::{Mapping, Value};
 
-/// What a person has to know before trying an event stream.
+/// The note shown on event stream operations.
 const EVENT_STREAM_NOTE: &str = "**Execute shows no output for this operation**, because this page waits for the response to finish. Use `curl -N` instead.";
 
-/// A document for the page, from its JSON.
+/// Returns the OpenAPI JSON document, adapted for display.
 pub(super) fn adapt_for_ui(json: &str) -> String {
     let document: Value = serde_json::from_str(json).expect("the OpenAPI document is valid JSON");
     let mut page = document.clone();
@@ -31,7 +31,7 @@ pub(super) fn adapt_for_ui(json: &str) -> String {
     serde_json::to_string(&page).expect("the OpenAPI document always serializes")
 }
 
-/// The introduction, in which the name of each operation leads to it.
+/// Returns the introduction with each operation id turned into a link.
 fn link_operations(document: &Value) -> String {
     let mut text = document["info"]["description"].as_str().unwrap_or_default().to_owned();
     let paths = document["paths"].as_mapping().into_iter().flat_map(Mapping::values);
@@ -45,13 +45,13 @@ fn link_operations(document: &Value) -> String {
     text
 }
 
-/// The value that a `$ref` names, or the value itself.
+/// Returns the target of a `$ref`, or `value` itself if it is not a reference.
 fn resolve_ref<'a>(document: &'a Value, value: &'a Value) -> &'a Value {
     let reference = value["$ref"].as_str().or(value["allOf"][0]["$ref"].as_str());
     reference.map_or(value, |path| path.split('/').skip(1).fold(document, |node, name| &node[name]))
 }
 
-/// A table's row for each field of a schema, and of the objects in it.
+/// Returns a Markdown table row for each field of a schema, including nested fields.
 fn field_rows(document: &Value, schema: &Value, prefix: &str) -> String {
     let mut rows = String::new();
     for (name, field) in
@@ -74,7 +74,7 @@ fn field_rows(document: &Value, schema: &Value, prefix: &str) -> String {
     rows
 }
 
-/// Replaces all error responses by one list that opens on a click.
+/// Replaces all error responses with a single collapsible list.
 fn collapse_errors(document: &Value, responses: &mut Mapping) {
     let mut lines = String::new();
     responses.retain(|status, response| {

@@ -1,4 +1,4 @@
-//! API keys.
+//! Request and response types for API keys.
 
 use super::grants::{Permission, sorted_permissions};
 use super::objects::non_null_list;
@@ -9,21 +9,22 @@ use poem_openapi::Object;
 use serde::{Deserialize, Serialize};
 use tertulia_protocol::record::{self, ApiKey};
 
-/// How many rights there are.
+/// The number of distinct permissions.
 const PERMISSION_COUNT: usize = record::Permission::ALL.len();
 
-/// A new API key.
+/// Parameters for creating an API key.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ApiKeyRequest {
-    /// What you call it: 1 to 128 characters, no control characters.
+    /// A label for the key: 1 to 128 characters, with no control characters.
     pub name: String,
-    /// When it ends. Default: never.
+    /// The time at which the key expires. Default: the key never expires.
     #[serde(default, deserialize_with = "non_null")]
     pub expires_at: Option<Time>,
-    /// All that the key may do, of what you may do yourself; each right once. Such a key never
-    /// reaches users, sessions, API keys and administration, even with all rights given. Creating
-    /// and deleting queues and granting on them need `manage`. Default: the key is you.
+    /// Restricts the key to these permissions, which must be unique. A key never has more
+    /// permissions than its owner. A scoped key cannot access the user, session, API key or
+    /// administration endpoints, even with every scope. Creating queues, deleting queues and
+    /// managing their grants require `manage`. Default: the key has the same access as its owner.
     #[serde(default, deserialize_with = "non_null_list::<_, _, PERMISSION_COUNT>")]
     pub scopes: Option<Vec<Permission>>,
 }
@@ -42,28 +43,30 @@ impl Validate for ApiKeyRequest {
     }
 }
 
-/// A new API key, with its secret.
+/// A newly created API key, including its secret.
 #[derive(Debug, Object, Serialize)]
 pub struct ApiKeyCreated {
-    /// Names the key in lists.
+    /// The unique id of the key.
     pub api_key_id: String,
-    /// What its owner calls it.
+    /// The label that the owner gave the key.
     pub name: String,
-    /// The secret to send as `Authorization: Bearer`; begins with `ttk_`. Shown once.
+    /// The secret to send in the `Authorization: Bearer` header. It starts with `ttk_` and is
+    /// returned only once.
     pub secret: Secret,
-    /// All that it may do, of what its owner may.
+    /// The permissions that the key is restricted to. Omitted if the key has the same access as its
+    /// owner.
     pub scopes: Vec<Permission>,
-    /// Whether it is limited to `scopes`; else it is its owner, in users and administration too.
+    /// Whether the key is restricted to `scopes`.
     pub limited: bool,
-    /// When it was made.
+    /// The time at which the key was created.
     pub created_at: Time,
-    /// When it ends; absent: never.
+    /// The time at which the key expires. Omitted if it never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Time>,
 }
 
 impl ApiKeyCreated {
-    /// A key with its secret.
+    /// Builds the response for a new key and its secret.
     #[must_use]
     pub fn new(secret: Secret, key: ApiKey) -> Self {
         let view = ApiKeyView::from(key);
@@ -82,17 +85,18 @@ impl ApiKeyCreated {
 /// An API key.
 #[derive(Debug, Object, Serialize)]
 pub struct ApiKeyView {
-    /// Names the key.
+    /// The unique id of the key.
     pub api_key_id: String,
-    /// What its owner calls it.
+    /// The label that the owner gave the key.
     pub name: String,
-    /// All that it may do, of what its owner may.
+    /// The permissions that the key is restricted to. Omitted if the key has the same access as its
+    /// owner.
     pub scopes: Vec<Permission>,
-    /// Whether it is limited to `scopes`; else it is its owner, in users and administration too.
+    /// Whether the key is restricted to `scopes`.
     pub limited: bool,
-    /// When it was made.
+    /// The time at which the key was created.
     pub created_at: Time,
-    /// When it ends; absent: never.
+    /// The time at which the key expires. Omitted if it never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Time>,
 }
@@ -113,6 +117,6 @@ impl From<ApiKey> for ApiKeyView {
 }
 
 page!(
-    /// API keys.
+    /// A page of API keys.
     ApiKeyPage of ApiKeyView
 );

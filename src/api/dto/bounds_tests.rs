@@ -1,5 +1,5 @@
-//! For each bounded field: values at its bounds are accepted, those beyond are refused with the field's name,
-//! and the document has the same bounds.
+//! Checks every constrained field: boundary values are accepted, out-of-range values are rejected
+//! with the field's name, and the OpenAPI document has the same bounds.
 #![allow(clippy::unwrap_used)]
 use super::validate::Constraint;
 use super::*;
@@ -7,7 +7,7 @@ use crate::body::decode;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-/// Values within and beyond a rule.
+/// Returns valid and invalid sample values for a constraint.
 fn samples(constraint: Constraint, template: &Value) -> (Vec<Value>, Vec<Value>) {
     let text = |n: usize| json!("a".repeat(n));
     let list = |n: usize| Value::Array(vec![template[0].clone(); n]);
@@ -85,7 +85,8 @@ fn check<T: DeserializeOwned + Validate + Type>(example: &Value) {
     check_with::<T>(|_| example.clone());
 }
 
-/// Checks all bounds of a type, with an example for each field, as some fields fit only some requests.
+/// Checks all bounds of `T`. Takes an example per field, because some fields are valid only in
+/// certain requests.
 fn check_with<T: DeserializeOwned + Validate + Type>(example: impl Fn(&str) -> Value) {
     let schemas = settings::SCHEMAS.iter().filter(|(name, _)| *name == T::name());
     let setting_bounds = schemas
@@ -153,6 +154,6 @@ fn openapi_bounds_match_validation() {
 
 #[test]
 fn all_bounded_types_are_listed() {
-    // `SettlementRequest` has rules across items, tested beside `payload`.
+    // `SettlementRequest` has constraints that span several lists, so it is tested separately.
     assert_eq!(bounds().len(), 21);
 }

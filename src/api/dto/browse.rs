@@ -1,4 +1,5 @@
-//! Messages that are looked at, and what people do about many at once.
+//! Types for browsing, purging, redriving, moving and rescheduling messages, and for queue
+//! statistics.
 
 use super::messages::{DeadLetterInfo, split_body};
 use super::objects::non_null_list;
@@ -14,18 +15,18 @@ use tertulia_broker::messages::redrive::{RedriveReport, Selection};
 use tertulia_broker::messages::send::Due;
 use tertulia_broker::messages::stats::{self, SyncState};
 
-/// What a message is doing.
+/// The delivery state of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum MessageState {
-    /// It waits to be received, or for an older one of its group.
+    /// Waiting to be received, or blocked by an earlier message in its group.
     Ready,
-    /// Somebody has it.
+    /// Leased to a consumer.
     Leased,
-    /// It is not due yet.
+    /// Waiting for its delay to elapse.
     Delayed,
-    /// It is a dead letter.
+    /// Dead-lettered.
     Dead,
 }
 
@@ -40,70 +41,73 @@ impl From<MessageState> for browse::MessageStatus {
     }
 }
 
-/// What else a list of messages shall show.
+/// Optional data to include when listing messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum MessageInclude {
-    /// The bodies.
+    /// The message bodies.
     Body,
 }
 
-/// A message that was looked at; nothing about it has changed.
+/// A message returned by browsing. Browsing does not lease or modify the message.
 #[derive(Debug, Object, Serialize)]
 pub struct BrowsedMessage {
-    /// Names the message.
+    /// The unique id of the message.
     pub id: String,
-    /// The body, if it was sent as text and is asked for.
+    /// The message body. Present if it was sent as text and bodies were requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body: Option<String>,
-    /// The body, if it was sent as bytes and is asked for: standard base64 with padding.
+    /// The message body in standard, padded base64. Present if it was sent as binary data and
+    /// bodies were requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body_base64: Option<Base64>,
-    /// What the body is.
+    /// The media type of the body.
     pub content_type: String,
-    /// The sender's words about it.
+    /// Key-value metadata set by the sender.
     pub attributes: BTreeMap<String, String>,
-    /// Words by which filters choose.
+    /// The routing key that subscription filters match against.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub routing_key: Option<String>,
-    /// Its group.
+    /// The id of the message group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group_id: Option<String>,
-    /// Who sent it: the authenticated name.
+    /// The username of the authenticated sender.
     pub sender: String,
-    /// When it was sent.
+    /// The time at which the message was sent.
     pub sent_at: Time,
-    /// Leases so far.
+    /// The number of times the message has been leased.
     pub receive_count: i32,
-    /// Leases that expired or were released as failed.
+    /// The number of leases that expired or were released as `failed`.
     pub failure_count: i32,
-    /// `ready`, `leased`, `delayed` or `dead`. More may come.
+    /// The delivery state: `ready`, `leased`, `delayed` or `dead`. New values may be added.
     pub state: String,
-    /// When a delayed one is due.
+    /// The time at which the message becomes ready. Present only for delayed messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready_at: Option<Time>,
-    /// Who has a leased one.
+    /// The username of the lease holder. Present only for leased messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leased_by: Option<String>,
-    /// When the lease of a leased one ends, by the node's clock.
+    /// The time at which the lease expires, according to the node's clock. Present only for leased
+    /// messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_expires_at: Option<Time>,
-    /// The topic that it was published to, when it came by a link.
+    /// The topic that the message was published to, if a subscription delivered it to this queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
-    /// Where and why it died, if it did.
+    /// Where and why the message was dead-lettered. Present only for dead letters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letter: Option<DeadLetterInfo>,
-    /// The header `traceparent` of the request that sent it, if that had one (W3C Trace Context).
+    /// The W3C Trace Context `traceparent` header of the request that sent the message, if it had
+    /// one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
-    /// Why it is or is not handed out, for people.
+    /// A human-readable explanation of why the message can or cannot be delivered.
     pub explanation: String,
 }
 
 impl BrowsedMessage {
-    /// A message, with its body if that is asked for.
+    /// Converts a message from the broker, omitting the body unless `include_body` is set.
     #[must_use]
     pub fn new(message: browse::BrowsedMessage, include_body: bool) -> Self {
         let content = message.content;
@@ -140,32 +144,32 @@ impl BrowsedMessage {
 }
 
 page!(
-    /// Messages, in dispatch order.
+    /// A page of messages, in dispatch order.
     MessagePage of BrowsedMessage
 );
 
-/// What a purge has done.
+/// The result of a purge.
 #[derive(Debug, Object, Serialize)]
 pub struct PurgeResult {
-    /// Messages that were taken out.
+    /// The number of messages removed.
     pub purged_count: i64,
-    /// Whether that is an estimate.
+    /// Whether `purged_count` is an estimate.
     pub approximate: bool,
 }
 
-/// A wish to have dead letters ready again.
+/// Selects the dead letters to redrive.
 #[derive(Debug, Default, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RedriveRequest {
-    /// Messages at most, the oldest first. Default: 100.
+    /// The maximum number of messages to redrive, oldest first. Default: 100.
     #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
-    /// Only these messages, instead of the oldest.
+    /// The ids of the messages to redrive. Default: the oldest dead letters.
     #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_MESSAGE_IDS_MAX>")]
     pub message_ids: Option<Vec<String>>,
 }
 
-/// Messages that one redrive may name.
+/// The maximum number of message ids in one redrive or move request.
 const MESSAGE_IDS_MAX: usize = 100;
 
 impl Validate for RedriveRequest {
@@ -193,16 +197,16 @@ impl From<RedriveRequest> for Selection {
     }
 }
 
-/// Which messages go into which other queue.
+/// Selects the messages to move and the destination queue.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MoveRequest {
-    /// Another queue of the same owner.
+    /// The name of the destination queue. It must be a different queue with the same owner.
     pub to: String,
-    /// Messages at most, the oldest first. Default: 100.
+    /// The maximum number of messages to move, oldest first. Default: 100.
     #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
-    /// Only these messages, instead of the oldest.
+    /// The ids of the messages to move. Default: the oldest messages.
     #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_MESSAGE_IDS_MAX>")]
     pub message_ids: Option<Vec<String>>,
 }
@@ -223,15 +227,16 @@ impl Validate for MoveRequest {
     }
 }
 
-/// What a redrive or a move has done.
+/// The result of a redrive or a move.
 #[derive(Debug, Object, Serialize)]
 pub struct RedriveResult {
-    /// Messages that were brought back or moved.
+    /// The number of messages redriven or moved.
     pub moved_count: i64,
-    /// Messages that are left to move: repeat until it is 0.
+    /// The number of messages left to process. Repeat the request until this is 0.
     pub remaining_count: i64,
-    /// Dead letters that stay, because they are leased, the queue or subscription in which they died is
-    /// gone, or you may not send there; and named messages that are no dead letters.
+    /// The number of messages skipped. A redrive skips a dead letter if it is leased, if its source
+    /// queue or subscription no longer exists, or if you lack permission to send to the source. It
+    /// also skips entries of `message_ids` that are not dead letters.
     pub skipped_count: i64,
 }
 
@@ -241,14 +246,15 @@ impl From<RedriveReport> for RedriveResult {
     }
 }
 
-/// Another time for a delayed message: either `delay_seconds` or `deliver_at`.
+/// The new delivery time of a delayed message. Specify exactly one of `delay_seconds` and
+/// `deliver_at`.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RescheduleRequest {
-    /// Seconds from now until it is due; at most the queue's retention.
+    /// The new delay, in seconds from now. It cannot exceed the queue's retention period.
     #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<i32>,
-    /// When it is due.
+    /// The time at which the message becomes ready.
     #[serde(default, deserialize_with = "non_null")]
     pub deliver_at: Option<Time>,
 }
@@ -283,46 +289,48 @@ impl From<RescheduleRequest> for Due {
     }
 }
 
-/// A delayed message with its new time.
+/// A rescheduled message.
 #[derive(Debug, Object, Serialize)]
 pub struct RescheduleResult {
-    /// Its id, which has not changed.
+    /// The id of the message. Rescheduling does not change it.
     pub id: String,
-    /// When it is due.
+    /// The time at which the message becomes ready.
     pub ready_at: Time,
 }
 
-/// How many messages a queue, or a subscription, has, and who keeps them.
+/// Message counts and replica status of a queue or subscription.
 #[derive(Debug, Object, Serialize)]
 pub struct QueueStats {
-    /// Waiting to be received, or for an older one of their group.
+    /// The number of messages waiting to be received, including those blocked by an earlier message
+    /// in their group.
     pub ready: i64,
-    /// Under a running lease.
+    /// The number of messages currently leased to consumers.
     pub leased: i64,
-    /// Not due yet.
+    /// The number of messages whose delay has not elapsed yet.
     pub delayed: i64,
-    /// Dead letters.
+    /// The number of dead letters.
     pub dead: i64,
-    /// Bytes of all of them, as kept.
+    /// The total stored size of all messages, in bytes.
     pub bytes: i64,
-    /// Age of the oldest, in seconds; 0: there is none.
+    /// The age of the oldest message, in seconds, or 0 if there is none.
     pub oldest_age_seconds: i64,
-    /// Receivers that wait for a message.
+    /// The number of consumers waiting for messages.
     pub consumers_waiting: i32,
-    /// The nodes that keep a copy.
+    /// The nodes that store a replica.
     pub replicas: Vec<ReplicaView>,
-    /// Whether the replicas do not agree yet, or one did not answer: then each number is the middle
-    /// of what they say.
+    /// Whether the counts are estimates because the replicas have not converged or one did not
+    /// respond. If so, each count is the median of the values that the replicas reported.
     pub approximate: bool,
 }
 
-/// A node that keeps a copy of a queue, or of a subscription's topic.
+/// A replica of a queue, or of a subscription's topic.
 #[derive(Debug, Object, Serialize)]
 pub struct ReplicaView {
-    /// The node.
+    /// The id of the node that stores the replica.
     pub node: String,
-    /// `in_sync`: it has what the others have; `behind`: for a few seconds that could not be seen;
-    /// `unreachable`: it does not answer the node that you asked. More may come.
+    /// The replication state. `in_sync`: the replica has the same data as its peers. `behind`: it
+    /// has not been confirmed in sync for several seconds. `unreachable`: the responding node
+    /// cannot reach it. New values may be added.
     pub state: String,
 }
 

@@ -1,4 +1,4 @@
-//! Grants.
+//! Request and response types for permission grants.
 
 use super::page;
 use super::scalars::Time;
@@ -8,22 +8,22 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tertulia_protocol::record::{self, Grant};
 
-/// Something that one may do with a queue or a topic.
+/// A permission on a queue or topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum Permission {
-    /// Send into it.
+    /// Send messages to the queue.
     Send,
-    /// Receive from it and settle.
+    /// Receive and settle messages from the queue.
     Receive,
-    /// Look at its messages and take none.
+    /// Inspect the queue's messages without leasing them.
     Browse,
-    /// Publish on it (topics).
+    /// Publish messages to the topic.
     Publish,
-    /// Subscribe to it (topics).
+    /// Create subscriptions to the topic.
     Subscribe,
-    /// Change its settings.
+    /// Change the settings of the queue or topic.
     Manage,
 }
 
@@ -53,19 +53,20 @@ impl From<Permission> for record::Permission {
     }
 }
 
-/// Rights as answers list them: in the order of the document, whatever the order on disks.
+/// Returns the permissions in the order that the API documents, which differs from the stored
+/// order.
 #[must_use]
 pub fn sorted_permissions(permissions: BTreeSet<record::Permission>) -> Vec<Permission> {
     let sorted: BTreeSet<Permission> = permissions.into_iter().map(Permission::from).collect();
     sorted.into_iter().collect()
 }
 
-/// What a user may do with a queue or a topic from now on; replaces what was granted before.
+/// The permissions to grant a user on a queue or topic. They replace the user's existing grant.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GrantRequest {
-    /// The rights, each once. On a queue: `send`, `receive`, `browse`, `manage`; on a topic:
-    /// `publish`, `subscribe`, `manage`.
+    /// The permissions, without duplicates. Queues support `send`, `receive`, `browse` and
+    /// `manage`. Topics support `publish`, `subscribe` and `manage`.
     pub permissions: Vec<Permission>,
 }
 
@@ -77,16 +78,16 @@ impl Validate for GrantRequest {
     }
 }
 
-/// What a user may do with a queue or a topic.
+/// The permissions granted to a user on a queue or topic.
 #[derive(Debug, Object, Serialize)]
 pub struct GrantView {
-    /// Who: a user's name, or `*` for every user.
+    /// The username of the grantee, or `*` for all users.
     pub username: String,
-    /// What.
+    /// The granted permissions.
     pub permissions: Vec<Permission>,
-    /// Who granted it.
+    /// The user who made the grant.
     pub granted_by: String,
-    /// When.
+    /// The time at which the grant was made.
     pub granted_at: Time,
 }
 
@@ -102,6 +103,6 @@ impl From<Grant> for GrantView {
 }
 
 page!(
-    /// Grants, by user.
+    /// A page of grants, sorted by user.
     GrantPage of GrantView
 );

@@ -1,4 +1,4 @@
-//! Who replicates what, and how that changes.
+//! Types for the cluster layout and for changes to it.
 
 use super::non_null;
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
@@ -10,19 +10,21 @@ use tertulia_broker::cluster::layout::{ChangeRequest, ChangeState, LayoutState};
 use tertulia_protocol::layout::changes::{ChangeKind, ChangePhase, LayoutCommand};
 use tertulia_protocol::layout::versions::LayoutMember;
 
-/// The layout: which nodes are members, and keep copies.
+/// The cluster layout: the nodes that are members and store replicas.
 #[derive(Debug, Object, Serialize)]
 pub struct LayoutView {
-    /// Rises with each step of each change; 1: as the cluster was born.
+    /// The layout version. It is 1 when the cluster bootstraps and increases with each step of a
+    /// layout change.
     pub version: i64,
-    /// Copies of everything named, where there are as many members. Queues and topics have their own
-    /// number of `replicas`.
+    /// The replication factor of cluster metadata, provided that the cluster has this many members.
+    /// Queues and topics have their own `replicas` setting.
     pub replicas: i32,
-    /// Parts into which everything is divided; each has its own order of members.
+    /// The number of slots that data is partitioned into. Each slot has its own preference order of
+    /// members.
     pub slots: i32,
-    /// The members.
+    /// The members of the cluster.
     pub members: Vec<LayoutMemberView>,
-    /// The change under way; absent: there is none.
+    /// The layout change in progress, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<LayoutChange>,
 }
@@ -30,34 +32,37 @@ pub struct LayoutView {
 /// A member of the layout.
 #[derive(Debug, Object, Serialize)]
 pub struct LayoutMemberView {
-    /// Its id.
+    /// The node id.
     pub node: String,
-    /// Where its machine stands (`cluster.zone`); empty if it does not say. Copies are spread over zones.
+    /// The node's zone (`cluster.zone`), or an empty string if none is set. Replicas are spread
+    /// across zones.
     pub zone: String,
-    /// How much of everything it keeps, beside the others: with 2 twice as much as with 1.
+    /// The member's relative share of the data. A member with weight 2 stores twice as much as a
+    /// member with weight 1.
     pub weight: i32,
-    /// Whether it was away for so long that the others keep all copies. Once it is back it copies its
-    /// share anew, and rests until that is done.
+    /// Whether the member is excluded from placement because it was offline for too long. The
+    /// remaining members store all replicas. When the member returns, it stays excluded until it
+    /// has copied its share of the data.
     pub excluded: bool,
 }
 
-/// A kind of change.
+/// The type of a layout change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum LayoutChangeKind {
-    /// `new_node` takes the place of `node`.
+    /// Replaces `node` with `new_node`.
     Replace,
-    /// `node` becomes one more member. If it is about to leave, it stays.
+    /// Adds `node` as a member. Cancels a pending departure of `node`.
     Join,
-    /// `node` hands over all it has, and leaves. If it is only about to be a member, it does not come.
+    /// Moves all data off `node`, then removes it. Cancels a pending join of `node`.
     Drain,
-    /// `node` is lost, and nobody takes its place: the others copy from each other what it had.
+    /// Removes a lost `node` without a replacement. The remaining members re-replicate its data.
     Remove,
-    /// `node` gets more or less of everything (`weight`), or its `cluster.zone` has changed.
+    /// Sets the `weight` of `node`, and applies any change to its `cluster.zone`.
     SetWeight,
-    /// `node` is away: the others keep all copies until it is back, and copies its share anew. After 15
-    /// minutes that happens by itself.
+    /// Excludes an offline `node` from placement until it returns and catches up. This happens
+    /// automatically after 15 minutes.
     Exclude,
 }
 
@@ -74,26 +79,28 @@ impl From<ChangeKind> for LayoutChangeKind {
     }
 }
 
-/// An order to change the layout. During a change it becomes part of that change, or is refused if it has to wait.
+/// A request to change the layout. If a change is already in progress, the request is merged into
+/// it, or rejected if it cannot be merged.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LayoutChangeRequest {
-    /// The kind of change.
+    /// The type of change.
     pub kind: LayoutChangeKind,
-    /// The id of the node that comes or leaves, or gets another weight.
+    /// The id of the node to add, replace, drain, remove, exclude or reweight.
     pub node: String,
-    /// With `replace`: the id of the node that takes the place of `node`: one that runs and is no member.
+    /// The id of the replacement node, which must be running and must not be a member. Required for
+    /// `replace` and not allowed otherwise.
     #[serde(default, deserialize_with = "non_null")]
     pub new_node: Option<String>,
-    /// With `weights`, and with `join` if it is not 1: how much of everything `node` keeps, beside the
-    /// others.
+    /// The node's relative share of the data. Required for `set_weight`, optional for `join`
+    /// (default: 1) and not allowed otherwise.
     #[serde(default, deserialize_with = "non_null")]
     pub weight: Option<i32>,
-    /// Whether messages may be given up that only `node` had, or it and other lost members that leave.
-    /// Default: false.
+    /// Whether to accept the loss of messages that are stored only on `node` and on other lost
+    /// members that are leaving. Default: false.
     #[serde(default, deserialize_with = "non_null")]
     pub accept_loss: Option<bool>,
-    /// Only tell what would happen. Default: false.
+    /// Whether to preview the change without applying it. Default: false.
     #[serde(default, deserialize_with = "non_null")]
     pub dry_run: Option<bool>,
 }
@@ -134,7 +141,7 @@ impl Validate for LayoutChangeRequest {
 }
 
 impl LayoutChangeRequest {
-    /// The order. Ids were checked before.
+    /// Converts the request to the broker's type. The node ids must already be validated.
     #[must_use]
     pub fn to_change_request(&self) -> ChangeRequest {
         let parse_id = |text| NodeId::parse(text).unwrap_or(NodeId(0));
@@ -159,36 +166,38 @@ impl LayoutChangeRequest {
     }
 }
 
-/// A change of the layout.
+/// The status of a layout change.
 #[derive(Debug, Object, Serialize)]
 pub struct LayoutChange {
-    /// The version of the layout that it begins with.
+    /// The layout version at which the change starts.
     pub version: i64,
-    /// What was ordered last.
+    /// The type of the most recent request in this change.
     pub kind: LayoutChangeKind,
-    /// The node that the last order named.
+    /// The id of the node in the most recent request.
     pub node: String,
-    /// With `replace`: who comes.
+    /// The id of the replacement node. Present only for `replace`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub new_node: Option<String>,
-    /// All nodes that come by this change.
+    /// The ids of all nodes that this change adds.
     pub joining: Vec<String>,
-    /// All members that leave by it.
+    /// The ids of all members that this change removes.
     pub leaving: Vec<String>,
-    /// `copy`: whoever is to keep more copies that, and the members as they were go on by themselves;
-    /// `switch`: for some seconds the members before and after decide together; `done`: the layout is as
-    /// ordered. More may come.
+    /// The current phase. `copy`: nodes copy their newly assigned data while the previous members
+    /// keep serving requests. `joint`: for a few seconds, the old and new members decide together.
+    /// `done`: the change is complete. New values may be added.
     pub phase: String,
-    /// Slots of which everything is copied.
+    /// The number of slots that have been fully copied.
     pub slots_done: i32,
-    /// Slots that others are to keep.
+    /// The number of slots that this change reassigns.
     pub slots_total: i32,
-    /// Who is in the way, in words, and how many queues and topics that node still has to copy.
+    /// Human-readable descriptions of the nodes that the change is waiting for, including how many
+    /// queues and topics each still has to copy.
     pub waiting_for: Vec<String>,
-    /// How many queues and topics have most of their copies on members that leave or rest. If these members are
-    /// lost, the latest messages may be lost.
+    /// The number of queues and topics with a majority of their replicas on leaving or excluded
+    /// members. If those members are lost, the most recent messages may be lost.
     pub at_risk_count: i64,
-    /// The first 100 of these by name, like `queues/orders`; `users and names` stands for all else.
+    /// The first 100 at-risk resources in name order, such as `queues/orders`. The entry
+    /// `users and names` represents the cluster metadata.
     pub at_risk: Vec<String>,
 }
 

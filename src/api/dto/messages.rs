@@ -1,4 +1,4 @@
-//! Messages on their way in and out.
+//! Request and response types for sending and receiving messages.
 
 use super::non_null;
 use super::objects::objects;
@@ -13,11 +13,11 @@ use tertulia_broker::messages::send::Due;
 use tertulia_broker::{self as broker, Body, DeadLetterReason, SendStatus};
 use tertulia_protocol::message::envelope::is_attribute_key;
 
-/// Messages to send, 1 to 100.
+/// A batch of 1 to 100 messages to send.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SendRequest {
-    /// The messages, judged one by one.
+    /// The messages to send. Each message is stored or rejected independently.
     #[serde(deserialize_with = "objects::<_, _, { limits::SEND_BATCH_MAX }>")]
     pub messages: Vec<OutgoingMessage>,
 }
@@ -34,45 +34,50 @@ impl Validate for SendRequest {
     }
 }
 
-/// A message to send: either `body` or `body_base64`.
+/// A message to send. Specify exactly one of `body` and `body_base64`.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OutgoingMessage {
-    /// The body as text. The empty text is a body.
+    /// The message body as text. It can be an empty string.
     #[serde(default, deserialize_with = "non_null")]
     pub body: Option<String>,
-    /// The body as bytes: standard base64 with padding.
+    /// The message body as binary data, in standard, padded base64.
     #[serde(default, deserialize_with = "non_null")]
     pub body_base64: Option<Base64>,
-    /// What the body is. Default: `text/plain;charset=utf-8`, with `body_base64`
-    /// `application/octet-stream`.
+    /// The media type of the body. Default: `text/plain;charset=utf-8` for `body` and
+    /// `application/octet-stream` for `body_base64`.
     #[serde(default, deserialize_with = "non_null")]
     pub content_type: Option<String>,
-    /// Your own words about it: keys of `[A-Za-z0-9._-]{1,128}`, values of at most 1024 bytes.
+    /// Key-value metadata that you define. Keys must match `[A-Za-z0-9._-]{1,128}`, and values can
+    /// be up to 1024 bytes long.
     #[serde(
         default,
         deserialize_with = "super::objects::non_null_string_map::<_, { limits::ATTRIBUTES_MAX }>"
     )]
     pub attributes: Option<BTreeMap<String, String>>,
-    /// Words joined by `.`, by which filters of subscriptions choose.
+    /// The routing key that subscription filters match against: one or more segments separated by
+    /// `.`.
     #[serde(default, deserialize_with = "non_null")]
     pub routing_key: Option<String>,
-    /// Messages of one group are handed out one at a time and in order, where the queue is ordered
-    /// by group.
+    /// The id of the message group. If `ordering` is `group`, messages in the same group are
+    /// delivered in order, one at a time.
     #[serde(default, deserialize_with = "non_null")]
     pub group_id: Option<String>,
-    /// Your own name for it: sent again under this name, within the queue's `dedup_window_seconds`, it
-    /// is stored once. Replaces the request's `Idempotency-Key` for this message.
+    /// A deduplication id. Messages sent with the same id within the queue's `dedup_window_seconds`
+    /// are stored only once. It overrides the request's `Idempotency-Key` for this message.
     #[serde(default, deserialize_with = "non_null")]
     pub dedup_id: Option<String>,
-    /// Seconds until it is due; at most the queue's retention. Default: the queue's.
+    /// The delay before the message becomes ready, in seconds. It cannot exceed the queue's
+    /// retention period. Default: the queue's `delay_seconds`.
     #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<i32>,
-    /// When it is due, instead of `delay_seconds`: a repeat under the same key says the same.
+    /// The time at which the message becomes ready. It cannot be combined with `delay_seconds`. A
+    /// retry with the same key must specify the same time.
     #[serde(default, deserialize_with = "non_null")]
     pub deliver_at: Option<Time>,
-    /// Seconds from now after which it is dropped: more than its delay, at most the queue's retention.
-    /// Default: the retention, from when it is due.
+    /// The time to live, in seconds from now. It must be longer than the delay and cannot exceed
+    /// the queue's retention period. Default: the retention period, counted from the time the
+    /// message becomes ready.
     #[serde(default, deserialize_with = "non_null")]
     pub ttl_seconds: Option<i32>,
 }
@@ -146,14 +151,14 @@ impl From<OutgoingMessage> for broker::OutgoingMessage {
     }
 }
 
-/// How many copies must be on disk before a send is answered.
+/// How many replicas must persist a message before the send returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum Durability {
-    /// A majority.
+    /// A majority of the replicas.
     Quorum,
-    /// A majority; then up to 5 seconds are spent waiting for the others.
+    /// A majority of the replicas, then a wait of up to 5 seconds for the remaining ones.
     All,
 }
 
@@ -166,41 +171,43 @@ impl From<Durability> for broker::Durability {
     }
 }
 
-/// What became of the messages, at least one of which is stored.
+/// The result of a send in which at least one message was stored.
 #[derive(Debug, Object, Serialize)]
 pub struct SendResponse {
-    /// One per message, in order.
+    /// One result per message, in request order.
     pub results: Vec<SendResult>,
-    /// How many are not known to be stored.
+    /// The number of messages whose status is `failed` or `unknown`.
     pub failed_count: i32,
 }
 
-/// What became of one message.
+/// The result of sending one message.
 #[derive(Debug, Object, Serialize)]
 pub struct SendResult {
-    /// Its place in the request, from 0.
+    /// The zero-based index of the message in the request.
     pub index: i32,
-    /// `stored`: it is safe. `duplicate`: an earlier send under the same key had stored it.
-    /// `failed`: it will never be delivered. `unknown`: it may or may not be. More may come.
+    /// The outcome. `stored`: the message is durably stored. `duplicate`: an earlier send with the
+    /// same key already stored it. `failed`: it will never be delivered. `unknown`: it may or may
+    /// not be delivered. New values may be added.
     pub status: String,
-    /// The message's id, when it is stored, now or before.
+    /// The id of the message. Present if the status is `stored` or `duplicate`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// Copies on disk when this was answered.
+    /// The number of replicas that had persisted the message when the response was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replicas: Option<i32>,
-    /// Why it is not stored: a problem's code.
+    /// The error code. Present if the status is `failed` or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
-    /// The same for people.
+    /// A human-readable description of the error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// Whether sending it once more may succeed.
+    /// Whether sending the message again may succeed.
     pub retryable: bool,
 }
 
 impl SendResult {
-    /// What became of the message at `index`, and the problem when it is not stored.
+    /// Returns the result for the message at `index`, and the error if the message is not known to
+    /// be stored.
     #[must_use]
     pub fn new(index: usize, status: SendStatus) -> (Self, Option<Problem>) {
         let (status_name, problem) = match status {
@@ -240,34 +247,35 @@ impl SendResult {
     }
 }
 
-/// A wish for messages.
+/// Options for receiving messages.
 #[derive(Debug, Default, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReceiveRequest {
-    /// Messages wanted; fewer may come. Default: 1.
+    /// The maximum number of messages to return. The response may contain fewer. Default: 1.
     #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
-    /// Seconds to wait for the first message. Default: 0.
+    /// How long to wait for the first message (long polling), in seconds. Default: 0.
     #[serde(default, deserialize_with = "non_null")]
     pub wait_seconds: Option<i32>,
-    /// Seconds of the lease. Default: the queue's.
+    /// The lease duration, in seconds. Default: the queue's `lease_seconds`.
     #[serde(default, deserialize_with = "non_null")]
     pub lease_seconds: Option<i32>,
-    /// Settled before the answer leaves: delivered at most once, without a receipt.
-    /// Default: false.
+    /// Whether to acknowledge the messages before returning them. They are then delivered at most
+    /// once and have no receipt. Default: false.
     #[serde(default, deserialize_with = "non_null")]
     pub auto_ack: Option<bool>,
-    /// Which messages. Default: `ready`.
+    /// The messages to receive: `ready` for ready messages, or `dead` for dead letters. Default:
+    /// `ready`.
     #[serde(default, deserialize_with = "non_null")]
     pub from: Option<ReceiveFrom>,
 }
 
-/// Which messages a receive is for.
+/// The set of messages to receive from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum ReceiveFrom {
-    /// Those that wait to be received.
+    /// Messages that are waiting to be received.
     Ready,
     /// Dead letters.
     Dead,
@@ -301,76 +309,82 @@ impl From<ReceiveRequest> for broker::ReceiveRequest {
     }
 }
 
-/// Messages under lease.
+/// The result of a receive request.
 #[derive(Debug, Object, Serialize)]
 pub struct ReceiveResponse {
-    /// The messages; none when the queue had none.
+    /// The received messages. Empty if no message was available.
     pub messages: Vec<ReceivedMessage>,
 }
 
-/// A message under lease: `body` or `body_base64`, as it was sent.
+/// A received message. It has either `body` or `body_base64`, depending on how it was sent.
 #[derive(Debug, Object, Serialize)]
 pub struct ReceivedMessage {
-    /// Names the message.
+    /// The unique id of the message.
     pub id: String,
-    /// Settles this lease; absent only with `auto_ack`.
+    /// The receipt to use to acknowledge the message, release it or extend its lease. Omitted only
+    /// with `auto_ack`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt: Option<String>,
-    /// The body, if it was sent as text.
+    /// The message body, if it was sent as text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body: Option<String>,
-    /// The body, if it was sent as bytes: standard base64 with padding.
+    /// The message body in standard, padded base64, if it was sent as binary data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body_base64: Option<Base64>,
-    /// What the body is.
+    /// The media type of the body.
     pub content_type: String,
-    /// The sender's words about it.
+    /// Key-value metadata set by the sender.
     pub attributes: BTreeMap<String, String>,
-    /// Words by which filters choose.
+    /// The routing key that subscription filters match against.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub routing_key: Option<String>,
-    /// Its group.
+    /// The id of the message group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group_id: Option<String>,
-    /// Who sent it: the authenticated name.
+    /// The username of the authenticated sender.
     pub sender: String,
-    /// When it was sent.
+    /// The time at which the message was sent.
     pub sent_at: Time,
-    /// Leases so far; above 1 somebody may have worked on it.
+    /// The number of times the message has been leased. If it is greater than 1, a consumer may
+    /// already have processed the message.
     pub receive_count: i32,
-    /// Leases that expired or were released as failed.
+    /// The number of leases that expired or were released as `failed`.
     pub failure_count: i32,
-    /// Rises with every lease of the message: store it with your result and refuse a lower one.
+    /// A number that increases with every lease of the message. Store it with your result and
+    /// reject writes that carry a lower token.
     pub fencing_token: i64,
-    /// When the lease ends, by the node's clock.
+    /// The time at which the lease expires, according to the node's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_expires_at: Option<Time>,
-    /// The same in milliseconds from the answer.
+    /// The time left on the lease when the response was sent, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_remaining_ms: Option<i32>,
-    /// The topic that it was published to, when it came by a link.
+    /// The topic that the message was published to, if a subscription delivered it to this queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
-    /// Where and why it died, if it did.
+    /// Where and why the message was dead-lettered. Present only for dead letters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letter: Option<DeadLetterInfo>,
-    /// The header `traceparent` of the request that sent it, if that had one (W3C Trace Context).
+    /// The W3C Trace Context `traceparent` header of the request that sent the message, if it had
+    /// one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
 }
 
-/// Where and why a message died.
+/// Where and why a message was dead-lettered.
 #[derive(Debug, Object, Serialize)]
 pub struct DeadLetterInfo {
-    /// The queue in which it died.
+    /// The queue in which the message was dead-lettered.
     pub source_queue: String,
-    /// `max_failures`: it failed as often as its queue allows. `poison`: a consumer said so.
-    /// `expired`: its time was over. More may come.
+    /// The cause. `max_failures`: the message reached the queue's failure limit. `poison`: a
+    /// consumer released it as `poison`. `expired`: its time to live or retention period elapsed.
+    /// New values may be added.
     pub reason: String,
-    /// The last `reason` that a consumer gave when it released it as `failed` or `poison`.
+    /// The most recent `reason` that a consumer gave when it released the message as `failed` or
+    /// `poison`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// When it died.
+    /// The time at which the message was dead-lettered.
     pub dead_lettered_at: Time,
 }
 
@@ -390,7 +404,7 @@ impl From<broker::DeadLetterInfo> for DeadLetterInfo {
     }
 }
 
-/// A body as text, or else as base64.
+/// Splits a body into the `body` and `body_base64` fields. Exactly one of them is `Some`.
 pub(super) fn split_body(body: Body) -> (Option<String>, Option<Base64>) {
     match body {
         Body::Text(text) => (Some(text), None),

@@ -1,5 +1,7 @@
-//! What travels in bodies: one file per resource. A request's type carries its bounds as a table
-//! (`BOUNDS`), which both the check and the document use, so that they cannot disagree.
+//! Request and response body types, one module per resource.
+//!
+//! Each request type declares its field constraints in a `BOUNDS` table. Validation and the OpenAPI
+//! document both read that table, so they cannot diverge.
 
 pub mod api_keys;
 pub mod browse;
@@ -24,17 +26,18 @@ use poem_openapi::types::Type;
 use serde::{Deserialize, Deserializer};
 use validate::{Bound, Validate};
 
-/// For optional request fields: absent is fine, null is not. `api::lenient` takes nulls out where they are allowed.
+/// Deserializes an optional request field that may be omitted but must not be null. `api::lenient`
+/// strips nulls from the requests that allow them.
 ///
 /// # Errors
-/// When the value is not a `T`; null is none.
+/// Returns an error if the value is null or is not a valid `T`.
 pub fn non_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
 
-/// The bounds of every request's type, with its name in the document.
+/// Returns the schema name and field constraints of every request type that has constraints.
 #[must_use]
 pub fn bounds() -> Vec<(String, &'static [Bound])> {
     fn entry<T: Validate + Type>() -> (String, &'static [Bound]) {
@@ -65,21 +68,21 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
     ]
 }
 
-/// Defines a page of a list.
+/// Defines the response type for one page of a list.
 macro_rules! page {
     ($(#[$doc:meta])* $name:ident of $item:ty) => {
         $(#[$doc])*
         #[derive(Debug, poem_openapi::Object, serde::Serialize)]
         pub struct $name {
-            /// The items, in order.
+            /// The items on this page.
             pub items: Vec<$item>,
-            /// Asks for the next page as `cursor`; absent on the last one.
+            /// Pass this value as `cursor` to get the next page. Omitted on the last page.
             #[serde(skip_serializing_if = "Option::is_none")]
             pub next_cursor: Option<String>,
         }
 
         impl $name {
-            /// A page of the broker's, item by item.
+            /// Converts a page returned by the broker, mapping each item with `item`.
             pub fn from_page<T>(
                 page: tertulia_broker::Page<T>,
                 item: impl FnMut(T) -> $item,

@@ -1,5 +1,7 @@
-//! Objects that are objects: serde's derived types would take an array's items for their fields
-//! by position.
+//! Strict and size-limited deserializers for objects, lists and maps.
+//!
+//! A struct that derives `Deserialize` also accepts a JSON array and assigns the items to its
+//! fields by position. These deserializers reject that form.
 
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -8,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 
-/// A `T` read from a JSON object and from nothing else.
+/// A `T` that deserializes only from a JSON object.
 pub struct Strict<T>(pub T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Strict<T> {
@@ -29,11 +31,12 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Strict<T> {
     }
 }
 
-/// For lists of objects. Of a list that is too long one item more than `MAX` is kept, so that its
-/// length is refused without its having been held.
+/// Deserializes a list of objects. Stores at most `MAX + 1` items, so that validation can reject an
+/// oversized list without all of it being allocated.
 ///
 /// # Errors
-/// When it is no list, or a kept item is no object or no `T`.
+/// Returns an error if the value is not a list, or if a stored item is not an object or not a valid
+/// `T`.
 pub fn objects<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
@@ -41,41 +44,41 @@ pub fn objects<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>
     Ok(items.into_iter().map(|item| item.0).collect())
 }
 
-/// For lists of objects that may be absent, but not null.
+/// Deserializes a list of objects that may be omitted but must not be null.
 ///
 /// # Errors
-/// As [`objects`].
+/// Returns the same errors as [`objects`].
 pub fn non_null_objects<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
     deserializer: D,
 ) -> Result<Option<Vec<T>>, D::Error> {
     objects::<D, T, MAX>(deserializer).map(Some)
 }
 
-/// For an object that may be absent, but not null.
+/// Deserializes an object that may be omitted but must not be null.
 ///
 /// # Errors
-/// When it is no object or no `T`.
+/// Returns an error if the value is not an object or not a valid `T`.
 pub fn non_null_object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     Strict::deserialize(deserializer).map(|object| Some(object.0))
 }
 
-/// For lists of anything that may be absent, but not null.
+/// Deserializes a list that may be omitted but must not be null. Stores at most `MAX + 1` items.
 ///
 /// # Errors
-/// As [`objects`].
+/// Returns an error if the value is not a list, or if a stored item is not a valid `T`.
 pub fn non_null_list<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
     deserializer: D,
 ) -> Result<Option<Vec<T>>, D::Error> {
     bounded_list::<D, T, MAX>(deserializer).map(Some)
 }
 
-/// For maps of texts that may be absent, but not null. Of a map that is too large one entry more than `MAX`
-/// is kept, as in [`objects`].
+/// Deserializes a map of strings that may be omitted but must not be null. Like [`objects`], it
+/// stores at most `MAX + 1` entries.
 ///
 /// # Errors
-/// When it is no map of texts.
+/// Returns an error if the value is not a map of strings.
 pub fn non_null_string_map<'de, D: Deserializer<'de>, const MAX: usize>(
     deserializer: D,
 ) -> Result<Option<BTreeMap<String, String>>, D::Error> {

@@ -1,4 +1,4 @@
-//! The node's state.
+//! Response types for health checks, cluster status and background tasks.
 
 use super::page;
 use super::scalars::Time;
@@ -7,77 +7,85 @@ use serde::Serialize;
 use tertulia_base::tasks::TaskState;
 use tertulia_broker::cluster;
 
-/// The node runs.
+/// The result of a successful liveness check.
 #[derive(Debug, Object, Serialize)]
 pub struct Liveness {
-    /// `live`; more may come.
+    /// Currently always `live`. New values may be added.
     pub status: String,
 }
 
-/// The node takes requests.
+/// The result of a successful readiness check.
 #[derive(Debug, Object, Serialize)]
 pub struct Readiness {
-    /// Always true: a node that is not ready answers 503.
+    /// Always true. A node that is not ready responds with 503 instead.
     pub ready: bool,
-    /// Problems of the node's disk, in words. The node takes requests all the same. Absent: there are none.
+    /// Human-readable descriptions of disk problems that do not prevent the node from accepting
+    /// requests. Omitted if there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problems: Option<Vec<String>>,
 }
 
-/// The cluster, as the node sees it that answers.
+/// The status of the cluster, as seen by the responding node.
 #[derive(Debug, Object, Serialize)]
 pub struct ClusterView {
-    /// Names the cluster.
+    /// The unique id of the cluster.
     pub cluster_id: String,
-    /// The node that answers.
+    /// The id of the responding node.
     pub node: String,
-    /// Its release.
+    /// The Tertulia version of the responding node.
     pub version: String,
-    /// The version of the layout: which nodes are members.
+    /// The version of the current layout, which defines the cluster membership.
     pub layout_version: i64,
-    /// Whether there are no problems.
+    /// Whether `problems` is empty.
     pub healthy: bool,
-    /// What is wrong, in words.
+    /// Human-readable descriptions of the current problems.
     pub problems: Vec<String>,
-    /// The nodes, by id.
+    /// The nodes in the cluster, sorted by id.
     pub members: Vec<MemberView>,
 }
 
-/// A node of the cluster.
+/// The status of a node in the cluster.
 #[derive(Debug, Object, Serialize)]
 pub struct MemberView {
-    /// Its id.
+    /// The node id.
     pub node: String,
-    /// The host and port where clients connect to it; empty while that is not known.
+    /// The host and port that clients connect to, or an empty string if not known yet.
     pub address: String,
-    /// Where its machine stands (`cluster.zone`); empty if it does not say.
+    /// The node's zone (`cluster.zone`), or an empty string if none is set.
     pub zone: String,
-    /// `alive`; `suspect`: gossip and calls disagree about it; `dead`: it does not answer. More may
-    /// come.
+    /// The node's liveness. `alive`: it is reachable. `suspect`: gossip and direct requests
+    /// disagree on whether it is reachable. `dead`: it is not responding. New values may be added.
     pub state: String,
-    /// `member`: keeps copies and votes; `draining`: is about to leave, alive or not; `joining`: is
-    /// about to be a member, and copies its share; `learner`: is about to take a member's place, and
-    /// copies what that one had; `gateway`: serves clients, or would, but keeps no copies. More may come.
+    /// The node's role. `member`: it stores replicas and votes. `draining`: it is leaving the
+    /// cluster, and may be offline. `joining`: it is copying its share of the data to become a
+    /// member. `learner`: it is copying the data of a member that it will replace. `non_member`: it
+    /// can serve clients but stores no replicas. New values may be added.
     pub role: String,
-    /// Its release; empty while that is not known.
+    /// The node's Tertulia version, or an empty string if not known yet.
     pub version: String,
-    /// Queues and topics of which it keeps copies.
+    /// The number of queues and topics that have a replica on this node.
     pub replica_count: i32,
-    /// Queues and topics of which it may lack what the node that answers has.
+    /// The number of queues and topics for which this node may be missing data that the responding
+    /// node has.
     pub under_replicated: i32,
-    /// For how many seconds that is so of the oldest of these.
+    /// The longest time that any of those queues and topics has been under-replicated, in seconds.
     pub under_replicated_seconds: i64,
-    /// `ok`; `low`: its disk will be full soon; `full`: it stores nothing that is sent. More may come.
+    /// The disk space status. `ok`: there is enough free space. `low`: the disk is almost full.
+    /// `full`: the node stores no new messages. New values may be added.
     pub disk: String,
-    /// Queues and topics that it has to keep by the last change of the layout, and has not copied yet.
+    /// The number of queues and topics that the latest layout change assigned to this node and that
+    /// it has not copied yet.
     pub replicas_pending: i32,
-    /// How far its clock is ahead of the cluster's; below 0: behind. Small differences are 0.
+    /// The offset of the node's clock from the cluster clock, in seconds. It is positive if the
+    /// node is ahead and negative if it is behind. Small offsets are reported as 0.
     pub clock_offset_seconds: i64,
-    /// Whether damage was found on its disk; its log says what is damaged.
+    /// Whether corrupt data was found on the node's disk. The node's log has the details.
     pub corrupt: bool,
-    /// Queues and topics that its scrubber has yet to read in the current pass; 0 between passes.
+    /// The number of queues and topics that the node's scrubber has yet to verify in the current
+    /// pass, or 0 between passes.
     pub scrub_remaining: i32,
-    /// When its scrubber last finished reading all its data; absent before the first pass.
+    /// The time at which the node's scrubber last completed a full pass. Omitted until the first
+    /// pass completes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrubbed_at: Option<Time>,
 }
@@ -140,26 +148,26 @@ impl From<cluster::NodeState> for MemberView {
     }
 }
 
-/// What the node does by itself, again and again, and how that goes.
+/// The status of a recurring background task.
 #[derive(Debug, Object, Serialize)]
 pub struct TaskView {
-    /// What it is for. More may come.
+    /// The name of the task. New values may be added.
     pub name: String,
-    /// `idle`; `busy`; `failing`: its last round met an obstacle, and it goes on trying. More may
-    /// come.
+    /// The state of the task: `idle`, `busy` or `failing`. A `failing` task hit an error in its
+    /// last run and keeps retrying. New values may be added.
     pub state: String,
-    /// How much is left to do, as far as it counts that.
+    /// The amount of pending work, if the task tracks it.
     pub backlog: i64,
-    /// When it ended its last round; absent before the first.
+    /// The time at which the last run finished. Omitted until the first run finishes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_run_at: Option<Time>,
-    /// The last obstacle since the node started, overcome or not.
+    /// The most recent error since the node started, even if the task has since recovered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
 }
 
 page! {
-    /// The workers of the node that answers.
+    /// The background tasks of the responding node.
     TaskPage of TaskView
 }
 

@@ -1,46 +1,47 @@
-//! Publishing.
+//! Response types for publishing to a topic.
 
 use super::messages::{SendResponse, SendResult};
 use poem_openapi::Object;
 use serde::Serialize;
 
-/// What became of the messages, at least one of which is stored.
+/// The result of a publish in which at least one message was stored.
 #[derive(Debug, Object, Serialize)]
 pub struct PublishResponse {
-    /// One per message, in order.
+    /// One result per message, in request order.
     pub results: Vec<PublishResult>,
-    /// How many are not known to be stored.
+    /// The number of messages whose status is `failed` or `unknown`.
     pub failed_count: i32,
 }
 
-/// What became of one message.
+/// The result of publishing one message.
 #[derive(Debug, Object, Serialize)]
 pub struct PublishResult {
-    /// Its place in the request, from 0.
+    /// The zero-based index of the message in the request.
     pub index: i32,
-    /// `stored`: it is safe. `duplicate`: it was, under the same key. `failed`: it will never be
-    /// delivered. `unknown`: it may or may not be. More may come.
+    /// The outcome. `stored`: the message is durably stored. `duplicate`: an earlier publish with
+    /// the same key already stored it. `failed`: it will never be delivered. `unknown`: it may or
+    /// may not be delivered. New values may be added.
     pub status: String,
-    /// The message's id, when it is stored.
+    /// The id of the message, if it was stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// Copies on disk when this was answered.
+    /// The number of replicas that had persisted the message when the response was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replicas: Option<i32>,
-    /// Why it is not stored: a problem's code.
+    /// The error code. Present if the status is `failed` or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
-    /// The same for people.
+    /// A human-readable description of the error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// Whether publishing it once more may succeed.
+    /// Whether publishing the message again may succeed.
     pub retryable: bool,
-    /// Subscriptions that get it.
+    /// The number of subscriptions that the message matched.
     pub matched_subscriptions: i32,
 }
 
 impl PublishResponse {
-    /// What became of each message, and how many subscriptions get it.
+    /// Combines the result of each message with the number of subscriptions that it matched.
     #[must_use]
     pub fn new(response: SendResponse, matches: Vec<i32>) -> Self {
         let result = |(result, matches): (SendResult, i32)| PublishResult {

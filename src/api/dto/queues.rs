@@ -1,4 +1,4 @@
-//! Queues.
+//! Request and response types for queues.
 
 use super::browse::QueueStats;
 use super::grants::{Permission, sorted_permissions};
@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 use tertulia_broker::{self as broker, Broker, Caller, Entry, QueueChange};
 use tertulia_protocol::record::{self, Queue};
 
-/// The settings of a queue. Every field is optional in a request; a response has all that are set.
+/// The settings of a queue. All fields are optional in requests. Responses include every setting
+/// that has a value.
 #[derive(Clone, Debug, Object, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct QueueConfig {
-    /// The fields. `spec` adds their schemas to the document.
+    /// The settings. The `spec` module adds their schemas to the OpenAPI document.
     #[oai(skip)]
     pub settings: Settings<QueueChange>,
 }
@@ -31,42 +32,42 @@ impl Validate for QueueConfig {
 /// A queue.
 #[derive(Debug, Object, Serialize)]
 pub struct QueueView {
-    /// The name.
+    /// The name of the queue.
     pub name: String,
-    /// Who may delete it.
+    /// The username of the queue's owner.
     pub owner: String,
-    /// `live`, or `draining`: it takes no messages and is deleted when the last one is settled.
-    /// More may come.
+    /// The state of the queue: `live` or `draining`. A draining queue rejects new messages and is
+    /// deleted when its last message is settled. New values may be added.
     pub state: String,
-    /// When it was created.
+    /// The time at which the queue was created.
     pub created_at: Time,
-    /// When its settings or grants last changed.
+    /// The time at which the queue's settings or grants last changed.
     pub updated_at: Time,
-    /// Names this version of the queue, for `If-Match`.
+    /// The current version of the queue. Pass it in `If-Match` to make a request conditional.
     pub etag: String,
-    /// What you may do with it.
+    /// Your permissions on the queue.
     pub my_permissions: Vec<Permission>,
-    /// Its settings, every field present: may be sent back as they are.
+    /// The complete settings of the queue. You can send this object back unchanged in a request.
     pub config: QueueConfig,
-    /// How many messages it has; in lists only when asked for.
+    /// Message counts and replica status. Lists include this field only with `include=stats`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stats: Option<QueueStats>,
-    /// The subscriptions that deliver into it; absent when there is none.
+    /// The subscriptions that deliver to this queue. Omitted if there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_subscriptions: Option<Vec<LinkView>>,
 }
 
-/// A subscription that delivers into the queue.
+/// A subscription that delivers to a queue.
 #[derive(Debug, Object, Serialize)]
 pub struct LinkView {
-    /// The topic that it reads.
+    /// The name of the subscription's topic.
     pub topic: String,
-    /// Its name.
+    /// The name of the subscription.
     pub subscription: String,
 }
 
 impl QueueView {
-    /// A queue as its caller may see it.
+    /// Builds the view of a queue for `caller`, without statistics.
     #[must_use]
     pub fn new(broker: &Broker, caller: &Caller, entry: Entry<Queue>) -> Self {
         let queue = &entry.value;
@@ -75,7 +76,7 @@ impl QueueView {
             links.map(|(topic, subscription)| LinkView { topic, subscription }).collect();
         Self {
             source_subscriptions: (!links.is_empty()).then_some(links),
-            // An owner who is gone while his queues are being deleted has no name any more.
+            // The name is empty if the owner was deleted and their queues are still being removed.
             owner: broker.access.user_name(queue.owner).unwrap_or_default(),
             state: if queue.deletion == record::DeletionState::Drain { "draining" } else { "live" }
                 .to_owned(),
@@ -91,28 +92,28 @@ impl QueueView {
 }
 
 page!(
-    /// Queues, by name.
+    /// A page of queues, sorted by name.
     QueuePage of QueueView
 );
 
-/// What else a list of queues shall show.
+/// Optional data to include when listing queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum QueueInclude {
-    /// How many messages each has.
+    /// The statistics of each queue.
     Stats,
 }
 
-/// What becomes of the messages of a queue that is deleted.
+/// How to handle remaining messages when deleting a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum DeletionMode {
-    /// They are gone at once and for good.
+    /// Deletes the messages immediately and permanently.
     Discard,
-    /// Sends are refused; the queue is deleted when the last message is settled.
+    /// Rejects new messages and deletes the queue when its last message is settled.
     Drain,
-    /// The queue is deleted only if it is empty, leased messages counted.
+    /// Deletes the queue only if it has no messages, including leased ones.
     IfEmpty,
 }

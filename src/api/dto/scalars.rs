@@ -1,4 +1,5 @@
-//! Scalars of bodies: times, base64 and secrets, read and written without a detour.
+//! Scalar types used in bodies: timestamps, base64 data and secrets. Each serializes directly to
+//! and from a JSON string.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +14,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use zeroize::Zeroizing;
 
-/// Makes a scalar known to the document.
+/// Implements the `poem_openapi` traits for a scalar type with the given schema.
 macro_rules! scalar {
     ($name:ident, $schema:expr) => {
         impl Type for $name {
@@ -52,7 +53,8 @@ macro_rules! scalar {
     };
 }
 
-/// A time: RFC 3339 in UTC with milliseconds. Holds milliseconds since 1970.
+/// A timestamp in milliseconds since the Unix epoch, serialized as RFC 3339 in UTC with millisecond
+/// precision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Time(pub u64);
 scalar!(Time, MetaSchema::new_with_format("string", "date-time"));
@@ -60,7 +62,7 @@ scalar!(Time, MetaSchema::new_with_format("string", "date-time"));
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let nanos = i128::from(self.0) * 1_000_000;
-        // Beyond the year 9999 there is nothing to show but its end.
+        // Timestamps after the year 9999 are clamped to its last day.
         let max_date = OffsetDateTime::new_utc(time::Date::MAX, time::Time::MIDNIGHT);
         let datetime = OffsetDateTime::from_unix_timestamp_nanos(nanos).unwrap_or(max_date);
         write!(
@@ -87,7 +89,7 @@ impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = Cow::<str>::deserialize(deserializer)?;
         let datetime = OffsetDateTime::parse(&text, &Rfc3339).ok();
-        // All times before 1970 are the past.
+        // Timestamps before 1970 are clamped to the epoch.
         let ms = datetime.map(|datetime| datetime.unix_timestamp_nanos().max(0) / 1_000_000);
         let ms = ms.and_then(|ms| u64::try_from(ms).ok());
         let invalid_time =
@@ -96,10 +98,10 @@ impl<'de> Deserialize<'de> for Time {
     }
 }
 
-/// Bytes as standard base64 with padding.
+/// Binary data, serialized as standard, padded base64.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base64(pub Bytes);
-// No `format: byte`: generators disagree on who decodes it.
+// The schema omits `format: byte` because client generators disagree on whether to decode it.
 scalar!(Base64, MetaSchema::new("string"));
 
 impl Serialize for Base64 {
@@ -128,19 +130,19 @@ impl<'de> Deserialize<'de> for Base64 {
     }
 }
 
-/// A password or a token: wiped when dropped, never printed.
+/// A password or token. It is zeroized on drop and redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Zeroizing<String>);
 scalar!(Secret, MetaSchema::new_with_format("string", "password"));
 
 impl Secret {
-    /// Keeps a text.
+    /// Copies `text` into a new secret.
     #[must_use]
     pub fn new(text: &str) -> Self {
         Self(Zeroizing::new(text.to_owned()))
     }
 
-    /// The text.
+    /// Returns the secret as plain text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

@@ -1,4 +1,4 @@
-//! Sessions.
+//! Request and response types for sessions.
 
 use super::scalars::{Secret, Time};
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
@@ -10,27 +10,27 @@ use tertulia_base::limits;
 use tertulia_broker::NewSession;
 use tertulia_protocol::record::Session;
 
-/// Seconds of a session, at least.
+/// The minimum lifetime of a session, in seconds.
 const SESSION_SECONDS_MIN: i64 = 60;
 
-/// A login.
+/// Credentials and options for creating a session.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SessionRequest {
-    /// The user's name.
+    /// The username.
     pub username: String,
     /// The user's password.
     pub password: Secret,
-    /// Seconds until the session ends by itself. Default: 43200 (12 hours).
+    /// The lifetime of the session, in seconds. Default: 43200 (12 hours).
     #[serde(default, deserialize_with = "non_null")]
     pub ttl_seconds: Option<i32>,
-    /// Whether the session is valid only from the address that logs in. Default: false.
+    /// Whether the session is valid only from the IP address that created it. Default: false.
     #[serde(default, deserialize_with = "non_null")]
     pub bind_ip: Option<bool>,
 }
 
 impl SessionRequest {
-    /// How long the session shall live, in seconds.
+    /// Returns the requested session lifetime in seconds, or the default.
     #[must_use]
     pub fn ttl_or_default(&self) -> i32 {
         self.ttl_seconds.unwrap_or(limits::SESSION_SECONDS_DEFAULT)
@@ -39,7 +39,7 @@ impl SessionRequest {
 
 impl Validate for SessionRequest {
     const BOUNDS: &'static [Bound] = &[
-        // Whether it is a name is not told apart from whether it is known.
+        // Only the length is checked, so that a malformed username fails like an unknown one.
         bound("username", Constraint::Text(1, 128)),
         bound("password", Constraint::Text(1, 128)),
         bound(
@@ -55,16 +55,17 @@ impl Validate for SessionRequest {
     }
 }
 
-/// A new session: the token is the connection.
+/// A newly created session, including its token.
 #[derive(Debug, Object, Serialize)]
 pub struct SessionCreated {
-    /// The secret to send as `Authorization: Bearer`; begins with `tts_`. Shown once.
+    /// The token to send in the `Authorization: Bearer` header. It starts with `tts_` and is
+    /// returned only once.
     pub token: Secret,
-    /// Names the session in lists.
+    /// The unique id of the session.
     pub session_id: String,
-    /// Whose it is.
+    /// The user that the session belongs to.
     pub username: String,
-    /// When it ends by itself.
+    /// The time at which the session expires.
     pub expires_at: Time,
 }
 
@@ -82,22 +83,23 @@ impl From<NewSession> for SessionCreated {
 /// A session.
 #[derive(Debug, Object, Serialize)]
 pub struct SessionView {
-    /// Names the session.
+    /// The unique id of the session.
     pub session_id: String,
-    /// Whose it is.
+    /// The user that the session belongs to.
     pub username: String,
-    /// When it began.
+    /// The time at which the session was created.
     pub created_at: Time,
-    /// When it ends by itself.
+    /// The time at which the session expires.
     pub expires_at: Time,
-    /// The address that logged in.
+    /// The client address from which the session was created.
     pub address: String,
-    /// Whether this request came by it.
+    /// Whether this is the session that authenticated the current request.
     pub current: bool,
 }
 
 impl SessionView {
-    /// A session as seen by a caller who came by the session `current`, if by any.
+    /// Builds the view of a session. `current` is the session that authenticated the request, if
+    /// any.
     #[must_use]
     pub fn new(session: Session, current: Option<SessionId>) -> Self {
         Self {
@@ -112,6 +114,6 @@ impl SessionView {
 }
 
 page!(
-    /// Sessions.
+    /// A page of sessions.
     SessionPage of SessionView
 );

@@ -22,7 +22,7 @@ pub const SCHEMAS: [(&str, &[Setting]); 3] = [
 pub struct Settings<C>(pub C);
 
 impl<C: Change> Settings<C> {
-    /// The current settings of an object, for a response.
+    /// Builds the complete settings of a resource, for use in a response.
     pub fn from_config(config: &C::Config) -> Self {
         Self(C::from_config(config))
     }
@@ -37,7 +37,7 @@ impl<C: Change> Settings<C> {
     /// Reads the value of the field `name` from `map`.
     ///
     /// # Errors
-    /// An unknown or repeated field, or a value of the wrong type.
+    /// Returns an error if the field is unknown or repeated, or if its value has the wrong type.
     pub fn read_field<'de, A: MapAccess<'de>>(
         &mut self,
         name: &str,
@@ -53,7 +53,7 @@ impl<C: Change> Settings<C> {
     }
 }
 
-/// Deserializes a value of the type that a setting has.
+/// Deserializes a value according to the type of its setting.
 struct ValueSeed(&'static Setting);
 
 impl<'de> serde::de::DeserializeSeed<'de> for ValueSeed {
@@ -113,7 +113,7 @@ fn to_json(value: Value) -> serde_json::Value {
     }
 }
 
-/// The bounds of a setting, if it has any beyond its type.
+/// Returns the constraint on a setting's value, or `None` if any value of its type is valid.
 #[must_use]
 pub fn constraint(setting: &Setting) -> Option<Constraint> {
     match setting.kind {
@@ -123,7 +123,7 @@ pub fn constraint(setting: &Setting) -> Option<Constraint> {
     }
 }
 
-/// The keywords of a setting's schema, in the order in which the document shows them.
+/// Returns the keywords of a setting's schema, in document order.
 #[must_use]
 pub fn keywords(setting: &Setting) -> Vec<(&'static str, serde_json::Value)> {
     let mut keywords = match setting.kind {
@@ -136,7 +136,8 @@ pub fn keywords(setting: &Setting) -> Vec<(&'static str, serde_json::Value)> {
             vec![("allOf", json!([{ "$ref": format!("#/components/schemas/{name}") }]))]
         }
     };
-    // Not the `default` keyword: generated clients would send the default in a PATCH, and so reset the setting.
+    // The default goes in the description. With the `default` keyword, generated clients would send
+    // it in every PATCH and reset the setting.
     let default = match setting.default_value() {
         Some(Value::Text(text)) => format!("`{text}`"),
         Some(value) => value.to_string(),

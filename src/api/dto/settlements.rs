@@ -1,4 +1,4 @@
-//! The end of a lease: acknowledged, extended, released; one by one or many at once.
+//! Types for acknowledging, extending and releasing leases, individually or in batches.
 
 use super::non_null;
 use super::objects::{non_null_list, non_null_objects};
@@ -11,20 +11,20 @@ use tertulia_base::limits;
 use tertulia_broker::error::{BrokerError, Outcome};
 use tertulia_broker::{Action, ExtendedLease, Reason, SettleStatus, Settlement};
 
-/// Seconds of a lease.
+/// The valid range of a lease duration, in seconds.
 const LEASE_SECONDS: Constraint = Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64);
-/// Seconds for which a message that was given back is not due.
+/// The valid range of the redelivery delay after a release, in seconds.
 const DELAY_SECONDS: Constraint = Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64);
-/// Characters of a reason.
+/// The valid length of a release reason, in characters.
 pub(crate) const REASON: Constraint = Constraint::Text(0, limits::REASON_CHARS_MAX);
-/// Characters of a receipt.
+/// The valid length of a receipt, in characters.
 const RECEIPT: Constraint = Constraint::Text(1, limits::RECEIPT_CHARS_MAX);
 
-/// A longer lease.
+/// Parameters for extending a lease.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LeaseExtension {
-    /// Seconds from now until the lease ends.
+    /// The new lease duration, in seconds from now.
     pub lease_seconds: i32,
 }
 
@@ -36,21 +36,21 @@ impl Validate for LeaseExtension {
     }
 }
 
-/// A lease, extended.
+/// An extended lease.
 #[derive(Debug, Object, Serialize)]
 pub struct LeaseView {
-    /// The receipt: it stays the same.
+    /// The receipt. Extending a lease does not change it.
     pub receipt: String,
-    /// When the lease ends, by the node's clock.
+    /// The time at which the lease expires, according to the node's clock.
     pub lease_expires_at: Time,
-    /// The same in milliseconds from the answer.
+    /// The time left on the lease when the response was sent, in milliseconds.
     pub lease_remaining_ms: i32,
-    /// Rises with every lease of the message.
+    /// A number that increases with every lease of the message.
     pub fencing_token: i64,
 }
 
 impl LeaseView {
-    /// A lease and its receipt.
+    /// Builds the view of an extended lease.
     #[must_use]
     pub fn new(receipt: String, lease: &ExtendedLease) -> Self {
         Self {
@@ -62,33 +62,36 @@ impl LeaseView {
     }
 }
 
-/// How a lease was given back.
+/// The outcome of processing a released message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum ReleaseOutcome {
-    /// Nothing was tried: it goes behind the messages that are ready, and no failure is counted.
+    /// The message was not processed. It is requeued behind the ready messages, and no failure is
+    /// counted.
     #[default]
     Requeue,
-    /// It was tried and failed: a failure is counted, and it pauses.
+    /// Processing failed. A failure is counted, and redelivery is delayed.
     Failed,
-    /// It will never succeed: it is a dead letter at once.
+    /// Processing can never succeed. The message is dead-lettered immediately.
     Poison,
 }
 
-/// A lease to give back.
+/// Options for releasing a message.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReleaseRequest {
-    /// How it went. Default: `handed_back`.
+    /// The outcome of processing. `requeue` returns the message to the queue without counting a
+    /// failure, `failed` counts a failure, and `poison` dead-letters the message immediately.
+    /// Default: `requeue`.
     #[serde(default, deserialize_with = "non_null")]
     pub outcome: Option<ReleaseOutcome>,
-    /// Seconds until it is due again; at most the queue's retention. Default: 0; after `failed`
-    /// the queue's back-off.
+    /// The delay before the message becomes ready again, in seconds. It cannot exceed the queue's
+    /// retention period. Default: the queue's backoff for `failed`, otherwise 0.
     #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<i32>,
-    /// Why, for people: at most 1024 characters. After `failed` and `poison` it is kept, sealed, and
-    /// shown as `detail` of the dead letter, if the message dies.
+    /// A human-readable reason of up to 1024 characters. For `failed` and `poison`, it is stored
+    /// encrypted and returned as `dead_letter.detail` if the message is dead-lettered.
     #[serde(default, deserialize_with = "non_null")]
     pub reason: Option<String>,
 }
@@ -104,7 +107,7 @@ impl Validate for ReleaseRequest {
     }
 }
 
-/// A release, as the broker is asked for it.
+/// Builds the broker settlement that releases the lease identified by `receipt`.
 #[must_use]
 pub fn release_settlement(
     receipt: String,
@@ -121,21 +124,21 @@ pub fn release_settlement(
     Settlement { reason: reason.map(Reason), ..Settlement::new(receipt, action) }
 }
 
-/// Receipts in one list.
+/// The maximum number of receipts in one list.
 const BATCH_MAX: usize = limits::SETTLEMENT_BATCH_MAX;
 
-/// Many leases to settle: 1 to 1000 receipts. One that is named twice is judged twice, in the order
-/// `ack`, `extend`, `release`.
+/// A batch of leases to settle, with 1 to 1000 receipts in total. A receipt that appears more than
+/// once is processed each time, in the order `ack`, `extend`, `release`.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SettlementRequest {
-    /// Receipts to acknowledge.
+    /// The receipts of the messages to acknowledge.
     #[serde(default, deserialize_with = "non_null_list::<_, _, BATCH_MAX>")]
     pub ack: Option<Vec<String>>,
-    /// Leases to extend.
+    /// The leases to extend.
     #[serde(default, deserialize_with = "non_null_objects::<_, _, BATCH_MAX>")]
     pub extend: Option<Vec<ExtendItem>>,
-    /// Leases to give back.
+    /// The leases to release.
     #[serde(default, deserialize_with = "non_null_objects::<_, _, BATCH_MAX>")]
     pub release: Option<Vec<ReleaseItem>>,
 }
@@ -144,9 +147,9 @@ pub struct SettlementRequest {
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExtendItem {
-    /// Its receipt.
+    /// The receipt of the lease.
     pub receipt: String,
-    /// Seconds from now until the lease ends.
+    /// The new lease duration, in seconds from now.
     pub lease_seconds: i32,
 }
 
@@ -160,21 +163,23 @@ impl Validate for ExtendItem {
     }
 }
 
-/// A lease to give back.
+/// A lease to release.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReleaseItem {
-    /// Its receipt.
+    /// The receipt of the lease.
     pub receipt: String,
-    /// How it went. Default: `handed_back`.
+    /// The outcome of processing. `requeue` returns the message to the queue without counting a
+    /// failure, `failed` counts a failure, and `poison` dead-letters the message immediately.
+    /// Default: `requeue`.
     #[serde(default, deserialize_with = "non_null")]
     pub outcome: Option<ReleaseOutcome>,
-    /// Seconds until it is due again; at most the queue's retention. Default: 0; after `failed`
-    /// the queue's back-off.
+    /// The delay before the message becomes ready again, in seconds. It cannot exceed the queue's
+    /// retention period. Default: the queue's backoff for `failed`, otherwise 0.
     #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<i32>,
-    /// Why, for people: at most 1024 characters. After `failed` and `poison` it is kept, sealed, and
-    /// shown as `detail` of the dead letter, if the message dies.
+    /// A human-readable reason of up to 1024 characters. For `failed` and `poison`, it is stored
+    /// encrypted and returned as `dead_letter.detail` if the message is dead-lettered.
     #[serde(default, deserialize_with = "non_null")]
     pub reason: Option<String>,
 }
@@ -225,7 +230,7 @@ impl Validate for SettlementRequest {
 }
 
 impl SettlementRequest {
-    /// All receipts: acks, then extends, then releases, each with its place.
+    /// Returns each receipt with its list and index: acks first, then extensions, then releases.
     fn receipts(&self) -> impl Iterator<Item = (SettlementAction, usize, &str)> {
         let acks = self.ack.iter().flatten().enumerate();
         let extends = self.extend.iter().flatten().enumerate();
@@ -235,7 +240,8 @@ impl SettlementRequest {
             .chain(releases.map(|(i, item)| (SettlementAction::Release, i, item.receipt.as_str())))
     }
 
-    /// The places of the verdicts to come, and what to ask of the broker, in the same order.
+    /// Returns the position of each receipt and the settlements to submit to the broker, in the
+    /// same order.
     #[must_use]
     pub fn into_parts(self) -> (Vec<ReceiptPosition>, Vec<Settlement>) {
         let positions = self
@@ -260,31 +266,31 @@ impl SettlementRequest {
     }
 }
 
-/// Which receipt of a request a verdict is about.
+/// The position of a receipt in a [`SettlementRequest`].
 pub struct ReceiptPosition {
-    /// The list.
+    /// The list that contains the receipt.
     pub action: SettlementAction,
-    /// The place in it.
+    /// The zero-based index in that list.
     pub index: usize,
     /// The receipt.
     pub receipt: String,
 }
 
-/// What was asked for a receipt.
+/// The action requested for a receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum SettlementAction {
-    /// Acknowledge it.
+    /// Acknowledges the message.
     Ack,
-    /// Extend its lease.
+    /// Extends the lease.
     Extend,
-    /// Give it back.
+    /// Releases the message.
     Release,
 }
 
 impl SettlementAction {
-    /// The list's name.
+    /// Returns the name of the request field that holds this action's list.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -295,45 +301,46 @@ impl SettlementAction {
     }
 }
 
-/// The verdicts on all receipts.
+/// The results of a batch settlement.
 #[derive(Debug, Object, Serialize)]
 pub struct SettlementResponse {
-    /// One per receipt: acks, then extends, then releases, each in request order.
+    /// One result per receipt: first `ack`, then `extend`, then `release`, each in request order.
     pub results: Vec<SettlementResult>,
-    /// How many are not `done`.
+    /// The number of results whose status is not `done`.
     pub failed_count: i32,
 }
 
-/// The verdict on one receipt.
+/// The result for one receipt.
 #[derive(Debug, Object, Serialize)]
 pub struct SettlementResult {
-    /// What was asked.
+    /// The requested action.
     pub action: SettlementAction,
-    /// Its place in that list, from 0.
+    /// The zero-based index of the receipt in the request's list for that action.
     pub index: i32,
-    /// The receipt.
+    /// The receipt from the request.
     pub receipt: String,
-    /// `done`; `lost`: the lease has ended; `invalid`: no receipt of this queue; `unknown`: no
-    /// majority confirmed it in time, repeat it; `refused`: see `code`. More may come.
+    /// The outcome. `done`: the action succeeded. `lost`: the lease is no longer held. `invalid`:
+    /// the receipt is not valid for this queue. `unknown`: a majority of the replicas did not
+    /// confirm the action in time, so retry it. `rejected`: see `code`. New values may be added.
     pub status: String,
-    /// When an extended lease ends.
+    /// The time at which the lease expires. Present only for an extended lease.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_expires_at: Option<Time>,
-    /// The same in milliseconds from the answer.
+    /// The time left on an extended lease when the response was sent, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_remaining_ms: Option<i32>,
-    /// Why it is not done: a problem's code.
+    /// The error code. Present if the status is not `done`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
-    /// The same for people.
+    /// A human-readable description of the error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }
 
-/// A verdict as its word, with the lease when it is done and the problem when it is not.
+/// Converts a settlement outcome to a `Result` that holds the extended lease, if any.
 ///
 /// # Errors
-/// The word and the problem of a verdict that is not `done`.
+/// Returns the status string and the error for any outcome other than `done`.
 pub fn classify(outcome: SettleStatus) -> Result<Option<ExtendedLease>, (&'static str, Problem)> {
     match outcome {
         SettleStatus::Done { lease } => Ok(lease),
@@ -347,7 +354,8 @@ pub fn classify(outcome: SettleStatus) -> Result<Option<ExtendedLease>, (&'stati
 }
 
 impl SettlementResult {
-    /// The verdict on the receipt at a place, and the problem when it is not done.
+    /// Returns the result for the receipt at `position`, and the error if the action did not
+    /// succeed.
     #[must_use]
     pub fn new(position: ReceiptPosition, outcome: SettleStatus) -> (Self, Option<Problem>) {
         let (status, lease, problem) = match classify(outcome) {

@@ -1,17 +1,17 @@
-//! Counts of many queues at once, and their history.
+//! Response types for current and historical statistics of queues, topics and subscriptions.
 
 use super::scalars::Time;
 use poem_openapi::{Enum, Object};
 use serde::Serialize;
 use tertulia_broker::{Broker, stats};
 
-/// What a row of backlogs stands for.
+/// The type of resource that statistics describe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum)]
 #[oai(rename_all = "snake_case")]
 pub enum ResourceKind {
     /// A queue.
     Queue,
-    /// A topic: the sum of those of its subscriptions that you may see.
+    /// A topic. Its statistics are the totals of the subscriptions that the caller can access.
     Topic,
     /// A subscription.
     Subscription,
@@ -27,7 +27,8 @@ impl From<ResourceKind> for stats::ResourceKind {
     }
 }
 
-/// The order of backlogs. Names ascend; numbers descend, and equal ones go by name.
+/// The sort key. `name` sorts in ascending order. The other keys sort in descending order, with
+/// ties broken by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum)]
 #[oai(rename_all = "snake_case")]
 #[allow(missing_docs, reason = "each variant is named after the statistic that it sorts by")]
@@ -57,56 +58,59 @@ impl From<StatsSort> for stats::StatsSort {
     }
 }
 
-/// What waits in a queue, topic or subscription, as its dispatcher last told the node that answers.
+/// Statistics of a queue, topic or subscription, as last reported to the responding node.
 #[derive(Debug, Object, Serialize)]
 pub struct ResourceStats {
-    /// `queue`, `topic` or `subscription`; more may come.
+    /// The resource type: `queue`, `topic` or `subscription`. New values may be added.
     pub kind: String,
-    /// Its name; `topic/subscription` for a subscription.
+    /// The name of the resource. For a subscription, the format is `topic/subscription`.
     pub name: String,
-    /// Its owner, or the creator of a subscription.
+    /// The username of the owner. For a subscription, this is its creator.
     pub owner: String,
-    /// Whether receives find nothing, by its settings.
+    /// Whether delivery is paused. While it is paused, receive requests return no messages.
     pub paused: bool,
-    /// Messages that wait to be received.
+    /// The number of messages waiting to be received.
     pub ready: i64,
-    /// Messages under a running lease.
+    /// The number of messages currently leased to consumers.
     pub leased: i64,
-    /// Messages that are not due yet.
+    /// The number of messages whose delay has not elapsed yet.
     pub delayed: i64,
-    /// Messages that died here and stay here.
+    /// The number of messages that were dead-lettered in this resource and remain in it.
     pub dead: i64,
-    /// As `dead`; but all its messages if it is the `dead_letter` queue of another.
+    /// Whether this queue is the `dead_letter_queue` of another queue or subscription.
     pub dead_letters: i64,
-    /// Bytes of all its messages, as kept.
+    /// The total stored size of all messages, in bytes.
     pub bytes: i64,
-    /// Seconds since the oldest message was sent that is ready or leased; 0: there is none.
+    /// The age of the oldest ready or leased message, in seconds, or 0 if there is none.
     pub oldest_age_seconds: i64,
-    /// Receivers that wait for messages.
+    /// The number of consumers waiting for messages.
     pub consumers_waiting: i64,
-    /// Replicas that are away or behind.
+    /// The number of replicas that are offline or lagging.
     pub replicas_behind: i64,
-    /// Messages that were stored, per second, over the last 10 to 20 seconds.
+    /// Messages stored per second, averaged over the last 10 to 20 seconds.
     pub in_per_second: f64,
-    /// Messages that were settled, expired, moved or purged, per second, over that time.
+    /// Messages settled, expired, moved or purged per second, averaged over the last 10 to 20
+    /// seconds.
     pub out_per_second: f64,
-    /// How old these counts are. Absent: no node has counted it, and it is shown as empty. Nodes count what was used
-    /// since they started, and soon after a start all that has messages.
+    /// The age of these statistics, in milliseconds. Omitted if no node has reported on the
+    /// resource, in which case it appears empty. A node reports on the resources used since it
+    /// started and, shortly after startup, on all resources that contain messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stats_age_ms: Option<i64>,
 }
 
-/// A page of backlogs.
+/// A page of resource statistics.
 #[derive(Debug, Object, Serialize)]
 pub struct StatsPage {
-    /// The items, in order.
+    /// The items on this page, in the requested order.
     pub items: Vec<ResourceStats>,
-    /// Asks for the next page as `cursor`; absent on the last one.
+    /// Pass this value as `cursor` to get the next page. Omitted on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
-    /// Items on all pages.
+    /// The total number of items across all pages.
     pub total_count: i64,
-    /// How long ago the node asked the members for their counts.
+    /// The time since the responding node last collected statistics from the members, in
+    /// milliseconds.
     pub stats_age_ms: i64,
 }
 
@@ -115,7 +119,7 @@ fn to_i64(number: u64) -> i64 {
 }
 
 impl StatsPage {
-    /// A page of the broker's.
+    /// Converts a page returned by the broker.
     #[must_use]
     pub fn new(broker: &Broker, stats_page: stats::StatsPage) -> Self {
         Self {
@@ -161,26 +165,28 @@ impl ResourceStats {
     }
 }
 
-/// What some queues and subscriptions held at a time, and how fast that changed just before.
+/// Message counts and rates at one point in time, totaled over one or more queues and
+/// subscriptions.
 #[derive(Debug, Object, Serialize)]
 pub struct StatsSample {
-    /// The time.
+    /// The time at which the sample was taken.
     pub at: Time,
-    /// Messages that waited to be received.
+    /// The number of messages waiting to be received.
     pub ready: i64,
-    /// Messages under a running lease.
+    /// The number of messages leased to consumers.
     pub leased: i64,
-    /// Messages that were not due yet.
+    /// The number of messages whose delay had not elapsed.
     pub delayed: i64,
-    /// Dead messages that stay where they died.
+    /// The number of dead letters that remained in their source queue or subscription.
     pub dead: i64,
-    /// Bytes of all of them, as kept.
+    /// The total stored size of all messages, in bytes.
     pub bytes: i64,
-    /// Seconds since the oldest was sent that was ready or leased; 0: there was none.
+    /// The age of the oldest ready or leased message, in seconds, or 0 if there was none.
     pub oldest_age_seconds: i64,
-    /// Messages that were stored, per second. A published message counts once for each subscription.
+    /// Messages stored per second. A published message counts once for each subscription that it
+    /// matches.
     pub in_per_second: f64,
-    /// Messages that were settled, expired, moved or purged, per second.
+    /// Messages settled, expired, moved or purged per second.
     pub out_per_second: f64,
 }
 
@@ -201,12 +207,12 @@ impl From<stats::Sample> for StatsSample {
     }
 }
 
-/// The counts of the last hour, or since the node started that answers.
+/// Statistics for the last hour, or since the responding node started if that is more recent.
 #[derive(Debug, Object, Serialize)]
 pub struct StatsHistory {
-    /// Seconds from one sample to the next.
+    /// The interval between samples, in seconds.
     pub step_seconds: i64,
-    /// The samples, the oldest first.
+    /// The samples, oldest first.
     pub samples: Vec<StatsSample>,
 }
 

@@ -1,4 +1,4 @@
-//! Subscriptions.
+//! Request and response types for subscriptions.
 
 use super::browse::QueueStats;
 use super::objects::{Strict, non_null_object};
@@ -18,21 +18,24 @@ use tertulia_protocol::message::envelope::is_attribute_key;
 use tertulia_protocol::record::{self, Subscription};
 use tertulia_protocol::settings::DeliveryChange;
 
-/// The settings of a subscription. Every field is optional in a request; a response has all that are set.
+/// The settings of a subscription. All fields are optional in requests. Responses include every
+/// setting that has a value.
 #[derive(Clone, Debug, Default, Object, Serialize)]
 pub struct SubscriptionConfig {
-    /// Which messages it wants; all conditions must hold. Fixed once the subscription exists.
-    /// Default: all messages.
+    /// Selects the messages that the subscription receives. A message must match all conditions.
+    /// The filter cannot be changed after creation. Default: all messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub filter: Option<SubscriptionFilter>,
-    /// Where it begins. Fixed once the subscription exists. Default: `new`.
+    /// The starting position: `new` for messages published from now on, or `earliest` to include
+    /// messages that the topic still stores for other subscriptions. It cannot be changed after
+    /// creation. Default: `new`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<SubscriptionStart>,
-    /// The queue that its messages are moved into. Fixed once the subscription exists. Default:
-    /// none, they are received from the subscription.
+    /// The name of a queue to deliver the messages to. It cannot be changed after creation.
+    /// Default: none, so consumers receive directly from the subscription.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deliver_to: Option<String>,
-    /// The remaining fields. `spec` adds their schemas to the document.
+    /// The remaining settings. The `spec` module adds their schemas to the OpenAPI document.
     #[oai(skip)]
     #[serde(flatten)]
     pub settings: Settings<DeliveryChange>,
@@ -79,15 +82,16 @@ impl Validate for SubscriptionConfig {
     }
 }
 
-/// Which messages a subscription wants: all conditions must hold.
+/// Selects the messages that a subscription receives. A message must match all conditions.
 #[derive(Clone, Debug, Object, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubscriptionFilter {
-    /// Up to 16 words joined by `.`: `*` stands for exactly one word, `#` for any number. Default: any
-    /// routing key, or none.
+    /// A routing key pattern of up to 16 segments separated by `.`. `*` matches exactly one
+    /// segment, and `#` matches zero or more. Default: all messages match, with or without a
+    /// routing key.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub routing_key: Option<String>,
-    /// Attributes that a message must have, with these values. Default: none.
+    /// The attributes that a message must have, with exactly these values. Default: none.
     #[serde(
         default,
         deserialize_with = "super::objects::non_null_string_map::<_, { limits::ATTRIBUTES_MAX }>"
@@ -111,20 +115,21 @@ impl Validate for SubscriptionFilter {
     }
 }
 
-/// A message as filters see it, and a filter to try it against.
+/// A sample message to test against the topic's subscription filters and, optionally, an additional
+/// filter.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FilterTestRequest {
-    /// The message's routing key. Default: none.
+    /// The routing key of the sample message. Default: none.
     #[serde(default, deserialize_with = "non_null")]
     pub routing_key: Option<String>,
-    /// The message's attributes. Default: none.
+    /// The attributes of the sample message. Default: none.
     #[serde(
         default,
         deserialize_with = "super::objects::non_null_string_map::<_, { limits::ATTRIBUTES_MAX }>"
     )]
     pub attributes: Option<BTreeMap<String, String>>,
-    /// A filter that no subscription needs to have yet.
+    /// An additional filter to test. It does not have to belong to a subscription.
     #[serde(default, deserialize_with = "non_null_object")]
     pub filter: Option<SubscriptionFilter>,
 }
@@ -156,24 +161,25 @@ impl From<FilterTestRequest> for FilterTest {
     }
 }
 
-/// The filters that the message of a trial passes.
+/// The result of a filter test.
 #[derive(Debug, Object, Serialize)]
 pub struct FilterTestResult {
-    /// The subscriptions that would get the message, of those that you may see.
+    /// The names of the subscriptions that match the message. Includes only subscriptions that you
+    /// can access.
     pub subscriptions: Vec<String>,
-    /// Whether the message passes the request's `filter`; absent without one.
+    /// Whether the message matches the request's `filter`. Omitted if the request had no filter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub filter_matches: Option<bool>,
 }
 
-/// Where a subscription begins.
+/// The starting position of a new subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum SubscriptionStart {
-    /// With what is published from now on.
+    /// Starts with the messages published from now on.
     New,
-    /// With what is still kept for another subscription.
+    /// Starts with the messages that the topic still stores for other subscriptions.
     Earliest,
 }
 
@@ -222,33 +228,35 @@ impl From<Subscription> for SubscriptionConfig {
 /// A subscription.
 #[derive(Debug, Object, Serialize)]
 pub struct SubscriptionView {
-    /// The topic that it reads.
+    /// The name of the subscription's topic.
     pub topic: String,
-    /// The name, unique among those of its topic.
+    /// The name of the subscription, unique within its topic.
     pub name: String,
-    /// Who made it: the only one who receives from it.
+    /// The username of the subscription's creator, who is its only consumer.
     pub owner: String,
-    /// `active`, or `suspended`: its creator lacks a right now, and nothing is delivered. More may
-    /// come.
+    /// The status: `active` or `suspended`. A subscription is suspended, and delivers no messages,
+    /// while its creator lacks a required permission. New values may be added.
     pub status: String,
-    /// What is missing where it is not active, for people.
+    /// A human-readable explanation of why the subscription is not active.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status_detail: Option<String>,
-    /// When it was created.
+    /// The time at which the subscription was created.
     pub created_at: Time,
-    /// When its settings last changed.
+    /// The time at which the subscription's settings last changed.
     pub updated_at: Time,
-    /// Names this version of the subscription, for `If-Match`.
+    /// The current version of the subscription. Pass it in `If-Match` to make a request
+    /// conditional.
     pub etag: String,
-    /// Its settings, every field present that applies: may be sent back as they are.
+    /// All settings that apply to the subscription. You can send this object back unchanged in a
+    /// request.
     pub config: SubscriptionConfig,
-    /// How many messages wait for it; only where one subscription is looked at, not in lists.
+    /// Message counts and replica status. Lists do not include this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stats: Option<QueueStats>,
 }
 
 impl SubscriptionView {
-    /// A subscription of that topic.
+    /// Builds the view of a subscription to `topic`, without statistics.
     #[must_use]
     pub fn new(broker: &Broker, topic: &str, entry: Entry<Subscription>) -> Self {
         let subscription = entry.value;
@@ -256,7 +264,8 @@ impl SubscriptionView {
         Self {
             topic: topic.to_owned(),
             name: entry.name,
-            // A creator who is gone has no name any more, while the subscription is being deleted.
+            // The name is empty if the creator was deleted and the subscription is still being
+            // removed.
             owner: broker.access.user_name(subscription.owner).unwrap_or_default(),
             status: if suspension.is_some() { "suspended" } else { "active" }.to_owned(),
             status_detail: suspension.map(str::to_owned),
@@ -270,6 +279,6 @@ impl SubscriptionView {
 }
 
 page!(
-    /// Subscriptions, by name.
+    /// A page of subscriptions, sorted by name.
     SubscriptionPage of SubscriptionView
 );

@@ -1,4 +1,4 @@
-//! Topics.
+//! Request and response types for topics.
 
 use super::grants::{Permission, sorted_permissions};
 use super::page;
@@ -10,11 +10,12 @@ use serde::{Deserialize, Serialize};
 use tertulia_broker::{self as broker, Broker, Caller, Entry, TopicChange};
 use tertulia_protocol::record::Topic;
 
-/// The settings of a topic. Every field is optional in a request; a response has all that are set.
+/// The settings of a topic. All fields are optional in requests. Responses include every setting
+/// that has a value.
 #[derive(Clone, Debug, Object, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TopicConfig {
-    /// The fields. `spec` adds their schemas to the document.
+    /// The settings. The `spec` module adds their schemas to the OpenAPI document.
     #[oai(skip)]
     pub settings: Settings<TopicChange>,
 }
@@ -30,35 +31,36 @@ impl Validate for TopicConfig {
 /// A topic.
 #[derive(Debug, Object, Serialize)]
 pub struct TopicView {
-    /// The name.
+    /// The name of the topic.
     pub name: String,
-    /// Who may delete it.
+    /// The username of the topic's owner.
     pub owner: String,
-    /// When it was created.
+    /// The time at which the topic was created.
     pub created_at: Time,
-    /// When its settings or grants last changed.
+    /// The time at which the topic's settings or grants last changed.
     pub updated_at: Time,
-    /// Names this version of the topic, for `If-Match`.
+    /// The current version of the topic. Pass it in `If-Match` to make a request conditional.
     pub etag: String,
-    /// What you may do with it.
+    /// Your permissions on the topic.
     pub my_permissions: Vec<Permission>,
-    /// Its settings, every field present: may be sent back as they are.
+    /// The complete settings of the topic. You can send this object back unchanged in a request.
     pub config: TopicConfig,
-    /// How many subscriptions it has, also those that you may not see.
+    /// The number of subscriptions, including those that you cannot access.
     pub subscription_count: i32,
-    /// What it keeps; in lists only when asked for.
+    /// Storage statistics. Lists include this field only with `include=stats`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stats: Option<TopicStats>,
 }
 
-/// What a topic keeps.
+/// Storage statistics of a topic.
 #[derive(Debug, Object, Serialize)]
 pub struct TopicStats {
-    /// Messages that some subscription has not settled, each counted once.
+    /// The number of messages that at least one subscription has not settled. Each message is
+    /// counted once.
     pub messages: i64,
-    /// Bytes of all of them, as kept.
+    /// The total stored size of these messages, in bytes.
     pub bytes: i64,
-    /// Whether these are estimates: a purge is still being carried out.
+    /// Whether the values are estimates because a purge is in progress.
     pub approximate: bool,
 }
 
@@ -70,13 +72,13 @@ impl From<broker::messages::stats::TopicStats> for TopicStats {
 }
 
 impl TopicView {
-    /// A topic as its caller may see it.
+    /// Builds the view of a topic for `caller`, without statistics.
     #[must_use]
     pub fn new(broker: &Broker, caller: &Caller, entry: Entry<Topic>) -> Self {
         let topic = &entry.value;
         let count = broker.objects.count_subscriptions(&entry.record);
         Self {
-            // An owner who is gone while his topics are being deleted has no name any more.
+            // The name is empty if the owner was deleted and their topics are still being removed.
             owner: broker.access.user_name(topic.owner).unwrap_or_default(),
             created_at: Time(topic.created_ms),
             updated_at: Time(topic.updated_ms),
@@ -91,26 +93,26 @@ impl TopicView {
 }
 
 page!(
-    /// Topics, by name.
+    /// A page of topics, sorted by name.
     TopicPage of TopicView
 );
 
-/// What else a list of topics shall show.
+/// Optional data to include when listing topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum TopicInclude {
-    /// What each keeps.
+    /// The statistics of each topic.
     Stats,
 }
 
-/// Whether a topic goes that still has messages.
+/// How to handle remaining messages when deleting a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum TopicDeletionMode {
-    /// What its subscriptions had not settled is gone at once and for good.
+    /// Deletes all unsettled messages immediately and permanently.
     Discard,
-    /// The topic is deleted only if no message is left.
+    /// Deletes the topic only if it has no messages.
     IfEmpty,
 }

@@ -1,4 +1,4 @@
-//! Users.
+//! Request and response types for users.
 
 use super::objects::non_null_object;
 use super::scalars::{Secret, Time};
@@ -10,30 +10,31 @@ use tertulia_base::limits::QUOTA_MAX;
 use tertulia_broker::{self as broker, Entry, Quota, QuotaChange};
 use tertulia_protocol::record::{Quotas, User};
 
-/// Characters of a password.
+/// The valid length of a password, in characters.
 const PASSWORD: Constraint = Constraint::Text(8, 128);
-/// The value of a quota.
+/// The valid range of a quota.
 const QUOTA: Constraint = Constraint::Number(0, QUOTA_MAX);
 
-/// What a user may be beside a user.
+/// A role that gives a user additional privileges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// May do all that an owner may, and administer users.
+    /// Has an owner's permissions on every resource and can manage users.
     Admin,
 }
 
-/// A new user.
+/// Parameters for registering a user.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Registration {
-    /// The name, unique in the cluster; not `me`.
+    /// The username. It must be unique in the cluster and cannot be `me`.
     pub username: String,
-    /// 8 to 128 characters, and not the name.
+    /// The password: 8 to 128 characters, and different from the username.
     pub password: Secret,
-    /// For the first administrator: the text of the file `setup-token` in the data folder of any node.
-    /// Not needed on the machine of a node that listens on a loopback address.
+    /// The token for registering the first administrator. It is in the `setup-token` file in the
+    /// data directory of any node. It is not required for local requests to a node that listens on
+    /// a loopback address.
     #[serde(default, deserialize_with = "non_null")]
     pub setup_token: Option<Secret>,
 }
@@ -48,52 +49,57 @@ impl Validate for Registration {
     }
 }
 
-/// Changes to a user: what is absent stays. Yourself: the password only, with `current_password`.
-/// A new password, or `disabled`, ends the user's other sessions; a new password also the API keys.
+/// Changes to a user. Omitted fields are left unchanged. On your own account you can change only
+/// the password, which requires `current_password`. Changing the password or disabling the user
+/// revokes the user's other sessions. Changing the password also revokes the user's API keys.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UserPatch {
-    /// The new password: 8 to 128 characters, and not the name.
+    /// The new password: 8 to 128 characters, and different from the username.
     #[serde(default, deserialize_with = "non_null")]
     pub password: Option<Secret>,
-    /// The password until now; administrators changing others do without it.
+    /// The current password. Not required when an administrator updates another user.
     #[serde(default, deserialize_with = "non_null")]
     pub current_password: Option<Secret>,
-    /// All roles from now on (administrators only).
+    /// Replaces the user's roles. Only administrators can set this field.
     #[serde(default, deserialize_with = "non_null")]
     pub roles: Option<Vec<Role>>,
-    /// Whether no credential of the user is accepted (administrators only).
+    /// Whether to disable the user. All credentials of a disabled user are rejected. Only
+    /// administrators can set this field.
     #[serde(default, deserialize_with = "non_null")]
     pub disabled: Option<bool>,
-    /// With a new password: the user's API keys stay valid. Default: false.
+    /// Whether the user's API keys remain valid after a password change. Default: false.
     #[serde(default, deserialize_with = "non_null")]
     pub keep_api_keys: Option<bool>,
-    /// New quotas (administrators only). An absent one stays, and 0 removes one.
+    /// The quotas to change. An omitted quota is left unchanged, and 0 removes a quota. Only
+    /// administrators can set this field.
     #[serde(default, deserialize_with = "non_null_object")]
     pub quotas: Option<UserQuotas>,
 }
 
-/// Limits that an administrator has set for a user. Beyond one, requests are answered 429, with the quota's
-/// name in `errors`.
+/// Limits that an administrator has set for a user. A request that exceeds a quota fails with 429,
+/// and `errors` names the quota.
 #[derive(Debug, Object, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UserQuotas {
-    /// Messages in all queues and topics that the user owns, whoever has sent them.
+    /// The maximum number of messages in all queues and topics that the user owns, regardless of
+    /// the sender.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub messages: Option<i64>,
-    /// Bytes of these messages.
+    /// The maximum total size of those messages, in bytes.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub bytes: Option<i64>,
-    /// Queues and topics that the user owns.
+    /// The maximum number of queues and topics that the user can own.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub queues: Option<i64>,
-    /// Requests and WebSocket frames in a second, at each node.
+    /// The maximum number of requests and WebSocket frames per second, enforced on each node
+    /// separately.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<i64>,
 }
 
 impl UserQuotas {
-    /// In the order of [`Quota::ALL`].
+    /// Returns the quotas in the order of [`Quota::ALL`].
     fn values(&self) -> [Option<i64>; 4] {
         [self.messages, self.bytes, self.queues, self.requests_per_second]
     }
@@ -120,14 +126,14 @@ impl Validate for UserQuotas {
     }
 }
 
-/// What the queues and topics of a user hold. The count may be a second old.
+/// A user's current resource usage. The values can be up to a second old.
 #[derive(Debug, Object, Serialize)]
 pub struct UserUsage {
-    /// Messages, dead letters included.
+    /// The number of messages in the user's queues and topics, including dead letters.
     pub messages: i64,
-    /// Bytes of these messages, as they are kept.
+    /// The total stored size of those messages, in bytes.
     pub bytes: i64,
-    /// Queues and topics.
+    /// The number of queues and topics that the user owns.
     pub queues: i64,
 }
 
@@ -179,23 +185,24 @@ impl From<UserPatch> for broker::UserPatch {
 /// A user.
 #[derive(Debug, Object, Serialize)]
 pub struct UserView {
-    /// The name.
+    /// The username.
     pub username: String,
-    /// What the user is beside a user.
+    /// The user's roles.
     pub roles: Vec<Role>,
-    /// Whether no credential of the user is accepted.
+    /// Whether the user is disabled. All credentials of a disabled user are rejected.
     pub disabled: bool,
-    /// The user's quotas; absent: there are none.
+    /// The user's quotas. Omitted if none are set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quotas: Option<UserQuotas>,
-    /// What the user holds. Only from `get_user`, and from `get_current_user` if there are quotas.
+    /// The user's resource usage. Returned only by `get_user`, and by `get_current_user` if the
+    /// user has quotas.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage: Option<UserUsage>,
-    /// When the user was registered.
+    /// The time at which the user was registered.
     pub created_at: Time,
-    /// When the user was last changed.
+    /// The time at which the user was last updated.
     pub updated_at: Time,
-    /// Names this version of the user, for `If-Match`.
+    /// The current version of the user. Pass it in `If-Match` to make a request conditional.
     pub etag: String,
 }
 
@@ -217,19 +224,19 @@ impl From<Entry<User>> for UserView {
 }
 
 page!(
-    /// Users, by name.
+    /// A page of users, sorted by name.
     UserPage of UserView
 );
 
-/// What becomes of the queues of a user who is deleted.
+/// How to handle the queues and topics that a user owns when deleting the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum OwnedResources {
-    /// The user is not deleted while there are any.
+    /// Fails if the user owns any resources.
     Fail,
-    /// They are deleted with the user.
+    /// Deletes the resources with the user.
     Delete,
-    /// They go to `new_owner`.
+    /// Transfers the resources to `new_owner`.
     Transfer,
 }

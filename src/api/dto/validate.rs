@@ -1,4 +1,5 @@
-//! Bounds of request fields, written once: checked here, printed by the document.
+//! Constraints on request fields. Each is declared once and used both for validation and in the
+//! OpenAPI document.
 
 use crate::problem::Problem;
 use serde_json::json;
@@ -7,78 +8,81 @@ use tertulia_base::ids::NodeId;
 use tertulia_base::names::{NAME_PATTERN, QueueName, UserName};
 use tertulia_broker::error::FieldViolation;
 
-/// The pattern of texts that may stand in a header.
+/// Matches printable ASCII strings, which are safe to use in a header.
 pub const PRINTABLE_PATTERN: &str = "^[ -~]*$";
-/// The pattern of words joined by dots.
+/// Matches non-empty segments separated by dots.
 pub const ROUTING_KEY_PATTERN: &str = "^[^.]+(\\.[^.]+)*$";
-/// The pattern of bytes: standard base64 with padding, and no bits left over.
+/// Matches canonical standard base64: padded, with all trailing bits zero.
 pub const BASE64_PATTERN: &str =
     "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
-/// The pattern of a node's id.
+/// Matches a node id.
 pub const NODE_PATTERN: &str = "^[0-9a-f]{16}$";
-/// Faults told of, at most: enough to mend a request, too few to fill an answer.
+/// The maximum number of violations to report for one request, which keeps the error response
+/// small.
 const VIOLATIONS_MAX: usize = 20;
 
-/// What a field may be.
+/// A constraint on a field's value. Pairs of numbers are an inclusive minimum and maximum, unless
+/// noted otherwise.
 #[derive(Clone, Copy, Debug)]
 pub enum Constraint {
-    /// A whole number within these.
+    /// An integer in this range.
     Number(i64, i64),
-    /// A text of so many characters.
+    /// A string with a length in this range, in characters.
     Text(usize, usize),
-    /// A printable ASCII text of so many characters.
+    /// A printable ASCII string with a length in this range.
     Printable(usize, usize),
-    /// A text of so many characters, none of them a control character.
+    /// A string without control characters, with a length in this range.
     Line(usize, usize),
-    /// Words joined by dots, of so many characters in all at most.
+    /// Non-empty segments separated by dots, with this maximum total length in characters.
     RoutingKey(usize),
-    /// A user's name.
+    /// A valid username.
     UserName,
-    /// A queue's name.
+    /// A valid queue name.
     QueueName,
-    /// A queue's name; the empty text stands for none.
+    /// A valid queue name, or an empty string for none.
     QueueNameOrEmpty,
-    /// A node's id.
+    /// A valid node id.
     NodeId,
-    /// Bytes, as their type reads them.
+    /// Base64 data. The field's type validates it during deserialization.
     Base64,
-    /// A list of so many items.
+    /// A list with a length in this range.
     Items(usize, usize),
-    /// The same, each once.
+    /// A list without duplicates, with a length in this range.
     Distinct(usize, usize),
-    /// A list of at most so many texts, each of 1 to so many characters.
+    /// A list of non-empty strings: the maximum number of items, then the maximum characters per
+    /// item.
     TextList(usize, usize),
-    /// A map of at most so many entries, with values of at most so many bytes.
+    /// A map of strings: the maximum number of entries, then the maximum bytes per value.
     Map(usize, usize),
 }
 
-/// A field and what it may be.
+/// A field and its constraint.
 #[derive(Clone, Copy, Debug)]
 pub struct Bound {
-    /// The field.
+    /// The JSON name of the field.
     pub field: &'static str,
-    /// The rule.
+    /// The constraint on the field's value.
     pub constraint: Constraint,
 }
 
-/// Shorthand for a row of `BOUNDS`.
+/// Builds an entry of `BOUNDS`.
 #[must_use]
 pub const fn bound(field: &'static str, constraint: Constraint) -> Bound {
     Bound { field, constraint }
 }
 
-/// A request's type that knows its bounds.
+/// A request type that can validate its fields.
 pub trait Validate: Sized + Send {
-    /// No body at all means `{}`: every field is optional.
+    /// Whether the request body is optional. A missing body is treated as `{}`.
     const MAY_BE_ABSENT: bool = false;
-    /// The fields with bounds.
+    /// The constraints on the type's fields.
     const BOUNDS: &'static [Bound] = &[];
 
-    /// Collects what is wrong.
+    /// Adds an entry to `violations` for each invalid field.
     fn validate(&self, violations: &mut Violations);
 }
 
-/// What is wrong with a request, so far.
+/// Collects the validation errors of a request.
 #[derive(Default)]
 pub struct Violations {
     prefix: String,
@@ -86,15 +90,15 @@ pub struct Violations {
 }
 
 impl Violations {
-    /// The problem, if anything is wrong.
+    /// Returns `Ok` if no violation was recorded.
     ///
     /// # Errors
-    /// 422 `validation` with the faults.
+    /// Returns a 422 `validation-failed` error that lists the violations.
     pub fn into_result(self) -> Result<(), Problem> {
         if self.errors.is_empty() { Ok(()) } else { Err(Problem::from_violations(self.errors)) }
     }
 
-    /// Adds a fault of a field.
+    /// Records a violation for `field`, unless the limit on violations has been reached.
     pub fn add(&mut self, field: &str, message: impl Into<String>, code: &'static str) {
         if self.errors.len() < VIOLATIONS_MAX {
             let field = format!("{}{field}", self.prefix);
@@ -102,7 +106,7 @@ impl Violations {
         }
     }
 
-    /// Checks the items of a list.
+    /// Validates each item of a list.
     pub fn check_each<T: Validate>(&mut self, field: &str, items: &[T]) {
         let prefix_len = self.prefix.len();
         for (index, item) in items.iter().enumerate() {
@@ -116,7 +120,7 @@ impl Violations {
         }
     }
 
-    /// Checks an object inside, if given.
+    /// Validates a nested object, if present.
     pub fn check_nested<T: Validate>(&mut self, field: &str, object: Option<&T>) {
         let Some(object) = object else { return };
         let prefix_len = self.prefix.len();
@@ -126,7 +130,7 @@ impl Violations {
         self.prefix.truncate(prefix_len);
     }
 
-    /// Checks a number of `T`, if given.
+    /// Validates an integer field of `T`, if present.
     pub fn check_number<T: Validate>(
         &mut self,
         field: &'static str,
@@ -142,7 +146,7 @@ impl Violations {
         }
     }
 
-    /// Checks a text of `T`, if given.
+    /// Validates a string field of `T`, if present.
     pub fn check_text<T: Validate>(&mut self, field: &'static str, value: Option<&str>) {
         let Some(value) = value else { return };
         match constraint_for::<T>(field) {
@@ -193,7 +197,7 @@ impl Violations {
         }
     }
 
-    /// Checks how many items a list of `T` has.
+    /// Validates the number of items in a list field of `T`.
     pub fn check_count<T: Validate>(&mut self, field: &'static str, count: usize) {
         let (Constraint::Items(min, max) | Constraint::Distinct(min, max)) =
             constraint_for::<T>(field)
@@ -205,7 +209,7 @@ impl Violations {
         }
     }
 
-    /// Checks a list of `T` in which nothing comes twice.
+    /// Validates the number of items in a list field of `T`, and that they are unique.
     pub fn check_distinct<T: Validate>(&mut self, field: &'static str, items: &[impl Ord]) {
         self.check_count::<T>(field, items.len());
         if items.iter().collect::<BTreeSet<_>>().len() < items.len() {
@@ -213,7 +217,7 @@ impl Violations {
         }
     }
 
-    /// Checks a map of `T`, if given.
+    /// Validates a map field of `T`, if present.
     pub fn check_map<T: Validate>(
         &mut self,
         field: &'static str,
@@ -246,19 +250,20 @@ impl Violations {
     }
 }
 
-/// The rule of a field.
+/// Returns the constraint that `T` declares for `field`.
 fn constraint_for<T: Validate>(field: &str) -> Constraint {
     let bound = T::BOUNDS.iter().find(|bound| bound.field == field);
     bound.expect("every validated field is listed in BOUNDS").constraint
 }
 
 impl Constraint {
-    /// What the document says: schema keywords and their values.
+    /// Returns the JSON Schema keywords that express this constraint.
     #[must_use]
     pub fn keywords(&self) -> Vec<(&'static str, serde_json::Value)> {
         match *self {
             Self::Number(min, max) => vec![("minimum", min.into()), ("maximum", max.into())],
-            // No pattern of control characters means the same in Ruby, PHP and Java.
+            // There is no `pattern` because no regex for control characters behaves the same in
+            // Ruby, PHP and Java.
             Self::Text(min, max) | Self::Line(min, max) => {
                 vec![("minLength", min.into()), ("maxLength", max.into())]
             }

@@ -1,6 +1,7 @@
-//! Request bodies: read before the handler runs, bounded in size, time and memory. A body that is
-//! refused is answered at once; what a client still sends of it is then read and thrown away for
-//! a while, because a socket closed over unread bytes takes the answer with it.
+//! Request bodies, which are buffered before the handler runs, subject to size, time and memory
+//! limits. A rejected body gets an immediate response. The rest of it is then read and discarded
+//! for a while, because closing a socket with unread data resets the connection and the client
+//! loses the response.
 
 use super::gzip;
 use super::upgrade::Upgrades;
@@ -17,28 +18,28 @@ use tertulia_base::env::Spawn;
 use tertulia_base::limits;
 use tertulia_base::memory::{Account, MemoryFull, Reservation};
 
-/// The body is larger than this listener takes.
+/// The body exceeds the size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the request body exceeds the limit of {limit} bytes")]
 pub struct BodyTooLarge {
-    /// The most it takes, in bytes.
+    /// The limit, in bytes.
     pub limit: usize,
 }
 
-/// The body was not there in time.
+/// The body did not arrive in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the request body did not arrive within {} s", .timeout.as_secs())]
 pub struct BodyTimeout {
-    /// The time it had.
+    /// The timeout that expired.
     pub timeout: Duration,
 }
 
-/// The body ended early or was framed wrongly.
+/// The body was truncated or had invalid framing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the request body is truncated or has invalid framing")]
 pub struct BodyIncomplete;
 
-/// The client's memory quota cannot hold the body.
+/// The body does not fit in the client's memory quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(transparent)]
 pub struct BodyMemoryFull(pub MemoryFull);
@@ -67,16 +68,16 @@ impl ResponseError for BodyIncomplete {
     }
 }
 
-/// Bounds on request bodies.
+/// Limits on request bodies.
 #[derive(Clone, Copy, Debug)]
 pub struct BodyOptions {
-    /// Bytes of one body.
+    /// The maximum size of a body.
     pub body_bytes_max: usize,
-    /// Time for one body.
+    /// The maximum time to receive a body.
     pub read_timeout: Duration,
-    /// Bytes of a refused body that are read and thrown away.
+    /// The maximum number of bytes to read and discard from a rejected body.
     pub discard_bytes_max: usize,
-    /// Time for which a refused body is read and thrown away.
+    /// The maximum time to spend discarding a rejected body.
     pub discard_timeout: Duration,
 }
 
@@ -91,7 +92,7 @@ impl Default for BodyOptions {
     }
 }
 
-/// Reads the bodies of requests.
+/// Buffers request bodies in memory.
 #[derive(Clone)]
 pub struct BodyReader {
     options: BodyOptions,
@@ -99,17 +100,19 @@ pub struct BodyReader {
 }
 
 impl BodyReader {
-    /// Reads bodies within the given bounds.
+    /// Creates a reader with the given limits.
     #[must_use]
     pub fn new(options: BodyOptions, spawn: Arc<dyn Spawn>) -> Self {
         Self { options, spawn }
     }
 
-    /// Replaces a request's body with its bytes; returns what they are charged to `account`. Without an account the
-    /// body is empty. `route_limit`: a tighter bound for this request's route, in bytes.
+    /// Replaces the request's streaming body with its buffered bytes and returns the memory
+    /// reserved for them in `account`. Without an account, the body is dropped. `route_limit` is an
+    /// optional tighter size limit for this route, in bytes.
     ///
     /// # Errors
-    /// One of this file's.
+    /// Returns one of this module's errors, or a plain 415 or 400 error if the body's encoding is
+    /// unsupported or invalid.
     pub async fn buffer_body(
         &self,
         request: &mut Request,
@@ -135,7 +138,7 @@ impl BodyReader {
         let mut frames: BodyFrames = Box::pin(body.into_bytes_stream());
         let declared = declared_bytes(request);
         if declared.is_some_and(|bytes| bytes > limit) {
-            // A client that asks before sending (`Expect: 100-continue`) has been answered: nothing comes.
+            // A client that sent `Expect: 100-continue` sees the error first and sends no body.
             if !request.headers().contains_key(header::EXPECT) {
                 self.discard(request, frames);
             }
@@ -149,7 +152,8 @@ impl BodyReader {
         };
         match result {
             Ok(bytes) if !bytes.is_empty() && gzip::is_compressed(request)? => {
-                // Boxed: few bodies are packed, and all requests would carry the size of this future.
+                // Boxed because few bodies are compressed, and this future would enlarge that of
+                // every request.
                 request.set_body(Box::pin(gzip::decompress(&bytes, limit, reservation)).await?);
             }
             Ok(bytes) => request.set_body(bytes),
@@ -163,19 +167,20 @@ impl BodyReader {
         Ok(())
     }
 
-    /// Reads on beside the answer, within bounds, so that the client gets to read the answer.
+    /// Discards the rest of the body in the background, within limits, so that the client can read
+    /// the response.
     fn discard(&self, request: &Request, frames: BodyFrames) {
         let drain_body = drain(frames, self.options);
         match request.data::<Upgrades>() {
-            // In HTTP/1.1 the connection has to know that these bytes are no head.
+            // An HTTP/1.1 connection must not mistake these bytes for the next request head.
             Some(connection) => connection.serve(drain_body),
             None => self.spawn.task(Box::pin(drain_body)),
         }
     }
 }
 
-/// Reads the body of a request that is refused and throws it away: a socket that is closed over unread
-/// bytes takes the answer with it.
+/// Reads and discards the body of a rejected request. Closing a socket with unread data would make
+/// the client lose the response.
 pub async fn discard(body: Body) {
     drain(Box::pin(body.into_bytes_stream()), BodyOptions::default()).await;
 }
@@ -195,14 +200,14 @@ async fn drain(mut frames: BodyFrames, options: BodyOptions) {
 
 type BodyFrames = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>;
 
-/// The bytes that a request says its body has.
+/// Returns the request's `Content-Length`, if present.
 pub fn declared_bytes(request: &Request) -> Option<usize> {
     let text = request.headers().get(header::CONTENT_LENGTH)?.to_str().ok()?;
-    // hyper has refused what is no number; one too large for this machine is above every limit.
+    // hyper has already rejected non-numeric values. A value that overflows exceeds every limit.
     Some(text.parse().unwrap_or(usize::MAX))
 }
 
-/// Reads a body. Its memory follows what has arrived, not what was announced.
+/// Reads a whole body. Memory is reserved as bytes arrive, not up front for the declared length.
 async fn collect(
     frames: &mut BodyFrames,
     declared: Option<usize>,
@@ -230,7 +235,7 @@ async fn collect(
     Ok(Bytes::from(body))
 }
 
-/// Why a body is not taken.
+/// The reason why a body was rejected.
 pub(super) enum BodyError {
     TooLarge(BodyTooLarge),
     Timeout(BodyTimeout),

@@ -1,6 +1,6 @@
-//! Charges the buffers that TLS and HTTP keep for a connection. Neither library tells their size, so it is
-//! inferred at the socket: read buffers grow with what arrives in one go and stay so large, write buffers are full
-//! while the socket takes nothing.
+//! Memory accounting for a connection's TLS and HTTP buffers. Neither library exposes its buffer
+//! sizes, so they are estimated at the socket: read buffers grow to fit the largest burst and never
+//! shrink, and write buffers are full while the socket is blocked.
 
 use std::io;
 use std::pin::Pin;
@@ -11,25 +11,27 @@ use tertulia_base::limits::{CONNECTION_BUFFER_BYTES_MAX, CONNECTION_OVERHEAD_BYT
 use tertulia_base::memory::Account;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Read buffers are charged in steps of so many bytes. Less than one step is within [`CONNECTION_OVERHEAD_BYTES`].
+/// The granularity at which read buffers are charged. [`CONNECTION_OVERHEAD_BYTES`] covers anything
+/// smaller.
 const STEP_BYTES: usize = 8 << 10;
 
-/// A client's socket. Reads and writes fail when its address has no memory left for the buffers above it.
+/// A client socket whose reads and writes fail when the client's address has no memory left for the
+/// TLS and HTTP buffers.
 pub(super) struct ChargedSocket<S> {
     socket: S,
     permit: Arc<ConnectionPermit>,
     account: Account,
-    /// Bytes that were read since the last write.
+    /// Bytes read since the last write.
     burst_bytes: usize,
-    /// What the read buffers are charged.
+    /// Bytes charged for the read buffers.
     read_bytes: usize,
-    /// The socket has not taken all that was written since the last flush.
+    /// Whether a write has blocked since the last flush.
     is_blocked: bool,
 }
 
 impl<S> ChargedSocket<S> {
     /// # Errors
-    /// The account has no room for one more connection.
+    /// Fails if the account does not have enough memory for another connection.
     pub(super) fn new(
         socket: S,
         permit: Arc<ConnectionPermit>,
@@ -74,12 +76,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for ChargedSocket<S> {
         ready!(Pin::new(&mut self.socket).poll_read(cx, out))?;
         self.burst_bytes =
             (self.burst_bytes + out.filled().len() - before).min(CONNECTION_BUFFER_BYTES_MAX);
-        // Twice: a buffer that is full doubles.
+        // A full buffer doubles in size, hence the factor of 2.
         let needed =
             (self.burst_bytes / STEP_BYTES * STEP_BYTES * 2).min(CONNECTION_BUFFER_BYTES_MAX);
         if needed > self.read_bytes {
             self.read_bytes = needed;
-            // A read that fails must bring no bytes.
+            // A failed read must not return any bytes.
             self.charge().inspect_err(|_| out.set_filled(before))?;
         }
         Poll::Ready(Ok(()))
@@ -109,7 +111,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ChargedSocket<S> {
         self.socket.is_write_vectored()
     }
 
-    /// The layers above flush the socket only after it has taken all that they had.
+    /// The upper layers flush only after the socket has accepted all their buffered data.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.socket).poll_flush(cx))?;
         Poll::Ready(self.set_blocked(false))

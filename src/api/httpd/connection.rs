@@ -1,4 +1,4 @@
-//! One connection: handshake, protocol, requests, end.
+//! The lifecycle of one connection: TLS handshake, protocol detection, requests and shutdown.
 
 use super::http2::Http2Connection;
 use super::io::{GuardedStream, HeadErrorHandler, RequestTracker};
@@ -33,24 +33,24 @@ use tokio::io::AsyncReadExt as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// What all connections of one listener share.
+/// State shared by all connections of a listener.
 pub(super) struct ListenerState {
     pub(super) app: App,
     pub(super) tls: Option<tokio_rustls::TlsAcceptor>,
     pub(super) options: Options,
-    /// The header that tells HTTP/1.1 clients the idle time.
+    /// The `Keep-Alive` header value, which advertises the idle timeout to HTTP/1.1 clients.
     pub(super) keep_alive: HeaderValue,
     pub(super) local_addr: SocketAddr,
     pub(super) spawn: Arc<dyn Spawn>,
-    /// Connections, and the requests of HTTP/2 connections.
+    /// Tracks connection tasks and HTTP/2 request tasks.
     pub(super) tasks: TaskTracker,
-    /// Finish what runs, begin nothing new.
+    /// Starts a graceful shutdown: in-flight requests finish, and no new ones are accepted.
     pub(super) stop: CancellationToken,
-    /// End now.
+    /// Aborts all remaining connections and requests.
     pub(super) abort: CancellationToken,
 }
 
-/// An open connection: counted, and holding one of the listener's places.
+/// Holds a connection's permit and counts the connection in the gauge of open connections.
 struct ConnectionGuard(Arc<ConnectionPermit>);
 
 impl ConnectionGuard {
@@ -67,7 +67,7 @@ impl Drop for ConnectionGuard {
 }
 
 impl ListenerState {
-    /// Serves one connection until it ends, or has to make room for another one.
+    /// Serves a connection until it closes or is evicted in favor of another one.
     pub(super) async fn serve(
         self: Arc<Self>,
         stream: Box<dyn ByteStream>,
@@ -90,7 +90,8 @@ impl ListenerState {
         peer: SocketAddr,
         guard: &Arc<ConnectionGuard>,
     ) {
-        // Before its first bytes a connection has asked for nothing: a stop ends it at once.
+        // A connection that has sent nothing has no request in flight, so shutdown closes it
+        // immediately.
         let negotiated = tokio::select! {
             negotiated = self.negotiate(stream, peer) => negotiated,
             () = self.stop.cancelled() => return,
@@ -120,8 +121,8 @@ impl ListenerState {
             }
             None => stream,
         };
-        // hyper's own look at the first bytes has no time limit, and with HTTP/2 agreed on in the
-        // handshake it waits for the preface without one.
+        // hyper's own protocol detection has no timeout, and neither does its wait for the preface
+        // after the TLS handshake has negotiated HTTP/2.
         let account = self.options.memory.anonymous_account(peer.ip());
         let detection = detect_protocol(stream, self.options.stall_timeout, account);
         tokio::time::timeout(self.options.header_timeout, detection).await?
@@ -145,7 +146,8 @@ impl ListenerState {
             .max_buf_size(self.options.header_bytes_max);
         let (state, guard) = (self.clone(), guard.clone());
         let service = service_fn(move |request: hyper::Request<Incoming>| {
-            // Shared with an upgraded connection, whose bytes are no header either.
+            // Shared with an upgraded connection, whose bytes must not count as a request head
+            // either.
             let response_guard = Arc::new(tracker.start());
             let guards = Arc::new((guard.clone(), guard.0.start_request(), response_guard.clone()));
             let (upgrades, request_guard) =
@@ -187,8 +189,9 @@ impl ListenerState {
         }
     }
 
-    /// Drives a connection to its end, its graceful end on `stop`, or until it is cut. `idle_permit`: the
-    /// connection also ends when it is idle; hyper sees to that only in HTTP/1.1.
+    /// Drives a connection until it closes or is aborted, and shuts it down gracefully when `stop`
+    /// fires. If `idle_permit` is set, an idle connection is shut down too; hyper does that itself
+    /// only for HTTP/1.1.
     async fn drive<C, E>(
         &self,
         connection: C,
@@ -212,12 +215,13 @@ impl ListenerState {
         tokio::select! {
             result = connection => Ok(result?),
             () = self.abort.cancelled() => Ok(()),
-            // A graceful end waits for the client, which may never answer.
+            // A graceful shutdown waits for the client, which may never respond.
             () = idle_for(idle_timeout + self.options.header_timeout) => Ok(()),
         }
     }
 
-    /// No `async fn`: its future would have room for the request in each of its forms.
+    /// Passes a request to the endpoint. This is not an `async fn` because that future would
+    /// reserve space for every intermediate form of the request.
     fn handle_request(
         self: Arc<Self>,
         request: hyper::Request<Body>,
@@ -240,11 +244,12 @@ impl ListenerState {
         async move {
             let result = DynEndpoint::call(&*self.app, request).await;
             let mut response = result.unwrap_or_else(poem::Error::into_response);
-            // hyper sees to that only in HTTP/1.1.
+            // hyper strips the body of a response to HEAD only for HTTP/1.1.
             if is_head && is_http2 {
                 drop(response.take_body());
             }
-            // A client that knows the idle time closes first, so none of its requests crosses the closing.
+            // A client that knows the idle timeout closes first, so its requests never race with
+            // our close.
             if !is_http2 && !response.headers().contains_key(CONNECTION) {
                 response.headers_mut().insert(KEEP_ALIVE, self.keep_alive.clone());
             }
@@ -265,7 +270,7 @@ enum Protocol {
 
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Reads until the bytes tell HTTP/1.1 from HTTP/2, and puts them back.
+/// Reads enough bytes to distinguish HTTP/1.1 from HTTP/2, and returns a stream that replays them.
 async fn detect_protocol(
     mut stream: Box<dyn ByteStream>,
     stall_timeout: Duration,

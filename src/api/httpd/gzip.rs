@@ -1,4 +1,5 @@
-//! Request bodies with `Content-Encoding: gzip`. The unpacked body has the bounds and the charge of a plain one.
+//! Request bodies with `Content-Encoding: gzip`. The decompressed body is limited and charged like
+//! an uncompressed one.
 
 use super::body::{BodyError, BodyTooLarge};
 use bytes::Bytes;
@@ -9,12 +10,12 @@ use std::io::Write as _;
 use tertulia_base::limits::BODY_COST_FACTOR;
 use tertulia_base::memory::{MemoryFull, Reservation};
 
-/// Bytes that are unpacked between two checks of the bounds. They become 66 KiB at most.
+/// Input bytes decompressed between two limit checks. They expand to at most 66 KiB.
 const STEP_BYTES: usize = 64;
-/// Bytes that the decoder takes for its tables and its window, with the output of one step.
+/// Memory for the decoder's tables, its window and the output of one step.
 const DECODER_BYTES: usize = 256 << 10;
 
-/// Whether a request's body is packed.
+/// Returns whether the request body is gzip-compressed.
 pub(super) fn is_compressed(request: &Request) -> Result<bool, BodyError> {
     let Some(encoding) = request.headers().get(CONTENT_ENCODING) else { return Ok(false) };
     match encoding.as_bytes().to_ascii_lowercase().as_slice() {
@@ -24,7 +25,7 @@ pub(super) fn is_compressed(request: &Request) -> Result<bool, BodyError> {
     }
 }
 
-/// Unpacks a body to `limit` bytes at most, and lets other tasks run meanwhile.
+/// Decompresses a body to at most `limit` bytes, yielding to other tasks periodically.
 pub(super) async fn decompress(
     compressed: &[u8],
     limit: usize,

@@ -1,7 +1,8 @@
-//! Heads that are refused before a request is made of them. hyper answers what it cannot parse, or
-//! what does not fit its buffer, by itself and without a body. Its answer is taken out of what it
-//! writes, the endpoint is asked in its place, and what the client still sends is read and thrown
-//! away for a while, because a socket closed over unread bytes takes the answer with it.
+//! Request heads that are rejected before they become a request. When hyper cannot parse a head or
+//! fit it in its buffer, it sends a built-in response with no body. This module replaces that
+//! response with one from the endpoint. Further input is then read and discarded for a while,
+//! because closing a socket with unread data resets the connection and the client loses the
+//! response.
 
 use super::App;
 use bytes::{Buf as _, Bytes};
@@ -18,12 +19,13 @@ use tertulia_base::limits;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// Why a head is refused. A request that carries one is to be answered and not to be worked on.
+/// The reason why a head was rejected. A request that carries this error must get an error response
+/// and must not be processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeadError {
-    /// It has too many bytes or fields.
+    /// The head has too many bytes or fields.
     TooLarge,
-    /// It is no HTTP, or does not name exactly one host.
+    /// The head is not valid HTTP or does not specify exactly one host.
     Malformed,
 }
 
@@ -38,10 +40,11 @@ impl HeadError {
     }
 }
 
-/// Judges the head of a request that was parsed. HTTP/1.1 heads are bounded while they are read;
-/// for HTTP/2 hyper's bound is twice as far, so that there is an answer with a body to be given.
+/// Validates the head of a parsed request. The size of HTTP/1.1 heads is limited while they are
+/// read. For HTTP/2, the library's limit is set to twice `bytes_max` so that we can send an error
+/// response with a body.
 pub(super) fn validate(request: &Request, bytes_max: usize) -> Option<HeadError> {
-    // A proxy and this node must not take a request for two hosts (RFC 9112, section 3.2).
+    // A proxy and this node must not disagree about the request's host (RFC 9112, section 3.2).
     let hosts = request.headers().get_all(HOST).iter().count();
     if hosts > 1 || (hosts == 0 && request.version() == Version::HTTP_11) {
         return Some(HeadError::Malformed.record_metric());
@@ -51,27 +54,27 @@ pub(super) fn validate(request: &Request, bytes_max: usize) -> Option<HeadError>
     }
     let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
     let fields = request.headers();
-    // As many as HTTP/1.1 would take: a separator and an end for each field.
+    // Count the size as in HTTP/1.1, with a separator and a line ending for each field.
     let bytes = fields.iter().map(|(name, value)| name.as_str().len() + value.len() + 4);
     let is_too_large = target + bytes.sum::<usize>() > bytes_max;
     (is_too_large || fields.len() > limits::HEADER_FIELDS_MAX)
         .then(|| HeadError::TooLarge.record_metric())
 }
 
-/// hyper's own answer to a head that it refuses.
+/// hyper's built-in response to a head that it rejects.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct BuiltinResponse {
-    /// Where in the bytes it begins.
+    /// The offset of the response in the written bytes.
     pub(super) start: usize,
     error: HeadError,
     date: String,
 }
 
-/// Bytes of hyper's own answer, at most.
+/// The maximum size of hyper's built-in response.
 const BUILTIN_BYTES_MAX: usize = 256;
 
-/// hyper's own answer if the bytes end with one. It has three header fields, and never the request
-/// id that every answer of the endpoint has.
+/// Returns hyper's built-in response if `bytes` ends with one. Such a response has exactly three
+/// header fields and lacks the request id that all responses from the endpoint have.
 pub(super) fn find_builtin_response(bytes: &[u8]) -> Option<BuiltinResponse> {
     if !bytes.ends_with(b"\r\n\r\n") {
         return None;
@@ -99,16 +102,16 @@ pub(super) fn find_builtin_response(bytes: &[u8]) -> Option<BuiltinResponse> {
     Some(BuiltinResponse { start, error, date })
 }
 
-/// The endpoint's answer in place of a bare one, as it goes over the wire.
+/// Returns the wire encoding of the endpoint's replacement for a built-in response.
 pub(super) async fn render_response(app: App, builtin: BuiltinResponse) -> Bytes {
-    // Nothing of what the client sent is to be believed: no method, no target.
+    // Nothing that the client sent can be trusted, including the method and the target.
     let method = Method::from_bytes(b"UNKNOWN").unwrap_or_default();
     let error = builtin.error.record_metric();
     let request = Request::builder().method(method).extension(error).finish();
     let response: hyper::Response<BoxBody<Bytes, io::Error>> =
         app.get_response(request).await.into();
     let (parts, body) = response.into_parts();
-    // If the body breaks off, the status alone is sent.
+    // If reading the body fails, the response is sent without one.
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     encode(parts.status, &parts.headers, &builtin.date, &body)
 }
@@ -132,23 +135,25 @@ fn encode(status: StatusCode, headers: &poem::http::HeaderMap, date: &str, body:
     Bytes::from(out)
 }
 
-/// A refusal on its way: bytes of answers before it, the endpoint's answer, what is thrown away.
+/// A rejection in progress: writes any preceding responses, then the endpoint's response, then
+/// discards further input.
 pub(super) struct HeadRejection {
     out: Bytes,
     response: Option<BoxFuture<'static, Bytes>>,
-    /// Runs once the answer is out.
+    /// Starts once the response has been written.
     discard_timer: Option<Pin<Box<Sleep>>>,
     discard_bytes_left: usize,
 }
 
 impl HeadRejection {
-    /// `before` is what hyper wrote in front of its bare answer.
+    /// Creates a rejection. `before` holds the bytes that hyper wrote ahead of its built-in
+    /// response.
     pub(super) fn new(before: Bytes, response: BoxFuture<'static, Bytes>) -> Self {
         let discard_bytes_left = limits::BODY_DISCARD_BYTES_MAX;
         Self { out: before, response: Some(response), discard_timer: None, discard_bytes_left }
     }
 
-    /// Writes all of it.
+    /// Writes the preceding bytes and the response.
     pub(super) fn poll_write<S: AsyncWrite + Unpin>(
         &mut self,
         cx: &mut Context<'_>,
@@ -168,7 +173,8 @@ impl HeadRejection {
         }
     }
 
-    /// Reads and throws away until the far end closes, or enough was read, or for long enough.
+    /// Reads and discards input until the client closes the connection or the size or time limit is
+    /// reached.
     pub(super) fn poll_discard<S: AsyncRead + Unpin>(
         &mut self,
         cx: &mut Context<'_>,
@@ -215,7 +221,7 @@ mod tests {
         assert_eq!(find(&malformed), Some((0, HeadError::Malformed)));
         assert_eq!(find(&large), Some((0, HeadError::TooLarge)));
         assert_eq!(find(&head("414 URI Too Long", "")), Some((0, HeadError::TooLarge)));
-        // Behind the answer to a request before it.
+        // The built-in response follows the response to an earlier request.
         let pipelined = format!("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi{malformed}");
         assert_eq!(
             find(&pipelined),

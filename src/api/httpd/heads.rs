@@ -1,11 +1,11 @@
-//! Charges large heads that are not complete yet. Until then there is no request that could be charged, and
-//! nobody knows the client: it pays as a stranger.
+//! Memory accounting for large, incomplete request heads. Until a head is complete there is no
+//! request to charge and the client is unauthenticated, so its anonymous account is charged.
 
 use std::io;
 use tertulia_base::limits::LARGE_HEAD_BYTES;
 use tertulia_base::memory::{Account, Reservation};
 
-/// What the unfinished head of one connection is charged.
+/// The memory charged for one connection's incomplete request head.
 pub(super) struct HeadCharge {
     account: Account,
     reservation: Option<Reservation>,
@@ -16,10 +16,12 @@ impl HeadCharge {
         Self { account, reservation: None }
     }
 
-    /// Notes whether the connection waits for the rest of a large head.
+    /// Reserves or releases memory, depending on whether the connection is in the middle of a large
+    /// head.
     ///
     /// # Errors
-    /// The address has its share of the memory: the connection has to end.
+    /// Fails if the client's address has used up its share of memory. The connection must then be
+    /// closed.
     pub(super) fn update(&mut self, is_large: bool) -> io::Result<()> {
         if !is_large {
             self.reservation = None;
@@ -34,29 +36,30 @@ impl HeadCharge {
     }
 }
 
-/// A frame's length (three bytes), type, flags and stream (four bytes): RFC 9113, section 4.1.
+/// A frame header consists of length (3 bytes), type, flags and stream id (4 bytes). See RFC 9113,
+/// section 4.1.
 const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS: u8 = 1;
-/// A client must not send it, but it is refused only once its head is complete.
+/// Clients must not send this frame, but it is rejected only once its header block is complete.
 const PUSH_PROMISE: u8 = 5;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 
-/// Follows the frames of an HTTP/2 connection, to tell when a head spans several of them. hyper decodes each
-/// frame as it comes, and tells nobody before the last one.
+/// Tracks the frames of an HTTP/2 connection to detect a head that spans several frames. The HTTP/2
+/// library decodes each frame on arrival but reports nothing until the last one.
 pub(super) struct FrameTracker {
-    /// Bytes until the next frame begins.
+    /// Bytes remaining until the next frame starts.
     remaining: usize,
-    /// The part of the next frame's header that has arrived.
+    /// The bytes of the next frame's header received so far.
     header: Vec<u8>,
-    /// A head has begun in a frame that is not its last one.
+    /// Whether a multi-frame head has started and is not complete yet.
     is_head_incomplete: bool,
-    /// The current frame is the last one of a head.
+    /// Whether the current frame is the last frame of a head.
     is_last_head_frame: bool,
 }
 
 impl FrameTracker {
-    /// For a connection whose first frame comes after so many bytes.
+    /// Creates a tracker for a connection whose first frame follows `preface_bytes` bytes.
     pub(super) fn new(preface_bytes: usize) -> Self {
         Self {
             remaining: preface_bytes,
@@ -66,12 +69,12 @@ impl FrameTracker {
         }
     }
 
-    /// Whether a head of several frames is incomplete.
+    /// Returns whether a multi-frame head is incomplete.
     pub(super) fn is_in_large_head(&self) -> bool {
         self.is_head_incomplete
     }
 
-    /// Sees the next bytes of the connection.
+    /// Processes the next bytes received on the connection.
     pub(super) fn observe(&mut self, mut bytes: &[u8]) {
         loop {
             let skipped = self.remaining.min(bytes.len());

@@ -1,5 +1,6 @@
-//! HTTP/2 connections and their requests, on the crate `h2`. hyper's server lies on that crate too, but it cannot
-//! answer `Expect: 100-continue`, and does not tell when a client has no room for an answer.
+//! HTTP/2 connections and requests, built directly on the `h2` crate. hyper's server uses the same
+//! crate, but it cannot handle `Expect: 100-continue` and does not report when a client's
+//! flow-control window is exhausted.
 
 use super::connection::{ClientStream, ListenerState};
 use super::response::ResponseBody;
@@ -22,29 +23,31 @@ use tertulia_base::limits::HTTP2_WINDOW_BYTES;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-/// A client that has sent nothing during one such period is pinged, and has this time to answer.
+/// A client that sends nothing for one interval is pinged and must respond within another.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Bytes of one request's body that may be under way.
+/// The flow-control window for one request body.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
-/// A connection. Polling it moves its bytes, and starts a task for each request.
+/// An HTTP/2 connection. Polling it performs its I/O and spawns a task for each request.
 pub(super) struct Http2Connection<'a, A> {
     state: &'a ListenerState,
     connection: Connection<ClientStream, Bytes>,
-    /// Makes the answer to a request.
+    /// Produces the response to a request.
     handler: A,
-    /// A request or a part of a body has come since the last look.
+    /// Whether a request or body chunk has arrived since the last liveness check.
     is_active: Arc<AtomicBool>,
 }
 
 impl<'a, A> Http2Connection<'a, A> {
-    /// Exchanges the prefaces. The future beside the connection ends when the client answers no ping.
+    /// Exchanges the connection prefaces. Also returns a future that completes when the client
+    /// fails to respond to a ping.
     pub(super) async fn handshake(
         state: &'a ListenerState,
         stream: ClientStream,
         handler: A,
     ) -> Result<(Self, impl Future<Output = ()> + use<A>), h2::Error> {
-        // Up to twice the bound there is an answer with a body, above it a bare one.
+        // Headers of up to twice the limit get an error response with a body. Larger ones get an
+        // empty response.
         let header_bytes_max = state.options.header_bytes_max.saturating_mul(2);
         let mut connection = Builder::new()
             .max_concurrent_streams(state.options.http2_streams_max)
@@ -59,7 +62,8 @@ impl<'a, A> Http2Connection<'a, A> {
         Ok((Self { state, connection, handler, is_active }, ping_timeout))
     }
 
-    /// Tells the client to begin no more requests. The connection ends after the last answer.
+    /// Sends GOAWAY so that the client starts no new requests. The connection closes after the last
+    /// response.
     pub(super) fn graceful_shutdown(self: Pin<&mut Self>)
     where
         A: Unpin,
@@ -83,7 +87,7 @@ where
                 .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
             let (body_read_tx, body_read_rx) = expects_continue.then(oneshot::channel).unzip();
             let request = request.map(|body| request_body(body, body_read_tx, &self.is_active));
-            // Each future that takes the answer over would otherwise hold a copy of it.
+            // Boxed so that the futures that wrap this one do not each reserve space for it.
             let response = Box::pin((self.handler)(request));
             let exchange = serve(response, respond, body_read_rx, self.state.options.stall_timeout);
             let abort = self.state.abort.clone();
@@ -109,7 +113,7 @@ async fn wait_for_ping_timeout(mut pings: PingPong, is_active: Arc<AtomicBool>) 
     }
 }
 
-/// The body of a request. `body_read_tx` is told when somebody begins to read it.
+/// Wraps a request body. `body_read_tx` is notified when the body is first polled.
 fn request_body(
     mut body: RecvStream,
     mut body_read_tx: Option<oneshot::Sender<()>>,
@@ -121,7 +125,7 @@ fn request_body(
     let is_active = is_active.clone();
     Body::from_bytes_stream(futures_util::stream::poll_fn(move |cx| {
         if let Some(body_read_tx) = body_read_tx.take() {
-            // The answer may have left already.
+            // The response may already have been sent.
             let _ = body_read_tx.send(());
         }
         let chunk = ready!(body.poll_data(cx)).map(|chunk| {
@@ -133,8 +137,8 @@ fn request_body(
     }))
 }
 
-/// Answers one request. A client that resets its stream ends the work; so does one that takes nothing of the answer
-/// for `stall_timeout`. The connection stays open.
+/// Serves one request. The request is canceled if the client resets the stream or reads none of the
+/// response for `stall_timeout`. The connection stays open in both cases.
 async fn serve(
     mut response_future: impl Future<Output = Response<ResponseBody>> + Unpin,
     mut respond: SendResponse<Bytes>,
@@ -169,8 +173,8 @@ async fn serve(
     send_body(body, stream, stall_timeout).await
 }
 
-/// Sends a body slice by slice, each when the client has room for a part of it. A stream that is dropped before its end
-/// is reset.
+/// Sends a body in chunks, each as soon as the client's window has capacity for part of it.
+/// Dropping an unfinished stream resets it.
 async fn send_body(
     mut body: ResponseBody,
     mut stream: SendStream<Bytes>,
@@ -183,7 +187,8 @@ async fn send_body(
         });
         let Some(frame) = next.await? else { return stream.send_data(Bytes::new(), true) };
         let chunk = frame.map_err(|_| Reason::INTERNAL_ERROR)?.into_data().unwrap_or_default();
-        // Only now: room that a waiting stream reserves is missing for the others.
+        // Reserve as late as possible: capacity reserved by a waiting stream is unavailable to
+        // other streams.
         stream.reserve_capacity(chunk.len().min(1));
         while !chunk.is_empty() && stream.capacity() == 0 {
             let capacity = timeout(stall_timeout, poll_fn(|cx| stream.poll_capacity(cx))).await;

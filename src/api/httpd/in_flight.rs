@@ -1,4 +1,4 @@
-//! The cap on requests being worked on, and the way out of it for one that only waits.
+//! The limit on concurrent requests. A request that is only waiting can release its slot early.
 
 use poem::Request;
 use poem::error::ResponseError;
@@ -9,7 +9,7 @@ use tertulia_base::limits;
 use tertulia_base::memory::Account;
 use tertulia_base::shares::{FairPermit, FairPool};
 
-/// The client has its share of the requests that this node works on. Nothing was done.
+/// The client has used up its share of this node's request slots. The request was not processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("you have too many requests in flight on this node; reduce concurrency and retry")]
 pub struct TooManyRequests;
@@ -20,22 +20,23 @@ impl ResponseError for TooManyRequests {
     }
 }
 
-/// The slots for requests, shared by user; all strangers count as one user. Clones are the same slots.
+/// The pool of request slots, shared fairly among users. All anonymous clients count as one user.
+/// Clones share the pool.
 #[derive(Clone)]
 pub struct RequestSlots(FairPool<Option<UserId>>);
 
 impl RequestSlots {
-    /// A cap of `slots_max` requests.
+    /// Creates a pool of `slots_max` slots.
     #[must_use]
     pub fn new(slots_max: usize) -> Self {
         Self(FairPool::new(slots_max))
     }
 
-    /// Takes a slot for a request, which carries an [`InFlight`] to its handler from then on. A request without an
-    /// account takes none.
+    /// Acquires a slot for a request and attaches an [`InFlight`] to the request for its handler. A
+    /// request without an account does not use a slot.
     ///
     /// # Errors
-    /// [`TooManyRequests`], when the account's user has its share.
+    /// Returns [`TooManyRequests`] if the account's user has used up their share.
     pub fn acquire(
         &self,
         request: &mut Request,
@@ -64,7 +65,7 @@ impl Default for RequestSlots {
     }
 }
 
-/// A handler's hold on its own slot; extract it as `Data<&InFlight>` or `request.data()`.
+/// A handler's handle to its request slot. Extract it with `Data<&InFlight>` or `request.data()`.
 #[derive(Clone)]
 pub struct InFlight {
     slots: RequestSlots,
@@ -72,21 +73,22 @@ pub struct InFlight {
 }
 
 impl InFlight {
-    /// Gives the slot to others, when the request begins to wait. Waiting requests have a bound of their own.
+    /// Releases the slot when the request starts to wait. Waiting requests are limited separately.
     pub fn release(&self) {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
-    /// Another slot of this node, for work that counts like a request, such as an operation of a WebSocket.
+    /// Acquires an additional slot for work that counts as a request, such as a WebSocket
+    /// operation.
     ///
     /// # Errors
-    /// [`TooManyRequests`], when the user has its share.
+    /// Returns [`TooManyRequests`] if the user has used up their share.
     pub fn acquire_another(&self, user: UserId) -> Result<SlotPermit, TooManyRequests> {
         self.slots.acquire_permit(Some(user))
     }
 }
 
-/// A slot, until it is dropped.
+/// Occupies a slot until dropped.
 pub struct SlotPermit {
     _permit: FairPermit<Option<UserId>>,
 }
@@ -97,7 +99,8 @@ impl Drop for SlotPermit {
     }
 }
 
-/// Frees the slot when the request ends or is dropped, even if an [`InFlight`] of it lives on.
+/// Releases the slot when the request finishes or is dropped, even if its [`InFlight`] handle still
+/// exists.
 pub struct SlotGuard(InFlight);
 
 impl Drop for SlotGuard {
@@ -112,7 +115,7 @@ mod tests {
     use super::*;
     use tertulia_base::memory::Memory;
 
-    /// The slot of a user's request, and what its handler gets.
+    /// Acquires a slot for a request by `user`, and returns the guard and the handler's handle.
     fn acquire(slots: &RequestSlots, user: u8) -> Result<(SlotGuard, InFlight), TooManyRequests> {
         let account = Memory::default().user_account(UserId([user; 16]), [192, 0, 2, 1].into());
         let mut request = Request::default();

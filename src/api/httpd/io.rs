@@ -1,6 +1,6 @@
-//! The byte stream as hyper gets it. Bytes that were read to find the protocol are put back in front. A
-//! client that takes nothing of its answer for too long, or does not end a header that it began, is
-//! disconnected. A client whose header is refused gets the endpoint's answer, not hyper's.
+//! The byte stream that hyper sees. It replays the bytes that were read for protocol detection, and
+//! disconnects a client that stops reading its response or does not finish a request head in time.
+//! If hyper rejects a head, the endpoint's error response replaces hyper's.
 
 use super::head_error::{self, BuiltinResponse, HeadRejection};
 use super::heads::{FrameTracker, HeadCharge};
@@ -18,22 +18,22 @@ use tertulia_base::memory::Account;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// Whether a request of an HTTP/1.1 connection is being answered; if not, bytes that come in are
-/// those of a header.
+/// Tracks whether an HTTP/1.1 connection has a request in progress. If it has none, incoming bytes
+/// belong to a request head.
 #[derive(Clone, Default)]
 pub(super) struct RequestTracker(Arc<RequestCounters>);
 
 #[derive(Default)]
 struct RequestCounters {
-    /// How many have begun.
+    /// The number of requests that have started.
     started: AtomicUsize,
-    /// The last one that has ended.
+    /// The highest sequence number of any finished request.
     last_finished: AtomicUsize,
 }
 
 impl RequestTracker {
-    /// A request is being answered until the returned value is dropped or the next request begins: a write
-    /// may go on after its answer.
+    /// Marks a request as in progress until the guard is dropped. Only the latest request counts,
+    /// because a write operation can outlive its response.
     pub(super) fn start(&self) -> ResponseGuard {
         let number = self.0.started.fetch_add(1, Ordering::Relaxed) + 1;
         ResponseGuard(self.clone(), number)
@@ -48,7 +48,7 @@ impl RequestTracker {
     }
 }
 
-/// A request is being answered while this is there.
+/// Marks a request as in progress until dropped.
 pub(super) struct ResponseGuard(RequestTracker, usize);
 
 impl Drop for ResponseGuard {
@@ -57,26 +57,28 @@ impl Drop for ResponseGuard {
     }
 }
 
-/// The bound on headers. hyper's own counts from the end of the last request, so it has to allow
-/// for idling; this one counts from a header's first byte.
+/// Enforces the header timeout from the first byte of a head. hyper's own timeout starts when the
+/// previous request finishes, so it has to allow for idle time.
 struct HeaderTimer {
     timeout: Duration,
     tracker: RequestTracker,
-    /// Requests whose headers have ended, as last seen: one may begin and end between two reads.
+    /// The number of started requests at the last read. A request can start and finish between two
+    /// reads.
     requests: usize,
-    /// Runs while a header has begun and not ended.
+    /// Runs while a head is incomplete.
     timer: Option<Pin<Box<Sleep>>>,
-    /// Bytes that were read since it has begun.
+    /// Bytes read since the current head started.
     bytes: usize,
 }
 
 impl HeaderTimer {
-    /// Whether many bytes were read, and no request has come of them.
+    /// Returns whether more than a small head's worth of bytes has been read without a request
+    /// starting.
     fn is_in_large_head(&self) -> bool {
         self.bytes > SMALL_HEAD_BYTES_MAX && self.requests == self.tracker.started_count()
     }
 
-    /// Sees a read that brought `bytes`.
+    /// Records a read of `bytes` bytes. Returns `Ready` if the header timeout has expired.
     fn observe(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<()> {
         let requests = self.tracker.started_count();
         if requests != self.requests {
@@ -93,27 +95,28 @@ impl HeaderTimer {
     }
 }
 
-/// Makes the answer that takes the place of a bare one.
+/// Produces the response that replaces hyper's built-in error response.
 pub(super) type HeadErrorHandler = Box<dyn Fn(BuiltinResponse) -> BoxFuture<'static, Bytes> + Send>;
 
-/// A stream with bytes put back and bounds on how long a write or a header may stand still.
+/// A stream that replays a prefix and enforces timeouts on stalled writes and incomplete request
+/// heads.
 pub(super) struct GuardedStream<S> {
-    /// Read already, to be read again.
+    /// Bytes that were already read from `inner` and must be replayed.
     prefix: Bytes,
     inner: S,
     stall_timeout: Duration,
-    /// Runs while the far end takes nothing.
+    /// Runs while writes are blocked.
     stall_timer: Option<Pin<Box<Sleep>>>,
     headers: Option<HeaderTimer>,
     frames: Option<FrameTracker>,
     charge: HeadCharge,
     on_head_error: Option<HeadErrorHandler>,
-    /// The last thing that is written.
+    /// The final response on this connection, if a head was rejected.
     rejection: Option<HeadRejection>,
 }
 
 impl<S> GuardedStream<S> {
-    /// `account`: the account that pays for large heads.
+    /// Creates a stream that charges large request heads to `account`.
     pub(super) fn new(prefix: Bytes, inner: S, stall_timeout: Duration, account: Account) -> Self {
         let (stall_timer, headers, frames, on_head_error, rejection) =
             (None, None, None, None, None);
@@ -131,12 +134,13 @@ impl<S> GuardedStream<S> {
         }
     }
 
-    /// Notes that the bytes which were put back are the preface of HTTP/2.
+    /// Starts tracking HTTP/2 frames. The prefix must be the HTTP/2 preface.
     pub(super) fn watch_frames(&mut self) {
         self.frames = Some(FrameTracker::new(self.prefix.len()));
     }
 
-    /// Bounds the time of each HTTP/1.1 header, and answers those that hyper refuses.
+    /// Enables the timeout for each HTTP/1.1 head, and custom responses to heads that hyper
+    /// rejects.
     pub(super) fn watch_headers(
         &mut self,
         timeout: Duration,
@@ -147,9 +151,9 @@ impl<S> GuardedStream<S> {
         self.on_head_error = Some(on_head_error);
     }
 
-    /// Takes over a write that ends with hyper's own bare answer to a header: the endpoint's answer is
-    /// written instead. While a request is being answered there is none, as hyper does not read the next
-    /// header.
+    /// Intercepts a write that ends with hyper's built-in error response, so that the endpoint's
+    /// response is sent instead. This cannot happen while a request is in progress, because hyper
+    /// is not reading the next head.
     fn intercept(&mut self, slices: &[&[u8]]) -> Option<usize> {
         let is_idle =
             self.headers.as_ref().is_some_and(|header_timer| !header_timer.tracker.is_busy());
@@ -162,7 +166,8 @@ impl<S> GuardedStream<S> {
         Some(slices.iter().map(|slice| slice.len()).sum())
     }
 
-    /// Passes a write's outcome on, unless it has been pending for too long.
+    /// Passes on the result of a write, or fails with `TimedOut` if the write has been pending for
+    /// too long.
     fn check_stall<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -183,7 +188,7 @@ impl<S> GuardedStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> GuardedStream<S> {
-    /// Writes what takes the place of a bare answer, if there is one.
+    /// Writes the replacement for hyper's built-in error response, if there is one.
     fn poll_rejection(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.rejection {
             Some(rejection) => rejection.poll_write(cx, &mut self.inner),
@@ -210,7 +215,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
         cx: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Before the read: hyper has parsed all earlier bytes, and asks for more.
+        // Check before reading: at this point hyper has parsed all earlier bytes and needs more.
         let is_large = self.headers.as_ref().is_some_and(HeaderTimer::is_in_large_head)
             || self.frames.as_ref().is_some_and(FrameTracker::is_in_large_head);
         self.charge.update(is_large)?;
@@ -331,7 +336,8 @@ mod tests {
         server.watch_headers(Duration::from_millis(20), tracker.clone(), on_head_error);
         let mut bytes = [0; 8];
         assert_eq!(server.read(&mut bytes).await.unwrap(), 1);
-        // The request begins and ends without a read in between: the next header is another.
+        // The request starts and finishes between two reads, so the next bytes belong to a new
+        // head.
         drop(tracker.start());
         let idle_read =
             tokio::time::timeout(Duration::from_millis(60), server.read(&mut bytes)).await;

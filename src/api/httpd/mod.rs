@@ -1,12 +1,13 @@
-//! The HTTP server: our own accept loop around hyper and h2, driving a poem endpoint.
+//! The HTTP server: a custom accept loop around hyper and h2 that drives a poem endpoint.
 //!
-//! Knows: connections, TLS handshakes, HTTP/1.1 and HTTP/2, the time and the memory a client may
-//! take before its request is worth an answer.
-//! Must not know: routes, problems, users. Failures leave as typed errors, see [`body`] and
-//! [`in_flight`], refused heads as requests that carry a [`head_error::HeadError`]; `api::problem`
-//! puts them into words.
-//! Way in: [`Httpd::serve`]. Way out: the endpoint, which reads bodies with a [`body::BodyReader`] and takes its slots
-//! from [`in_flight::RequestSlots`].
+//! This module handles connections, TLS handshakes, HTTP/1.1 and HTTP/2, and limits the time and
+//! memory that a client can use before its request reaches a handler. It must not know about
+//! routes, problem responses or users. Failures are reported as typed errors (see [`body`] and
+//! [`in_flight`]), and rejected heads as requests that carry a [`head_error::HeadError`].
+//! `api::problem` turns both into responses.
+//!
+//! The entry point is [`Httpd::serve`]. It calls the endpoint, which reads bodies with a
+//! [`body::BodyReader`] and acquires slots from [`in_flight::RequestSlots`].
 
 pub mod body;
 mod buffers;
@@ -37,30 +38,31 @@ use tertulia_base::memory::Memory;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// What answers requests. A `poem::endpoint::BoxEndpoint` turns into one.
+/// The endpoint that handles requests. A `poem::endpoint::BoxEndpoint` converts into this type.
 pub type App = Arc<dyn DynEndpoint<Output = Response>>;
 
-/// What a listener allows its clients.
+/// The limits that a listener applies to its clients.
 #[derive(Clone)]
 pub struct Options {
-    /// The node's memory for clients: the buffers of connections and large heads are charged to it.
+    /// The node's memory budget for clients. Connection buffers and large request heads are charged
+    /// to it.
     pub memory: Memory,
-    /// Open connections, shared by address.
+    /// The maximum number of open connections, shared fairly among client addresses.
     pub connections_max: usize,
-    /// Addresses that stand for many clients, and may take more than one address's share.
+    /// Addresses that represent many clients and may exceed the per-address share.
     pub proxies: Vec<IpNet>,
-    /// Bytes of a request's header; above it the request carries a refusal.
+    /// The maximum size of a request head. A larger request is marked with a head error.
     pub header_bytes_max: usize,
-    /// Time for a request's header, from its first byte; for the first request from the
-    /// connection's beginning.
+    /// The time allowed for a request head, measured from its first byte or, for the first request,
+    /// from the start of the connection.
     pub header_timeout: Duration,
-    /// Time a connection may stay open between two requests.
+    /// How long a connection may stay idle between requests.
     pub idle_timeout: Duration,
-    /// Time for the TLS handshake.
+    /// The time allowed for the TLS handshake.
     pub handshake_timeout: Duration,
-    /// Time for which a client may take none of the bytes that are ready for it.
+    /// How long a client may go without reading any pending response data.
     pub stall_timeout: Duration,
-    /// Requests at once on one HTTP/2 connection.
+    /// The maximum number of concurrent requests on one HTTP/2 connection.
     pub http2_streams_max: u32,
 }
 
@@ -74,7 +76,7 @@ impl Default for Options {
             header_timeout: limits::HEADER_TIMEOUT,
             idle_timeout: limits::IDLE_TIMEOUT,
             handshake_timeout: limits::HANDSHAKE_TIMEOUT,
-            // As long as the other direction gets for a body.
+            // The same time that a client gets to send a request body.
             stall_timeout: limits::BODY_TIMEOUT,
             http2_streams_max: limits::HTTP2_STREAMS_MAX,
         }
@@ -86,9 +88,9 @@ impl Default for Options {
 pub struct Httpd;
 
 impl Httpd {
-    /// Serves until `stop`, then drains: no new connections, idle ones end, running requests have
-    /// `grace`, then the rest is cut. Returns when no connection and no request is left.
-    /// Without `tls` it speaks plain HTTP.
+    /// Serves requests until `stop` fires, then drains: the listener and idle connections are
+    /// closed, in-flight requests get `grace` to finish, and the rest are aborted. Returns once no
+    /// connections or requests remain. Serves plain HTTP if `tls` is `None`.
     pub async fn serve(
         listener: Box<dyn Listener>,
         tls: Option<Arc<rustls::ServerConfig>>,
@@ -132,7 +134,7 @@ impl Httpd {
     }
 }
 
-/// Accepts for ever. Owns the listener: it closes when this is dropped.
+/// Accepts connections forever. Dropping the future closes the listener.
 async fn accept_loop(listener: Box<dyn Listener>, state: &Arc<ListenerState>) {
     let connections = Connections::new(state.options.connections_max);
     loop {
@@ -155,8 +157,8 @@ async fn accept_loop(listener: Box<dyn Listener>, state: &Arc<ListenerState>) {
 const ACCEPT_BACKOFF_MIN: Duration = Duration::from_millis(10);
 const ACCEPT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The next connection. A failing accept (file descriptors used up, say) is tried again ever more
-/// slowly instead of burning a core.
+/// Accepts the next connection. Failures, such as running out of file descriptors, are retried with
+/// exponential backoff to avoid a busy loop.
 async fn accept_with_retry(listener: &dyn Listener) -> (Box<dyn ByteStream>, SocketAddr) {
     let mut backoff = ACCEPT_BACKOFF_MIN;
     loop {

@@ -1,5 +1,5 @@
-//! Answers on their way out. They leave in slices, so that a client which stops reading is noticed in HTTP/2
-//! too, where the socket goes on while one stream stands still.
+//! Response bodies. They are sent in chunks so that a client that stops reading is also detected
+//! over HTTP/2, where one stream can stall while the socket stays active.
 
 use super::io::ResponseGuard;
 use bytes::Bytes;
@@ -12,10 +12,10 @@ use std::task::{Context, Poll, ready};
 use tertulia_base::connections::RequestGuard;
 use tertulia_base::limits::RESPONSE_CHUNK_BYTES;
 
-/// The body of an answer: its request is in progress until all of it is handed over.
+/// A response body that keeps its request marked as in progress until the whole body has been sent.
 pub(super) struct ResponseBody {
     body: BoxBody<Bytes, io::Error>,
-    /// What is left of the last frame of `body`.
+    /// The unsent part of the last frame read from `body`.
     remaining: Bytes,
     _guards: (RequestGuard, Option<Arc<ResponseGuard>>),
 }

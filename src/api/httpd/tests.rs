@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used)]
-//! Over real sockets, as clients use it.
+//! Tests of the HTTP server over real sockets.
 
 use super::body::{BodyOptions, BodyReader};
 use super::head_error::HeadError;
@@ -17,7 +17,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
 
-/// A server of one test.
 struct TestServer {
     addr: SocketAddr,
     stop: CancellationToken,
@@ -91,7 +90,8 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-/// A certificate for `localhost`, as server configuration and as the root a client trusts.
+/// Generates a certificate for `localhost`. Returns the server configuration and the PEM root for
+/// clients to trust.
 fn certificate() -> (Arc<rustls::ServerConfig>, String) {
     let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     let key = rustls_pki_types::PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
@@ -205,23 +205,24 @@ async fn slow_header_times_out() {
 
 #[tokio::test]
 async fn header_and_idle_timeouts_are_independent() {
-    // Only the bound on headers is short: a connection that ends within the test ended because of it.
+    // Only the header timeout is short, so it is the only reason for a connection to close during
+    // the test.
     let options = Options { idle_timeout: Duration::from_secs(3_600), ..short_timeouts() };
     let server = serve(echo_app(), options, GRACE).await;
     let mut tcp = TcpStream::connect(server.addr).await.unwrap();
     let mut response = vec![0; 4_096];
     tcp.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     assert!(tcp.read(&mut response).await.unwrap() > 0);
-    // Idle for longer than a header may take, and still served.
+    // The connection is still served after idling for longer than the header timeout.
     let idle = tokio::time::timeout(Duration::from_millis(600), tcp.read(&mut response)).await;
     assert!(idle.is_err(), "an idle connection stays open");
     tcp.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     assert!(tcp.read(&mut response).await.unwrap() > 0);
-    // A second header that does not end.
+    // The head of a later request is never completed.
     tcp.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
     let mut remainder = Vec::new();
     let _ = tcp.read_to_end(&mut remainder).await;
-    // A first header that does not end.
+    // The head of the first request is never completed.
     send_raw(server.addr, b"GET / HTTP/1.1\r\nHost: x\r\n").await;
     server.shut_down().await;
 
@@ -262,10 +263,11 @@ async fn connection_limit_evicts_only_idle_connections() {
     server.shut_down().await;
 }
 
-/// An HTTP/2 preface, and settings by which no stream has room for any byte of an answer.
+/// An HTTP/2 preface, followed by settings that give every stream a flow-control window of zero.
 const NO_WINDOW: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x06\x04\0\0\0\0\0\0\x04\0\0\0\0";
 
-/// The types of the frames that come, up to the first one of type `last` or the end of the connection.
+/// Returns the types of the received frames, up to the first frame of type `last` or the end of the
+/// connection.
 async fn frames_until(tcp: &mut TcpStream, last: u8) -> Vec<u8> {
     let (mut types, mut header) = (Vec::new(), [0; 9]);
     while types.last() != Some(&last) && tcp.read_exact(&mut header).await.is_ok() {
@@ -311,7 +313,8 @@ async fn large_response_is_complete_on_both_protocols() {
     server.shut_down().await;
 }
 
-/// A request that runs until it is told to end, and tells when it began and when it is gone.
+/// A handler that blocks until `finish` is notified, and reports when requests start and are
+/// dropped.
 struct SlowHandler {
     started: Arc<Notify>,
     finish: Arc<Notify>,
@@ -361,7 +364,7 @@ async fn shutdown_finishes_requests_and_stops_accepting() {
     }
     let addr = server.addr;
     server.stop.cancel();
-    // The idle connection ends at once, though the other still works.
+    // The idle connection is closed immediately, although the other one is still busy.
     let mut remainder = Vec::new();
     let mut idle = idle;
     let _ = idle.read_to_end(&mut remainder).await;
@@ -391,7 +394,7 @@ async fn connections_are_aborted_after_grace_period() {
     assert!(http2.is_err());
 }
 
-/// A listener whose first accepts fail.
+/// A listener whose first two accept calls fail.
 struct FlakyListener {
     inner: Box<dyn Listener>,
     failures: AtomicUsize,
@@ -434,11 +437,12 @@ fn app_with_body_limit(body_bytes_max: usize) -> App {
 #[tokio::test]
 async fn client_still_sending_gets_413_and_can_reuse_connection() {
     const SIZE: usize = 32 << 20;
-    // There is no memory for large heads: the rest of the body must not be taken for one.
+    // There is no memory for large heads, so the test fails if the rest of the body is mistaken for
+    // one.
     let options = Options { memory: Memory::new(0, 0), ..Options::default() };
     let server = serve(app_with_body_limit(1 << 20), options, GRACE).await;
     let (mut read, mut write) = TcpStream::connect(server.addr).await.unwrap().into_split();
-    // Like many clients: all is written before the first byte of the answer is read.
+    // Like many clients, write the whole request before reading any of the response.
     let head = format!("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: {SIZE}\r\n\r\n");
     write.write_all(head.as_bytes()).await.unwrap();
     write.write_all(&vec![b'a'; SIZE]).await.unwrap();

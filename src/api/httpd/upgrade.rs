@@ -1,20 +1,21 @@
-//! Connections that went over to another protocol: they keep their place among the connections,
-//! are waited for when the listener drains, and are cut with the rest.
+//! Connections that were upgraded to another protocol. They still count toward the connection
+//! limit, are awaited when the listener drains, and are aborted when the grace period expires.
 
 use super::connection::ListenerState;
 use std::future::Future;
 use std::sync::Arc;
 
-/// In the data of each HTTP/1.1 request: a handler that upgrades the connection runs it with this.
+/// Attached to every HTTP/1.1 request. A handler that upgrades the connection uses it to run that
+/// connection.
 #[derive(Clone)]
 pub struct Upgrades {
     pub(super) state: Arc<ListenerState>,
-    /// The connection's place, and the sign that its bytes are no header.
+    /// Holds the connection's permit and keeps its bytes from being treated as a request head.
     pub(super) guards: Arc<dyn Send + Sync>,
 }
 
 impl Upgrades {
-    /// Serves the upgraded connection in a task of its own.
+    /// Serves the upgraded connection in its own task.
     pub fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
         let (abort, guards) = (self.state.abort.clone(), self.guards.clone());
         let task = async move {
@@ -27,7 +28,7 @@ impl Upgrades {
         self.state.spawn.task(Box::pin(self.state.tasks.track_future(task)));
     }
 
-    /// Runs a piece of its work to the end, whatever becomes of the connection.
+    /// Spawns a task that runs to completion even if the connection closes.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.state.spawn.task(Box::pin(self.state.tasks.track_future(work)));
     }

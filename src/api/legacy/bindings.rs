@@ -1,25 +1,25 @@
-//! Associations: a subscription named like the queue, which delivers into it. A queue has one at
-//! a time. An exchange is a topic of its own.
+//! Associations. An association is a subscription that has the same name as a queue and delivers
+//! into it. A queue has at most one association. Each exchange is backed by its own topic.
 
 use super::responses::MomError;
 use tertulia_broker::error::BrokerError;
 use tertulia_broker::{Broker, Caller, Entry, SubscriptionChange, TopicChange};
 use tertulia_protocol::record::{Permission, Queue};
 
-/// What the topic of an exchange begins with.
+/// The name prefix of topics that back an exchange.
 pub const EXCHANGE_PREFIX: &str = "exchange.";
 
-/// The topic of an exchange.
+/// Returns the name of the topic that backs an exchange.
 pub fn exchange_topic(exchange: &str) -> String {
     format!("{EXCHANGE_PREFIX}{exchange}")
 }
 
-/// The exchange of a topic, if it is one's.
+/// Returns the name of the exchange that a topic backs, if any.
 pub fn exchange_name(topic: &str) -> Option<&str> {
     topic.strip_prefix(EXCHANGE_PREFIX)
 }
 
-/// Whether a put has made something: not if the name was in use already.
+/// Returns whether a put created the resource, or false if the name was already in use.
 fn was_created<T>(result: Result<(bool, T), BrokerError>) -> Result<bool, MomError> {
     match result {
         Ok((created, _)) => Ok(created),
@@ -28,10 +28,11 @@ fn was_created<T>(result: Result<(bool, T), BrokerError>) -> Result<bool, MomErr
     }
 }
 
-/// Something that has to be new: nothing is declared twice here.
+/// Checks that a put created the resource. Unlike in `/v1`, creation is not idempotent on the
+/// legacy routes.
 ///
 /// # Errors
-/// `conflict` when its name is in use.
+/// Returns the result of `conflict` if the name is already in use.
 pub fn require_created<T>(
     result: Result<(bool, T), BrokerError>,
     conflict: impl FnOnce() -> MomError,
@@ -39,10 +40,10 @@ pub fn require_created<T>(
     if was_created(result)? { Ok(()) } else { Err(conflict()) }
 }
 
-/// A queue that the caller owns.
+/// Returns the named queue if the caller owns it.
 ///
 /// # Errors
-/// 400 when there is none of that name.
+/// Returns 400 if the caller owns no queue with that name.
 pub async fn get_owned_queue(
     broker: &Broker,
     caller: &Caller,
@@ -57,10 +58,10 @@ pub async fn get_owned_queue(
     }
 }
 
-/// Associates a queue of the caller with a topic.
+/// Associates one of the caller's queues with a topic.
 ///
 /// # Errors
-/// 409 when the queue has an association, and whatever keeps the caller from subscribing.
+/// Returns 409 if the queue already has an association, or the broker's error if subscribing fails.
 pub async fn associate(
     broker: &Broker,
     caller: &Caller,
@@ -80,10 +81,11 @@ pub async fn associate(
     )
 }
 
-/// Takes the associations of a queue away, before it goes itself.
+/// Removes a queue's associations before the queue is deleted.
 ///
 /// # Errors
-/// Whatever keeps the caller from it; what is gone already is fine.
+/// Returns the broker's error if a deletion fails. Subscriptions that no longer exist or that the
+/// caller may not delete are skipped.
 pub async fn dissociate(
     broker: &Broker,
     caller: &Caller,
@@ -91,7 +93,8 @@ pub async fn dissociate(
 ) -> Result<(), MomError> {
     for (topic, name) in broker.objects.links_into(queue.record.generation) {
         match Box::pin(broker.objects.delete_subscription(caller, &topic, &name, None)).await {
-            // Another user's subscription: its owner may delete it, and sees in it that its queue is gone.
+            // Another user's subscription is left for its owner to delete. It will show that its
+            // queue no longer exists.
             Ok(())
             | Err(
                 BrokerError::SubscriptionNotFound
@@ -105,10 +108,11 @@ pub async fn dissociate(
     Ok(())
 }
 
-/// The topic of an exchange, made if it is not there: open to every user, and owned by its creator.
+/// Returns the name of an exchange's topic, and creates the topic if needed. A new topic is owned
+/// by the caller and open to all users.
 ///
 /// # Errors
-/// Whatever keeps the caller from making it.
+/// Returns the broker's error if the topic cannot be created.
 pub async fn ensure_exchange(
     broker: &Broker,
     caller: &Caller,
@@ -116,7 +120,7 @@ pub async fn ensure_exchange(
 ) -> Result<String, MomError> {
     let topic = exchange_topic(exchange);
     match broker.objects.get_topic(caller, &topic).await {
-        // An existing topic has the rights that its owner gave it.
+        // An existing topic keeps the permissions that its owner set.
         Ok(_) | Err(BrokerError::Forbidden { .. }) => {}
         Err(BrokerError::TopicNotFound) => {
             let (change, permissions) =

@@ -1,4 +1,4 @@
-//! The second document, made from the table.
+//! The OpenAPI document of the legacy routes, generated from the route table.
 
 use super::schemas;
 use super::table::{MomOperation, ROWS, Schema};
@@ -22,13 +22,13 @@ precedence over all other errors.";
 
 static DOCUMENT: LazyLock<Value> = LazyLock::new(document);
 
-/// The document as JSON.
+/// Returns the document as JSON.
 #[must_use]
 pub fn json() -> String {
     spec::to_json(&DOCUMENT)
 }
 
-/// The document as YAML.
+/// Returns the document as YAML.
 #[must_use]
 pub fn yaml() -> String {
     spec::to_yaml(&DOCUMENT)
@@ -76,7 +76,7 @@ fn operation(row: &MomOperation) -> Value {
     let is_post = row.method == "POST";
     if !row.parameters.is_empty() {
         let parameters = row.parameters.iter().map(|parameter| {
-            // What is secret has no example here: a page would put it into the URL.
+            // Secrets get no example, because the documentation page would put it in the URL.
             let is_secret = parameter.name == "password";
             let mut fields = json!({
                 "name": parameter.name, "in": "query", "description": parameter.description,
@@ -96,7 +96,8 @@ fn operation(row: &MomOperation) -> Value {
     Value::Mapping(operation)
 }
 
-/// The parameters in a body, which is optional: the query string may have them.
+/// Describes the request body. It is optional because the parameters can also be in the query
+/// string.
 fn request_body(row: &MomOperation) -> Value {
     let content = map([
         ("schema", map([("$ref", format!("#/components/schemas/{}", request_name(row)).into())])),
@@ -162,7 +163,7 @@ fn responses(row: &MomOperation) -> Value {
         statuses.push((403, "API keys with scopes cannot be used on this route."));
     }
     if matches!(row.name, "createTopic" | "vinculateQueue" | "sendMessage" | "publishMessage") {
-        // A name under `exchange.` may be in use by something else.
+        // Another resource may already use a name that starts with `exchange.`.
         statuses.push((409, "The current state of the resource does not allow this operation."));
     }
     statuses.push((429, "A rate limit or quota was exceeded."));

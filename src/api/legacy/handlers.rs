@@ -1,4 +1,4 @@
-//! What each route does.
+//! The handlers of the legacy routes.
 
 use super::bindings::{self, exchange_name, exchange_topic, require_created};
 use super::parameters::{self, Parameters};
@@ -20,13 +20,13 @@ use tertulia_protocol::record::Permission;
 
 type RouteResult = Result<MomResponse, MomError>;
 
-/// Names on a page of the broker
+/// The page size for listing resources from the broker.
 const PAGE_SIZE: i32 = 500;
 
-/// Does what the row says.
+/// Handles a request for the given route.
 ///
 /// # Errors
-/// [`MomError`], which is an answer too.
+/// Returns a [`MomError`], which is sent to the client as the response.
 pub async fn handle(
     row: &'static MomOperation,
     request: &Request,
@@ -43,14 +43,14 @@ pub async fn handle(
             _ => log_out(request, context).await,
         };
     };
-    // The caller is known before any of its parameters are looked at.
+    // Authenticate the caller before reading any parameters.
     let caller = session::identify_caller(request, context).await?;
     let caller = caller.ok_or_else(|| MomError::from(problem::no_credentials()))?;
     let params = parameters::read(row, request, body, context).await?;
     UserCall { caller: &caller, params, broker: &context.app.broker }.run(route).await
 }
 
-/// A session that has just begun.
+/// The result of a successful login.
 struct Login {
     user: String,
     session: broker::NewSession,
@@ -66,8 +66,8 @@ impl Login {
 }
 
 async fn register(request: &Request, params: &Parameters, context: &RequestContext) -> RouteResult {
-    // Where registration is closed, the caller has to be an administrator. Elsewhere credentials that are
-    // no longer good are no reason to refuse.
+    // If registration is closed, the caller must be an administrator. Otherwise, stale credentials
+    // are not a reason to reject the request.
     let caller = session::identify_caller(request, context).await.ok().flatten();
     let (broker, name) = (&context.app.broker, params.text("username"));
     let password = params.text("password");
@@ -98,7 +98,7 @@ async fn log_in(params: &Parameters, context: &RequestContext) -> Result<Login, 
 async fn log_out(request: &Request, context: &RequestContext) -> RouteResult {
     let caller = match session::identify_caller(request, context).await {
         Ok(caller) => caller,
-        // A session that is over is logged out.
+        // An expired or revoked session is already logged out.
         Err(error) if error.status() == 401 => None,
         Err(error) => return Err(error),
     };
@@ -114,7 +114,7 @@ async fn log_out(request: &Request, context: &RequestContext) -> RouteResult {
     Ok(response.with_cookie(session::set_cookie("")))
 }
 
-/// A request of an authenticated user.
+/// A request from an authenticated user.
 struct UserCall<'a> {
     caller: &'a Caller,
     params: Parameters,
@@ -162,7 +162,7 @@ impl UserCall<'_> {
 
     async fn create_topic(&self) -> RouteResult {
         let name = self.topic();
-        // As in the original, any user may subscribe, and only the owner publishes.
+        // As in the original API, any user may subscribe, but only the owner may publish.
         let (change, permissions) = (TopicChange::default(), [Permission::Subscribe]);
         let result =
             Box::pin(self.broker.objects.put_public_topic(self.caller, name, change, &permissions))
@@ -172,7 +172,7 @@ impl UserCall<'_> {
         Ok(MomResponse::new(format!("El tópico {name} está listo.")))
     }
 
-    /// On these routes, a topic that does not exist is a mistake in a parameter.
+    /// Maps a missing topic to 400, because the legacy routes treat it as an invalid parameter.
     fn map_missing_topic(&self, error: BrokerError) -> MomError {
         match error {
             BrokerError::TopicNotFound => {
@@ -321,7 +321,7 @@ impl UserCall<'_> {
                 .await;
             let page = match result {
                 Ok(page) => page,
-                // The topic was deleted while the list was made.
+                // The topic was deleted during the listing.
                 Err(BrokerError::TopicNotFound) => return Ok(names),
                 Err(other) => return Err(other.into()),
             };
@@ -383,7 +383,7 @@ impl UserCall<'_> {
     }
 }
 
-/// These routes answer alike for what does not exist and for what another user owns.
+/// Maps missing resources and resources owned by another user to the same 403 response.
 fn map_access_error(kind: &str, name: &str, error: BrokerError) -> MomError {
     match error {
         BrokerError::QueueNotFound
@@ -396,7 +396,7 @@ fn map_access_error(kind: &str, name: &str, error: BrokerError) -> MomError {
     }
 }
 
-/// Names one per line, or a sentence when there are none.
+/// Builds a response with one name per line, or with `empty_message` if there are no names.
 fn list_response(empty_message: &str, names: &[String]) -> MomResponse {
     if names.is_empty() {
         MomResponse::new(empty_message)

@@ -1,8 +1,10 @@
-//! The MOM routes: the interface of the original middleware for its clients, at the root and with
-//! parameters in the query string, thin over the same broker. A second document describes them.
+//! The legacy MOM routes: the client API of the original middleware, implemented as a thin layer
+//! over the same broker. The routes are served at the root, take their parameters in the query
+//! string and have their own OpenAPI document.
 //!
-//! Knows: `table` (a row per route, from which routing, answers and document are made). Answers
-//! carry a sentence in Spanish, errors too: they are no problems, because old clients show them.
+//! `table` has one row per route and drives routing, responses and the document. Every response
+//! carries a message in Spanish. Errors use that format too, instead of problem details, because
+//! old clients display the message.
 
 mod bindings;
 mod document;
@@ -26,17 +28,17 @@ use poem::error::MethodNotAllowedError;
 use poem::http::header::ACCEPT;
 use poem::{Endpoint, Request, Response, Route, delete, get, post};
 
-/// What is known of a request to these routes.
+/// Describes a request to a legacy route.
 #[derive(Clone, Copy, Debug)]
 pub struct MomCall {
-    /// Its row; absent where the route does not take the method.
+    /// The matching row of the route table, or `None` if the route does not support the method.
     pub row: Option<&'static MomOperation>,
-    /// Whether it wants the bare text.
+    /// Whether the client requested plain text instead of JSON.
     pub is_plain: bool,
 }
 
 impl MomCall {
-    /// The call that a request makes, if it is for one of these routes.
+    /// Returns `None` if the request is not for a legacy route.
     #[must_use]
     pub fn from_request(request: &Request) -> Option<Self> {
         let path = request.uri().path();
@@ -51,18 +53,18 @@ impl MomCall {
         Some(Self { row: find_row(request.method().as_str(), path), is_plain })
     }
 
-    /// Whether it changes something.
+    /// Returns whether the route uses a method other than GET.
     #[must_use]
     pub fn is_write(self) -> bool {
         self.row.is_some_and(|row| row.method != "GET")
     }
 }
 
-/// Adds the routes.
+/// Adds the legacy routes to a router.
 pub(super) fn routes(route: Route) -> Route {
     ROWS.iter().fold(route, |route, row| match row.method {
         "GET" if row.is_safe() => route.at(row.path, get(MomEndpoint(row))),
-        // Else `HEAD` would take a message too, and no client would see it.
+        // Otherwise a HEAD request would consume a message that no client ever sees.
         "GET" => route.at(row.path, get(MomEndpoint(row)).head(make(reject_head))),
         "DELETE" => route.at(row.path, delete(MomEndpoint(row))),
         _ => route.at(row.path, post(MomEndpoint(row))),
@@ -73,7 +75,7 @@ async fn reject_head(_: Request) -> poem::Result<Response> {
     Err(MethodNotAllowedError.into())
 }
 
-/// The endpoint of a row.
+/// The endpoint for one row of the route table.
 struct MomEndpoint(&'static MomOperation);
 
 impl Endpoint for MomEndpoint {

@@ -1,5 +1,5 @@
-//! Parameters: from the query string, and for `POST` also from a form or JSON body, which keeps
-//! passwords out of URLs.
+//! Request parameters. They come from the query string or, for `POST`, also from a form or JSON
+//! body, which keeps passwords out of URLs.
 
 use super::responses::MomError;
 use super::table::{MomOperation, Parameter};
@@ -12,28 +12,30 @@ use std::collections::BTreeMap;
 use tertulia_base::limits::PARAMETERS_MAX;
 use zeroize::Zeroizing;
 
-/// Names with their values, in the order in which they were given.
+/// Name-value pairs, in request order.
 type Pairs = Vec<(String, String)>;
 
-/// What a request says, by the parameter's name.
+/// The parameter values of a request, by name.
 pub struct Parameters(BTreeMap<&'static str, Zeroizing<String>>);
 
 impl Parameters {
-    /// The value of a parameter that the row has.
+    /// Returns the value of one of the route's parameters.
     pub fn text(&self, name: &str) -> &str {
         self.0.get(name).map_or("", |value| value.as_str())
     }
 
-    /// The value of a parameter that is not looked at again.
+    /// Removes a parameter and returns its value.
     pub fn take(&mut self, name: &str) -> String {
         self.0.remove(name).map_or_else(String::new, |mut value| std::mem::take(&mut *value))
     }
 }
 
-/// Reads what the row needs. Unknown parameters are ignored, as in the original.
+/// Reads the parameters that the route requires. Unknown parameters are ignored, as in the original
+/// API.
 ///
 /// # Errors
-/// 400 for one that is missing, given twice with two meanings, or in a body that cannot be read.
+/// Returns 400 if a parameter is missing or repeated with different values, or if the body cannot
+/// be read.
 pub async fn read(
     row: &'static MomOperation,
     request: &Request,
@@ -93,7 +95,7 @@ async fn read_body(
         .ok_or_else(invalid_json)
 }
 
-/// The fields of a form; `None`: it has more than [`PARAMETERS_MAX`].
+/// Parses a form body. Returns `None` if it has more than [`PARAMETERS_MAX`] fields.
 #[must_use]
 pub fn read_form(bytes: &[u8]) -> Option<Pairs> {
     let pairs: Pairs =
@@ -101,8 +103,9 @@ pub fn read_form(bytes: &[u8]) -> Option<Pairs> {
     (pairs.len() <= PARAMETERS_MAX).then_some(pairs)
 }
 
-/// The fields of a JSON object that are parameters of a row. Other fields are skipped without being held.
-/// `None`: it is no object, a parameter is no text, or there are more than [`PARAMETERS_MAX`].
+/// Extracts the route's parameters from a JSON object and skips other fields without buffering
+/// them. Returns `None` if the body is not an object, a parameter is not a string, or there are
+/// more than [`PARAMETERS_MAX`] parameters.
 #[must_use]
 pub fn read_json(row: &MomOperation, bytes: &[u8]) -> Option<Pairs> {
     let mut reader = serde_json::Deserializer::from_slice(bytes);

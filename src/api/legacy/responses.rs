@@ -1,4 +1,4 @@
-//! Answers: a sentence, and what belongs to it.
+//! Legacy responses: a `message` in Spanish, plus any route-specific fields.
 
 use super::MomCall;
 use crate::problem::{self, Problem};
@@ -8,7 +8,7 @@ use poem::{IntoResponse as _, Response};
 use serde_json::{Map, Value};
 use tertulia_broker::error::BrokerError;
 
-/// A success.
+/// A successful response.
 pub struct MomResponse {
     status: StatusCode,
     fields: Map<String, Value>,
@@ -16,29 +16,29 @@ pub struct MomResponse {
 }
 
 impl MomResponse {
-    /// A sentence alone.
+    /// Creates a 200 response that contains only a message.
     pub fn new(message: impl Into<String>) -> Self {
         let fields = [("message".to_owned(), Value::String(message.into()))];
         Self { status: StatusCode::OK, fields: fields.into_iter().collect(), cookie: None }
     }
 
-    /// With another field.
+    /// Adds a field.
     pub fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.fields.insert(name.to_owned(), value.into());
         self
     }
 
-    /// With a cookie that is set.
+    /// Adds a `Set-Cookie` header.
     pub fn with_cookie(self, cookie: HeaderValue) -> Self {
         Self { cookie: Some(cookie), ..self }
     }
 
-    /// As 201.
+    /// Sets the status to 201.
     pub fn created(self) -> Self {
         Self { status: StatusCode::CREATED, ..self }
     }
 
-    /// The success as an HTTP answer.
+    /// Builds the HTTP response: only the message text if `is_plain`, otherwise JSON.
     pub fn into_http(self, is_plain: bool) -> Response {
         let mut response = build_response(self.status, self.fields, is_plain);
         if let Some(cookie) = self.cookie {
@@ -58,7 +58,7 @@ fn build_response(status: StatusCode, fields: Map<String, Value>, is_plain: bool
     Response::builder().status(status).content_type(content_type).body(text)
 }
 
-/// A refusal.
+/// An error response.
 #[derive(Debug)]
 pub struct MomError {
     status: u16,
@@ -67,22 +67,22 @@ pub struct MomError {
 }
 
 impl MomError {
-    /// This status, with a sentence.
+    /// Creates an error with the given HTTP status and message.
     pub fn new(status: u16, message: impl Into<String>) -> Self {
         Self { status, message: message.into(), retry_after: None }
     }
 
-    /// The status it is answered with.
+    /// Returns the HTTP status.
     pub fn status(&self) -> u16 {
         self.status
     }
 
-    /// What the framework refused.
+    /// Converts an error from the web framework.
     pub fn from_poem(error: &poem::Error) -> Self {
         problem::from_error(error).into()
     }
 
-    /// The refusal as an HTTP answer.
+    /// Builds the HTTP response: only the message text if `is_plain`, otherwise JSON.
     pub fn into_http(self, is_plain: bool) -> Response {
         let status = StatusCode::from_u16(self.status);
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -102,7 +102,7 @@ impl From<BrokerError> for MomError {
 }
 
 impl From<Problem> for MomError {
-    /// Statuses are the problem's, but what is wrong with a parameter is 400 here.
+    /// Keeps the problem's status, except that 422 becomes 400.
     fn from(problem: Problem) -> Self {
         let status = u16::try_from(problem.status).unwrap_or(500);
         let field = problem.errors.as_ref().and_then(|errors| errors.first());
@@ -119,7 +119,7 @@ impl From<Problem> for MomError {
     }
 }
 
-/// What is wrong with a value, in words.
+/// Returns the Spanish message for a field error.
 fn validation_message(field: &str, code: &str) -> &'static str {
     match (field, code) {
         (_, "name") => {
@@ -132,7 +132,7 @@ fn validation_message(field: &str, code: &str) -> &'static str {
     }
 }
 
-/// A problem's code in words.
+/// Returns the Spanish message for a problem code.
 fn problem_message(code: &str) -> &'static str {
     match code {
         "unauthenticated" => "Inicie sesión primero: no hay una sesión abierta.",
@@ -160,10 +160,10 @@ fn problem_message(code: &str) -> &'static str {
     }
 }
 
-/// Answers a problem that was found before the handlers, in the form of these routes.
+/// Renders a problem that occurred before the handler ran in the legacy response format.
 pub fn problem_response(problem: Problem, call: MomCall, mut original: Response) -> Response {
     let mut response = MomError::from(problem).into_http(call.is_plain).into_response();
-    // `Allow` and the like.
+    // Preserve headers such as `Allow`.
     let should_copy = |name: &HeaderName| *name != CONTENT_TYPE && *name != RETRY_AFTER;
     for (name, value) in original.headers_mut().drain() {
         if let Some(name) = name.filter(should_copy) {

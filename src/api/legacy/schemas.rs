@@ -1,4 +1,4 @@
-//! The schemas of the second document.
+//! The schemas of the legacy OpenAPI document.
 
 use super::bindings::EXCHANGE_PREFIX;
 use super::document::request_name;
@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 use serde_yaml_ng::{Mapping, Value};
 use tertulia_base::names::NAME_PATTERN;
 
-/// All of them, by name.
+/// Returns all schemas, keyed by name.
 pub fn schemas() -> Value {
     let entries = response_schemas().into_iter().chain(list_schemas()).chain(request_schemas());
     Value::Mapping(
@@ -20,11 +20,11 @@ fn string_schema(description: &str) -> Json {
     json!({ "type": "string", "description": description })
 }
 
-/// What fits a parameter.
+/// Returns the schema for a parameter's value.
 pub fn parameter_schema(parameter: &Parameter) -> Json {
     let (max_length, pattern) = match parameter.name {
         "message" | "password" => return json!({ "type": "string", "minLength": 1 }),
-        // The end of a topic's name.
+        // An exchange name is the suffix of a topic name.
         "nameExchange" => (128 - EXCHANGE_PREFIX.len(), "^[A-Za-z0-9._-]+$"),
         _ => (128, NAME_PATTERN),
     };
@@ -105,7 +105,8 @@ fn list_schemas() -> Vec<(String, Json)> {
     ]
 }
 
-/// The bodies of `POST`: nothing in them is needed, the query string may have it.
+/// Returns the schemas of `POST` bodies. No field is required, because each can be in the query
+/// string instead.
 fn request_schemas() -> Vec<(String, Json)> {
     let rows = ROWS.iter().filter(|row| row.method == "POST" && !row.parameters.is_empty());
     let request = |row: &super::MomOperation| {

@@ -1,5 +1,5 @@
-//! The caller of a request: by the credentials of all routes, or by the cookie that a login sets. Only
-//! these routes read the cookie.
+//! Authentication for the legacy routes, with the standard credentials or with the cookie that is
+//! set at login. No other routes read the cookie.
 
 use super::responses::MomError;
 use crate::context::RequestContext;
@@ -11,13 +11,13 @@ use tertulia_base::limits;
 use tertulia_broker::Caller;
 use zeroize::Zeroizing;
 
-/// The cookie's name. With this prefix, browsers let no other host set it.
+/// The name of the session cookie. The `__Host-` prefix stops other hosts from setting it.
 const COOKIE_NAME: &str = "__Host-tertulia_session";
 
-/// The header that sets the cookie; an empty token takes it away.
+/// Returns the `Set-Cookie` value for a token. An empty token deletes the cookie.
 ///
 /// # Panics
-/// Never: a token is visible ASCII.
+/// Never panics, because tokens consist of visible ASCII characters.
 pub fn set_cookie(token: &str) -> HeaderValue {
     let max_age = if token.is_empty() { 0 } else { limits::SESSION_SECONDS_DEFAULT };
     let text = Zeroizing::new(format!(
@@ -28,8 +28,8 @@ pub fn set_cookie(token: &str) -> HeaderValue {
     value
 }
 
-/// The token in the request's cookie. Browsers also send it for pages at other ports of the host: those have
-/// to bring credentials of their own.
+/// Returns the token from the request's cookie. The cookie is ignored on cross-origin requests,
+/// because browsers also send it for pages on other ports of the same host.
 fn cookie_token(request: &Request) -> Option<Zeroizing<String>> {
     if site::is_cross_origin(request) {
         return None;
@@ -41,10 +41,10 @@ fn cookie_token(request: &Request) -> Option<Zeroizing<String>> {
     values.next().filter(|value| !value.is_empty()).map(|value| Zeroizing::new(value.to_owned()))
 }
 
-/// The caller by the request's cookie; `None`: it has none.
+/// Authenticates the caller by cookie. Returns `None` if the request has no session cookie.
 ///
 /// # Errors
-/// 401 for a session that has ended.
+/// Returns 401 if the session has expired or been revoked.
 pub async fn authenticate_cookie(
     request: &Request,
     context: &RequestContext,
@@ -55,11 +55,11 @@ pub async fn authenticate_cookie(
     Ok(Some(caller))
 }
 
-/// The caller; `None` when the request has no credentials.
+/// Authenticates the caller. Returns `None` if the request has no credentials.
 ///
 /// # Errors
-/// 401 for credentials that are no good, 403 for an API key with scopes: these routes do more
-/// than a key is limited to.
+/// Returns 401 for invalid credentials. Returns 403 for an API key with scopes, because these
+/// routes do more than scopes can allow.
 pub async fn identify_caller(
     request: &Request,
     context: &RequestContext,

@@ -1,42 +1,43 @@
-//! A row per route.
+//! The table of legacy routes.
 
-/// One route.
+/// The definition of one legacy route.
 #[derive(Debug)]
 pub struct MomOperation {
-    /// Its name, and its operation id.
+    /// The route's name, which is also its operation id.
     pub name: &'static str,
-    /// Its method.
+    /// The HTTP method.
     pub method: &'static str,
-    /// Its path.
+    /// The URL path.
     pub path: &'static str,
-    /// What it does.
+    /// Selects the handler.
     pub route: MomRoute,
-    /// Its parameters; all are needed.
+    /// The parameters, all of which are required.
     pub parameters: &'static [Parameter],
-    /// The status of a success, and what its body is.
+    /// The status and body schema of a successful response.
     pub success: (u16, Schema),
-    /// The other statuses it answers of itself, with their meaning, in the order they are checked.
+    /// The route-specific error statuses with their descriptions, in the order in which they are
+    /// checked.
     pub errors: &'static [(u16, &'static str)],
-    /// What it does, in a line.
+    /// A one-line summary for the OpenAPI document.
     pub summary: &'static str,
-    /// What else is to be known.
+    /// A longer description, which may be empty.
     pub description: &'static str,
 }
 
 impl MomOperation {
-    /// Whether it needs a session (or other credentials).
+    /// Returns whether the route requires a session or other credentials.
     #[must_use]
     pub fn requires_auth(&self) -> bool {
         matches!(self.route, MomRoute::User(_))
     }
 
-    /// Whether it changes nothing: `HEAD` goes the way of `GET` there alone.
+    /// Returns whether the route has no side effects. Only such routes support HEAD.
     #[must_use]
     pub fn is_safe(&self) -> bool {
         self.method == "GET" && self.route != MomRoute::User(UserRoute::ConsumeMessage)
     }
 
-    /// Whether it is called for every message.
+    /// Returns whether the route is called once per message.
     #[must_use]
     pub fn is_message_operation(&self) -> bool {
         matches!(
@@ -48,20 +49,20 @@ impl MomOperation {
     }
 }
 
-/// What a route does.
+/// The action that a route performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MomRoute {
     /// Registers a user.
     RegisterUser,
     /// Logs a user in.
     LoginUser,
-    /// Logs a user out, if one is in.
+    /// Logs the user out, if there is a session.
     LogoutUser,
-    /// Something for a user.
+    /// An action that requires an authenticated user.
     User(UserRoute),
 }
 
-/// What a route does for a user: what its name says.
+/// The actions that require an authenticated user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UserRoute {
     CreateQueue,
@@ -77,18 +78,19 @@ pub enum UserRoute {
     DeleteTopic,
 }
 
-/// A parameter.
+/// A request parameter.
 #[derive(Clone, Copy, Debug)]
 pub struct Parameter {
-    /// Its name.
+    /// The name in the query string or body.
     pub name: &'static str,
-    /// What it is.
+    /// The description in the OpenAPI document.
     pub description: &'static str,
-    /// An example that works.
+    /// A valid example value.
     pub example: &'static str,
 }
 
-/// The body of a success: the schema of that name after `Mom`.
+/// The body schema of a successful response. Its OpenAPI name is `Mom` followed by the variant
+/// name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Schema {
     Answer,
@@ -117,7 +119,7 @@ const MESSAGE: Parameter = parameter("message", "The message text.", "hello");
 
 const INVALID_PARAMETER: (u16, &str) = (400, "A parameter is missing or invalid.");
 
-/// The routes, in the document's order.
+/// The routes, in the order in which they appear in the OpenAPI document.
 pub static ROWS: &[MomOperation] = &[
     MomOperation {
         name: "registerUser",
@@ -298,7 +300,7 @@ pub static ROWS: &[MomOperation] = &[
     },
 ];
 
-/// The row of a request.
+/// Returns the row for a method and path. HEAD is treated as GET.
 #[must_use]
 pub fn find_row(method: &str, path: &str) -> Option<&'static MomOperation> {
     let method = if method == "HEAD" { "GET" } else { method };

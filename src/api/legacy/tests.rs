@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 const PASSWORD: &str = "correct-horse";
 
-/// A client of a node's API, with its credentials.
+/// A test client for one node's API, with optional credentials.
 struct Client {
     api: Arc<BoxEndpoint<'static>>,
     credentials: Option<(&'static str, String)>,
@@ -37,7 +37,7 @@ impl Client {
         Self { api: Arc::new(whole(api)), credentials: None }
     }
 
-    /// Another user of the same node.
+    /// Registers a user on the same node and returns a client that is logged in as that user.
     async fn register(&self, name: &str) -> Self {
         let client = Self { api: self.api.clone(), credentials: None };
         let (status, body) =
@@ -125,7 +125,7 @@ async fn legacy_client_workflow_succeeds() {
         "association deleted"
     );
     assert_eq!(alice.delete("/deleteTopic?nameTopic=news").await.0, 200);
-    // A queue of the same name starts anew, and may be bound again.
+    // A new queue with the same name has no association and can be bound again.
     assert_eq!(alice.post("/createQueue?nameQueue=orders").await.0, 200);
     assert_eq!(alice.post("/vinculateQueue?nameExchange=sales&nameQueue=orders").await.0, 200);
     let (_, sent) = bob.post("/sendMessage?nameExchange=sales&message=both").await;
@@ -186,7 +186,7 @@ async fn errors_have_documented_statuses() {
         let (status, body) = client.send_json(client.request(method, path).finish()).await;
         assert_eq!(status, expected, "{user} {path}: {body}");
     }
-    // One association at a time.
+    // A queue can have only one association at a time.
     alice.post("/subscribeToTopic?nameTopic=news&nameQueue=orders").await;
     for path in [
         "/subscribeToTopic?nameTopic=news&nameQueue=orders",
@@ -194,7 +194,7 @@ async fn errors_have_documented_statuses() {
     ] {
         assert_eq!(alice.post(path).await.0, 409, "{path}");
     }
-    // On a topic without subscriptions a message is no mistake.
+    // Publishing to a topic without subscriptions is not an error.
     alice.delete("/deleteQueue?nameQueue=orders").await;
     let (status, sent) = alice.post("/publishMessage?nameTopic=news&message=x").await;
     assert_eq!((status, &sent["delivered_to"]), (200, &0.into()));
@@ -261,7 +261,7 @@ fn document_lists_every_route_once() {
         assert!(operation["responses"][row.success.0.to_string()].is_object(), "{}", row.name);
     }
     assert_eq!(document["paths"].as_object().unwrap().len(), ROWS.len());
-    // An example would put the password into a URL.
+    // An example would put the password in a URL.
     let login = &document["paths"]["/loginUser"]["post"];
     assert!(login["parameters"].as_array().unwrap().iter().all(|p| p.get("example").is_none()));
 }

@@ -1,4 +1,5 @@
-//! Server-sent events: one stream, one consumer. Its messages are settled by the other routes.
+//! Message delivery over server-sent events. Each stream is one consumer, and its messages are
+//! settled through the REST routes.
 
 use super::PushSlot;
 use crate::auth::Auth;
@@ -19,27 +20,27 @@ use tertulia_base::memory::attach_reservation;
 use tertulia_broker::messages::consumers::ConsumerOptions;
 use tertulia_broker::{CloseMode, Consumer, FlowControl, SourceName, StopReason};
 
-/// The handlers of `…/stream`.
+/// The handlers for the `…/stream` routes.
 pub struct Streams;
 
 #[OpenApi(prefix_path = "/v1")]
 impl Streams {
-    /// Receive messages as they come
+    /// Stream messages from a queue
     #[oai(path = "/queues/:queue/stream", method = "get", operation_id = "stream_messages")]
     async fn stream(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// Seconds of each lease. Default: the queue's.
+        /// The lease duration in seconds. Defaults to the queue's setting.
         lease_seconds: Query<LeaseSeconds>,
-        /// Unsettled messages at a time. Default: 10.
+        /// The maximum number of unsettled messages. Defaults to 10.
         max_in_flight: Query<InFlightMax>,
     ) -> Result<EventStream, Problem> {
         open_stream(&auth, SourceName::Queue(queue.0.0), &lease_seconds, &max_in_flight).await
     }
 
-    /// Receive messages of a subscription as they come
+    /// Stream messages from a subscription
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/stream",
         method = "get",
@@ -48,13 +49,13 @@ impl Streams {
     async fn stream_subscription(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// Seconds of each lease. Default: the subscription's.
+        /// The lease duration in seconds. Defaults to the subscription's setting.
         lease_seconds: Query<LeaseSeconds>,
-        /// Unsettled messages at a time. Default: 10.
+        /// The maximum number of unsettled messages. Defaults to 10.
         max_in_flight: Query<InFlightMax>,
     ) -> Result<EventStream, Problem> {
         let source = SourceName::Subscription { topic: topic.0.0, name: subscription.0.0 };
@@ -91,16 +92,17 @@ struct EventFeed {
 enum FeedState {
     Initial,
     Open,
-    /// The client was told that the stream ends.
+    /// The `closing` event has been sent.
     Closing,
 }
 
-/// The stream's text, piece by piece. Dropped with the connection, its messages count as failed.
+/// Returns the response body as a stream of events. If it is dropped with the connection, unsettled
+/// messages count as failed.
 fn events(feed: EventFeed) -> impl Stream<Item = io::Result<Bytes>> + Send {
     futures_util::stream::unfold(feed, |mut feed| async move {
         let mut memory = None;
         let text = match feed.state {
-            // Something at once, so that the client sees the header's end through any proxy.
+            // Send a comment immediately so that proxies forward the response headers.
             FeedState::Initial => {
                 feed.state = FeedState::Open;
                 ": open\n\n".to_owned()
@@ -129,10 +131,10 @@ fn events(feed: EventFeed) -> impl Stream<Item = io::Result<Bytes>> + Send {
 }
 
 fn message_event(message: &ReceivedMessage) -> String {
-    // JSON escapes its line ends: it is one line.
+    // JSON escapes newlines, so the data fits on one line.
     let json = serde_json::to_string(message).expect("a message is always serializable");
     let mut event = format!("event: message\nid: {}\ndata: {json}\n\n", message.id);
-    // Some clients also split lines at these characters, which JSON leaves as they are.
+    // Some clients also split lines at these characters, which JSON does not escape.
     for (separator, escaped) in
         [("\u{85}", "\\u0085"), ("\u{2028}", "\\u2028"), ("\u{2029}", "\\u2029")]
     {

@@ -1,4 +1,5 @@
-//! Server-sent events about the broker itself: the caller's totals, and the state of the cluster.
+//! Server-sent events about the broker itself: the caller's aggregate statistics and the cluster
+//! state.
 
 use super::PushSlot;
 use super::event_stream::closing_event;
@@ -14,12 +15,12 @@ use serde::Serialize;
 use tertulia_broker::StopReason;
 use tertulia_broker::stats::Watcher;
 
-/// The handler of `/events`.
+/// The handler for `/events`.
 pub struct Events;
 
 #[OpenApi(prefix_path = "/v1")]
 impl Events {
-    /// Follow the totals and the cluster
+    /// Stream statistics and cluster state
     #[oai(path = "/events", method = "get", operation_id = "stream_events")]
     async fn stream(&self, auth: Auth) -> Result<EventStream, Problem> {
         let watcher = auth.app.broker.stats.watch(auth.caller.clone())?;
@@ -39,13 +40,13 @@ impl Events {
 
 struct StatsFeed {
     watcher: Watcher,
-    /// The last event about the cluster.
+    /// The last `cluster` event that was sent.
     last_cluster_event: String,
     _slot: PushSlot,
 }
 
 impl StatsFeed {
-    /// The events of the next round.
+    /// Waits for the next update and returns its events.
     async fn next(&mut self) -> Result<String, StopReason> {
         let totals =
             self.watcher.next().await.map_err(StopReason::Rejected)?.ok_or(StopReason::Stopping)?;

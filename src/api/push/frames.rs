@@ -1,5 +1,5 @@
-//! The WebSocket's frames: JSON texts, checked like the bodies of the REST routes, and answered
-//! with the same bodies and problems.
+//! WebSocket frames. They contain JSON, are validated like REST request bodies, and get the same
+//! response bodies and problems.
 
 use crate::body::decode;
 use crate::codes;
@@ -18,10 +18,10 @@ use tertulia_base::limits;
 use tertulia_base::names::{QueueName, SubscriptionName, TopicName};
 use tertulia_broker::SourceName;
 
-/// Characters of a `ref` that is a text.
+/// The maximum length of a string `ref`, in characters.
 const REF_CHARS_MAX: usize = 128;
 
-/// The `ref` of a frame, which its answer repeats.
+/// The `ref` of a request frame, which is echoed in the response.
 #[derive(Serialize)]
 #[serde(untagged)]
 pub(super) enum Reference {
@@ -29,7 +29,8 @@ pub(super) enum Reference {
     Text(String),
 }
 
-/// Not derived: an untagged enum first reads any value into a tree, many times the size of its text.
+/// Implemented manually because a derived untagged enum first buffers any value as a tree many
+/// times the size of its text.
 impl<'de> Deserialize<'de> for Reference {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(ReferenceVisitor)
@@ -62,7 +63,7 @@ impl Visitor<'_> for ReferenceVisitor {
     }
 }
 
-/// What every frame has.
+/// The fields that every request frame has.
 #[derive(Deserialize)]
 struct Envelope {
     #[serde(default, deserialize_with = "non_null")]
@@ -75,7 +76,7 @@ impl Validate for Envelope {
     fn validate(&self, _violations: &mut Violations) {}
 }
 
-/// What a client asks for.
+/// An operation requested by a client.
 pub(super) enum Op {
     Hello(Hello),
     Send(Send),
@@ -88,7 +89,7 @@ pub(super) enum Op {
     Release(Release),
 }
 
-/// Reads a frame: its `ref`, as far as it has a fit one, and the rest.
+/// Parses a frame. Returns its `ref`, if it has a valid one, and the operation.
 pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
     let envelope = match decode::<Envelope>(text.as_bytes()) {
         Ok(envelope) => envelope,
@@ -117,7 +118,7 @@ fn decode_op<T: DeserializeOwned + Validate>(
     decode(text.as_bytes()).map(op)
 }
 
-/// Defines a frame's fields beside `op` and `ref`.
+/// Defines a frame type with the given fields in addition to `op` and `ref`.
 macro_rules! frame {
     ($name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty),* $(,)? }
         [$($bound:expr),*] |$this:ident, $violations:ident| $check:block) => {
@@ -169,14 +170,14 @@ fn validate_batch(violations: &mut Violations, messages: &[OutgoingMessage]) {
     }
 }
 
-/// What a route takes as the header `Idempotency-Key`.
+/// Validates the frame's equivalent of the `Idempotency-Key` header.
 fn validate_key(violations: &mut Violations, key: Option<&str>) {
     if key.is_some_and(|key| !IdempotencyKey::is_valid(key.as_bytes())) {
         violations.add("idempotency_key", IdempotencyKey::error_message(), "pattern");
     }
 }
 
-/// Either a queue, or a topic and a subscription.
+/// Checks that the frame specifies either a queue, or a topic and a subscription.
 fn validate_source(violations: &mut Violations, frame: &Subscribe) {
     let invalid_field = match (&frame.queue, &frame.topic, &frame.subscription) {
         (Some(_), None, None) | (None, Some(_), Some(_)) => None,
@@ -200,7 +201,7 @@ fn validate_source(violations: &mut Violations, frame: &Subscribe) {
 }
 
 impl Subscribe {
-    /// The source of the messages, as it was checked.
+    /// Returns the message source. This is never `None` for a validated frame.
     pub(super) fn source(&self) -> Option<SourceName> {
         match (self.queue.clone(), self.topic.clone(), self.subscription.clone()) {
             (Some(name), None, None) => Some(SourceName::Queue(name)),
@@ -291,7 +292,7 @@ frame! {
     }
 }
 
-/// An answer to a frame.
+/// The response to a request frame.
 #[derive(Serialize)]
 struct ResponseFrame<'a, T> {
     #[serde(rename = "ref", skip_serializing_if = "Option::is_none")]
@@ -301,7 +302,7 @@ struct ResponseFrame<'a, T> {
     body: Option<&'a T>,
 }
 
-/// What an operation answers: a status and its body's JSON type.
+/// The result of a successful operation, which determines the response's status and body type.
 pub(super) enum FrameResult {
     NoContent,
     Sent(crate::dto::messages::SendResponse),
@@ -310,13 +311,13 @@ pub(super) enum FrameResult {
     Lease(crate::dto::settlements::LeaseView),
 }
 
-/// The answer to `subscribe`.
+/// The response body for `subscribe`.
 #[derive(Serialize)]
 pub(super) struct ConsumerName {
     pub(super) consumer: String,
 }
 
-/// The text of an answer.
+/// Encodes a response frame.
 pub(super) fn encode_response(
     reference: Option<&Reference>,
     result: &Result<FrameResult, Problem>,
@@ -347,7 +348,7 @@ fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("frames are always serializable")
 }
 
-/// A pushed message.
+/// Encodes a frame that delivers a message.
 pub(super) fn encode_message(consumer: &str, message: &ReceivedMessage) -> String {
     #[derive(Serialize)]
     struct MessageFrame<'a> {
@@ -358,7 +359,7 @@ pub(super) fn encode_message(consumer: &str, message: &ReceivedMessage) -> Strin
     to_json(&MessageFrame { event: "message", consumer, message })
 }
 
-/// A consumer that ended by itself.
+/// Encodes a frame that reports that the broker stopped a consumer.
 pub(super) fn encode_ended(consumer: &str, problem: &Problem) -> String {
     #[derive(Serialize)]
     struct EndedFrame<'a> {
@@ -369,20 +370,20 @@ pub(super) fn encode_ended(consumer: &str, problem: &Problem) -> String {
     to_json(&EndedFrame { event: "ended", consumer, problem })
 }
 
-/// The node stops.
+/// The frame that is sent when the node shuts down.
 pub(super) const CLOSING: &str = r#"{"event":"closing"}"#;
 
-/// The problem of an operation that took too long: it may have happened.
+/// Returns the problem for an operation that timed out and may or may not have taken effect.
 pub(super) fn operation_timeout() -> Problem {
     Problem::not_enough_replicas(Some(tertulia_broker::error::Outcome::Unknown))
 }
 
-/// A consumer that this connection does not have.
+/// Returns the problem for a consumer name that does not exist on this connection.
 pub(super) fn unknown_consumer() -> Problem {
     Problem::invalid("consumer", "no such consumer on this connection", "unknown")
 }
 
-/// A fault of this node.
+/// Returns the problem for an internal error.
 pub(super) fn internal_error() -> Problem {
     Problem::new(codes::INTERNAL, "internal error")
 }
@@ -391,7 +392,7 @@ pub(super) fn internal_error() -> Problem {
 mod tests {
     use super::*;
 
-    /// The answer to a frame that is in order but for its `ref`.
+    /// Returns the response to an otherwise valid frame with the given `ref`.
     fn response_to(reference: &str) -> String {
         let (reference, op) = parse(&format!(r#"{{"op":"hello","token":"t","ref":{reference}}}"#));
         encode_response(reference.as_ref(), &op.map(|_| FrameResult::NoContent))
@@ -410,7 +411,7 @@ mod tests {
         }
     }
 
-    /// A parser that built the array would stop at the number, which is out of range, and name `ref[0]`.
+    /// A parser that built the array would fail on the out-of-range number and report `ref[0]`.
     #[test]
     fn array_ref_is_rejected_before_items_are_parsed() {
         let response = response_to("[1e999]");

@@ -1,22 +1,22 @@
-//! The order of a group is that in which its messages are stored. So of two sends on one connection that
-//! have a group in common the second begins when the first has ended; all others go side by side.
+//! Messages in a group are ordered by when they are stored. So if two sends on one connection share
+//! a group, the second starts only after the first has finished. All other sends run concurrently.
 
 use super::frames::Op;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The last send of each group that is under way on a connection.
+/// Tracks the latest in-flight send for each group on a connection.
 #[derive(Default)]
 pub(super) struct GroupSequencer(BTreeMap<String, CancellationToken>);
 
-/// A send's place behind others.
+/// A send's position in the order of its groups.
 pub(super) struct GroupTicket {
     predecessors: Vec<CancellationToken>,
     guard: DropGuard,
 }
 
 impl GroupSequencer {
-    /// Lines an operation up. Called in the order of the frames.
+    /// Queues an operation behind earlier sends to the same groups. Must be called in frame order.
     pub(super) fn enqueue(&mut self, op: &Op) -> GroupTicket {
         let messages = match op {
             Op::Send(it) => it.messages.as_slice(),
@@ -36,8 +36,8 @@ impl GroupSequencer {
 }
 
 impl GroupTicket {
-    /// Waits for the earlier sends with a group in common: each ends, as each of its steps has a deadline.
-    /// The next send's turn comes when the guard is dropped.
+    /// Waits for all earlier sends that share a group. They always finish, because each of their
+    /// steps has a deadline. The next send can start once the returned guard is dropped.
     pub(super) async fn wait(self) -> DropGuard {
         for finished in &self.predecessors {
             finished.cancelled().await;

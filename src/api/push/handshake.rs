@@ -1,23 +1,23 @@
-//! The request that opens a WebSocket.
+//! Validation of the WebSocket opening handshake.
 
 use crate::problem::Problem;
 use poem::Request;
 use poem::http::HeaderMap;
 
-/// The subprotocol.
+/// The WebSocket subprotocol.
 pub(super) const PROTOCOL: &str = "tertulia.v1";
 
 pub(super) fn invalid_handshake(field: &str) -> Problem {
     Problem::invalid(field, "expected a WebSocket version 13 handshake over HTTP/1.1", "required")
 }
 
-/// Whether a header lists a word.
+/// Returns whether a comma-separated header contains `token`, ignoring case.
 fn has_token(headers: &HeaderMap, name: &str, token: &str) -> bool {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|text| text.split(',')).any(|it| it.trim().eq_ignore_ascii_case(token))
 }
 
-/// Checks the handshake, and answers its key.
+/// Validates the handshake and returns its `Sec-WebSocket-Key`.
 pub(super) fn validate_handshake(request: &Request) -> Result<String, Problem> {
     let headers = request.headers();
     for (name, token) in

@@ -1,4 +1,5 @@
-//! A WebSocket's bytes, charged to its client's account while they are read.
+//! Memory accounting for WebSockets. Incoming bytes are charged to the client's account as they are
+//! read.
 
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
@@ -14,43 +15,46 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{self, Message};
 
-/// Bytes of a client's ping or pong before its payload: the header and the mask (RFC 6455, section 5.2).
+/// The size of a client's ping or pong frame without its payload: the header and the mask (RFC
+/// 6455, section 5.2).
 const CONTROL_HEADER_BYTES: usize = 6;
 
-/// Bytes that a socket of a known caller reads at once.
+/// The read buffer size for an authenticated socket.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// The connection's bytes, and the memory that they take.
+/// A byte stream that charges the memory used for reading to an account.
 pub(super) struct MeteredStream<S> {
     inner: S,
     account: Account,
-    /// The connection and its read buffer, which stays as large as the largest frame was.
+    /// Covers the connection and its read buffer, which stays as large as the largest frame so far.
     buffer: Reservation,
-    /// Bytes that were read of the current message.
+    /// Bytes of the current message read so far.
     message_bytes: usize,
-    /// If not, each read yields a single byte.
+    /// If false, each read returns a single byte.
     can_read_ahead: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> MeteredStream<S> {
-    /// Nothing is read yet. `reservation`: what the connection itself is charged to the account.
+    /// Wraps a stream. `reservation` is the memory already charged to the account for the
+    /// connection itself.
     pub(super) fn new(inner: S, account: Account, reservation: Reservation) -> Self {
         Self { inner, account, buffer: reservation, message_bytes: 0, can_read_ahead: true }
     }
 
-    /// The stream, for a socket that is charged to another account.
+    /// Returns the underlying stream so that it can be charged to another account.
     pub(super) fn into_inner(self) -> S {
         self.inner
     }
 
-    /// A socket for the `hello` of a client without credentials: it takes small messages only. The limit of a
-    /// socket cannot be raised, so another one takes over after the `hello`. This one therefore never reads
-    /// beyond the end of a message: its buffer is dropped with it.
+    /// Creates the socket that receives the `hello` of an unauthenticated client. It accepts only
+    /// small messages. A socket's size limit cannot be raised, so a new socket replaces this one
+    /// after the `hello`. This socket therefore never reads past the end of a message, since its
+    /// buffer is dropped with it.
     pub(super) async fn anonymous(self) -> WebSocketStream<Self> {
         Self { can_read_ahead: false, ..self }.into_socket(limits::PUBLIC_BODY_BYTES_MAX, 128).await
     }
 
-    /// A socket for a known caller, with messages of up to `max_message_bytes` bytes.
+    /// Creates the socket for an authenticated caller.
     pub(super) async fn authenticated(self, max_message_bytes: usize) -> WebSocketStream<Self> {
         Self { can_read_ahead: true, ..self }.into_socket(max_message_bytes, BUFFER_BYTES).await
     }
@@ -68,15 +72,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MeteredStream<S> {
         WebSocketStream::from_raw_socket(self, Role::Server, Some(config)).await
     }
 
-    /// Whether a message has begun to arrive and is not complete.
+    /// Returns whether a message has been partially received.
     pub(super) fn is_mid_message(&self) -> bool {
         self.message_bytes > 0
     }
 
-    /// Takes a message that was read out of the count, and charges what is parsed from it.
+    /// Removes a received message from the byte count and reserves memory for its parsed form.
     fn finish_message(&mut self, message: &Message) -> Result<Reservation, MemoryFull> {
         if let Message::Ping(payload) | Message::Pong(payload) = message {
-            // It may have come between the fragments of another message, which stay in memory.
+            // A ping or pong can arrive between the fragments of another message, which remain in
+            // memory.
             self.message_bytes =
                 self.message_bytes.saturating_sub(CONTROL_HEADER_BYTES + payload.len());
             return Ok(self.account.empty());
@@ -86,15 +91,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MeteredStream<S> {
     }
 }
 
-/// Charges a connection to an account.
+/// Reserves the memory for a connection.
 ///
 /// # Errors
-/// [`MemoryFull`].
+/// Returns [`MemoryFull`] if the account's quota is exhausted.
 pub(super) fn reserve(account: &Account) -> Result<Reservation, MemoryFull> {
     account.reserve(limits::REQUEST_OVERHEAD_BYTES + BUFFER_BYTES)
 }
 
-/// Writes a text, a long one in fragments: the write buffer stays as large as the largest frame was.
+/// Writes a message. Long text is split into fragments, because the write buffer stays as large as
+/// the largest frame so far.
 pub(super) async fn write<S: AsyncRead + AsyncWrite + Unpin>(
     socket: &mut WebSocketStream<MeteredStream<S>>,
     message: Message,
@@ -113,10 +119,10 @@ pub(super) async fn write<S: AsyncRead + AsyncWrite + Unpin>(
     Ok(())
 }
 
-/// A message with the memory that it takes; `None`: the connection has ended.
+/// A received message with its memory reservation, or `None` if the connection has closed.
 pub(super) type Incoming = Option<Result<(Message, Reservation), tungstenite::Error>>;
 
-/// Reads the next message. Nothing is lost if the future is dropped.
+/// Reads the next message. This function is cancel safe.
 pub(super) async fn next<S: AsyncRead + AsyncWrite + Unpin>(
     socket: &mut WebSocketStream<MeteredStream<S>>,
 ) -> Incoming {
@@ -172,7 +178,7 @@ mod tests {
 
     const MAX: usize = 1 << 20;
 
-    /// A client, the node's end of its connection, and the node's memory.
+    /// Returns a client, the server side of its connection, and the server's memory budget.
     async fn connect() -> (WebSocketStream<DuplexStream>, MeteredStream<DuplexStream>, Memory) {
         let ((client_io, server_io), memory) = (duplex(MAX), Memory::default());
         let client = WebSocketStream::from_raw_socket(client_io, Role::Client, None).await;
@@ -228,7 +234,7 @@ mod tests {
     #[tokio::test]
     async fn fragmented_text_arrives_intact() {
         let (mut client, stream, _) = connect().await;
-        // Fragments end in the midst of these characters.
+        // Fragment boundaries fall inside these multi-byte characters.
         let text = Message::text("€".repeat(limits::RESPONSE_CHUNK_BYTES));
         write(&mut stream.authenticated(MAX).await, text.clone()).await.unwrap();
         assert!(client.next().await.unwrap().unwrap() == text);

@@ -1,5 +1,5 @@
-//! Push: messages that come by themselves, over an event stream or a WebSocket. Both are thin: the broker
-//! decides what a consumer may have, and what becomes of what it leaves.
+//! Push delivery over server-sent events and WebSockets. Both transports are thin layers: the
+//! broker decides which messages a consumer receives and what happens to those it leaves unsettled.
 
 pub mod event_stream;
 pub mod events;
@@ -16,7 +16,7 @@ use tertulia_base::limits;
 use tertulia_base::shares::{FairPermit, FairPool};
 use tertulia_broker::error::BrokerError;
 
-/// The node's places for open streams and connections: they hold no slot of those for requests.
+/// The node's pool of slots for open event streams and WebSockets, which do not use request slots.
 pub struct PushSlots(FairPool<UserId>);
 
 impl Default for PushSlots {
@@ -25,14 +25,14 @@ impl Default for PushSlots {
     }
 }
 
-/// A place for an open stream or connection, until it is dropped.
+/// The slot of an open event stream or WebSocket. It is released on drop.
 pub(super) struct PushSlot {
     kind: &'static str,
     _permit: FairPermit<UserId>,
 }
 
 impl PushSlots {
-    /// Takes a place for a user.
+    /// Acquires a slot for a user.
     fn acquire(&self, user: UserId, kind: &'static str) -> Result<PushSlot, Problem> {
         let reason = "you have too many open event streams and WebSockets; close some and retry";
         let permit = self.0.try_acquire(user).ok_or(BrokerError::Overloaded { reason })?;

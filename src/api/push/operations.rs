@@ -1,5 +1,5 @@
-//! The operations of a WebSocket that ask the broker's replicas: the same calls as the routes, and
-//! the same answers and problems.
+//! WebSocket operations that involve the broker's replicas. They make the same calls as the REST
+//! routes and return the same responses and problems.
 
 use super::frames::{self, FrameResult, Op};
 use crate::dto::settlements::{LeaseView, release_settlement};
@@ -11,7 +11,8 @@ use std::sync::Arc;
 use tertulia_broker::error::BrokerError;
 use tertulia_broker::{Action, Broker, Caller, Durability, Settlement};
 
-/// What a route calls a header is a field of the frame.
+/// Converts a broker error, reporting errors in the `Idempotency-Key` header against the
+/// corresponding frame field.
 fn to_frame_problem(error: BrokerError) -> Problem {
     match error {
         BrokerError::Invalid(mut violations) => {
@@ -26,7 +27,7 @@ fn to_frame_problem(error: BrokerError) -> Problem {
     }
 }
 
-/// Does what the REST routes do.
+/// Executes an operation in the same way as the corresponding REST route.
 pub(super) async fn execute(
     broker: &Arc<Broker>,
     caller: &Caller,

@@ -1,4 +1,4 @@
-//! The permanent connection: a WebSocket with the subprotocol `tertulia.v1`.
+//! The persistent connection: a WebSocket with the subprotocol `tertulia.v1`.
 
 use super::PushSlot;
 use super::frames::{self, ConsumerName, FrameResult, Op, Reference};
@@ -33,11 +33,11 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::{self, Message, Utf8Bytes};
 
-/// Answers `GET /v1/connect`.
+/// Handles `GET /v1/connect`.
 pub async fn connect(request: Request) -> poem::Result<Response> {
     let context = RequestContext::from_extensions(&request);
     let key = validate_handshake(&request)?;
-    // Each operation checks by itself whether the scopes of an API key allow it.
+    // API key scopes are checked separately for each operation.
     let caller = identify(&request, &context).await?;
     let client = match caller {
         Some(caller) => NewClient::Authenticated(AdmittedCaller::admit(caller, &context)?),
@@ -65,7 +65,7 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
         .finish())
 }
 
-/// A caller, with the place and the memory for its connection.
+/// An authenticated caller, with the slot and memory reserved for its connection.
 struct AdmittedCaller {
     caller: Caller,
     slot: PushSlot,
@@ -85,7 +85,7 @@ impl AdmittedCaller {
 /// The client of a new connection.
 enum NewClient {
     Authenticated(AdmittedCaller),
-    /// It has to show its credentials in its first frame.
+    /// The client must send its credentials in the first frame.
     Anonymous(Account, Reservation),
 }
 
@@ -132,24 +132,24 @@ impl PendingUpgrade {
 
 type Socket = WebSocketStream<MeteredStream<Upgraded>>;
 
-/// Why a connection ends.
+/// The reason why a connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CloseReason {
-    /// The client closed it; with 1000, as it should.
+    /// The client closed the connection. A clean close has status code 1000.
     Closed {
         is_clean: bool,
     },
     Failed,
     TimedOut,
     ShuttingDown,
-    /// No credentials, or none any more.
+    /// The credentials are missing or no longer valid.
     Unauthenticated,
     TooLarge,
     NotText,
     Overloaded,
 }
 
-/// The first frame of a client without credentials.
+/// Authenticates a client from the `hello` that it must send as its first frame.
 async fn authenticate(
     socket: &mut Socket,
     context: &RequestContext,
@@ -201,7 +201,7 @@ fn with_request_info(mut problem: Problem, context: &RequestContext) -> Problem 
     problem
 }
 
-/// What an error of the socket means.
+/// Maps a socket error to a close reason.
 fn close_reason(error: &tungstenite::Error) -> CloseReason {
     match error {
         tungstenite::Error::Capacity(_) => CloseReason::TooLarge,
@@ -213,13 +213,13 @@ fn close_reason(error: &tungstenite::Error) -> CloseReason {
     }
 }
 
-/// Time for closing.
+/// The time allowed for the closing handshake.
 const CLOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// Tells the client why the connection ends, and waits a little for it to close its end.
+/// Sends the close reason to the client and waits briefly for the client to close its side.
 async fn close(socket: &mut Socket, reason: CloseReason) {
     let close_frame = match reason {
-        // A closed or broken connection takes no reason.
+        // No reason can be sent on a closed or failed connection.
         CloseReason::Closed { .. } | CloseReason::Failed => None,
         CloseReason::TimedOut => Some((1008, "idle timeout")),
         CloseReason::ShuttingDown => Some((1001, "the node is shutting down")),
@@ -246,7 +246,7 @@ async fn close(socket: &mut Socket, reason: CloseReason) {
 
 type PullResult = (u32, Consumer, Result<ReceivedMessage, StopReason>);
 
-/// An open connection.
+/// The state of an authenticated WebSocket connection.
 struct WebSocketSession {
     context: RequestContext,
     tasks: Upgrades,
@@ -255,14 +255,14 @@ struct WebSocketSession {
     caller: Caller,
     consumers: BTreeMap<u32, Handle>,
     last_consumer_id: u32,
-    /// The consumers that wait for a message.
+    /// Consumers that are waiting for a message.
     pulls: FuturesUnordered<BoxFuture<'static, PullResult>>,
-    /// Consumers that get no more messages, with what they left unsettled.
+    /// Consumers that receive no more messages but may still have unsettled ones.
     retired: Vec<Consumer>,
-    /// The answers to come.
+    /// The responses of in-flight operations.
     operations: FuturesUnordered<BoxFuture<'static, String>>,
     groups: GroupSequencer,
-    /// When something last came from the client.
+    /// When the client was last known to be active.
     last_received: Instant,
     _slot: PushSlot,
 }
@@ -284,7 +284,7 @@ impl WebSocketSession {
             CloseReason::Closed { is_clean: true } => CloseMode::Requeue,
             _ => CloseMode::Failed,
         };
-        // Consumers that wait for a message are reached by their handles.
+        // Consumers that are waiting for a message can only be reached through their handles.
         let mut consumers = std::mem::take(&mut self.retired);
         for handle in self.consumers.values() {
             handle.cancel();
@@ -297,14 +297,14 @@ impl WebSocketSession {
         }
         let (operations, socket) = (&mut self.operations, &mut self.socket);
         let release = async {
-            // Acknowledgements under way end first: their messages are not to be given back.
+            // Let in-flight acknowledgments finish first so that their messages are not released.
             while operations.next().await.is_some() {}
             join_all(consumers.into_iter().map(|consumer| consumer.close(close_mode))).await
         };
         tokio::join!(release, close(socket, reason));
     }
 
-    /// Reads, pushes and answers until it ends.
+    /// Reads frames, delivers messages and sends responses until the connection must close.
     async fn event_loop(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         let broker = self.context.app.broker.clone();
         let mut ticks = tokio::time::interval(limits::CONSUMER_CHECK_INTERVAL);
@@ -328,7 +328,8 @@ impl WebSocketSession {
         }
     }
 
-    /// Checks the credentials and the client's silence, and forgets consumers that are done.
+    /// Checks the credentials and the idle timeout, and drops retired consumers that have no
+    /// unsettled messages.
     fn run_checks(&mut self) -> Result<(), CloseReason> {
         if !self.context.app.broker.access.is_credential_valid(&self.caller) {
             return Err(CloseReason::Unauthenticated);
@@ -340,12 +341,13 @@ impl WebSocketSession {
         Ok(())
     }
 
-    /// Writes one message: while the client takes none, none is made.
+    /// Writes one message. No further messages are produced while the client is not reading.
     async fn write(&mut self, message: Message) -> Result<(), CloseReason> {
         let started_at = Instant::now();
         let sent = timeout(limits::BODY_TIMEOUT, metered::write(&mut self.socket, message)).await;
         sent.map_err(|_| CloseReason::TimedOut)?.map_err(|_| CloseReason::Failed)?;
-        // A client that took a long message was there, though nothing was read from it meanwhile.
+        // A client that accepted a slow write is alive, even though nothing was read from it during
+        // that time.
         if started_at.elapsed() >= limits::CONSUMER_CHECK_INTERVAL {
             self.last_received = Instant::now();
         }
@@ -386,7 +388,7 @@ impl WebSocketSession {
     async fn handle_incoming(&mut self, read: Incoming) -> Result<(), CloseReason> {
         let read = read.ok_or(CloseReason::Closed { is_clean: false })?;
         let (message, reservation) = read.map_err(|error| close_reason(&error))?;
-        // Pings must not let an unfinished message hold its memory for ever.
+        // Pings must not let an incomplete message occupy memory indefinitely.
         if !self.socket.get_ref().is_mid_message() {
             self.last_received = Instant::now();
         }
@@ -437,7 +439,8 @@ impl WebSocketSession {
         self.write(Message::text(frames::encode_response(reference.as_ref(), &outcome))).await
     }
 
-    /// Begins what asks the broker's replicas: it runs to its end, also without the connection.
+    /// Starts an operation that involves the broker's replicas. It runs to completion even if the
+    /// connection closes.
     fn spawn_operation(
         &mut self,
         reference: Option<Reference>,
@@ -449,7 +452,8 @@ impl WebSocketSession {
         let ticket = self.groups.enqueue(&op);
         self.tasks.spawn(async move {
             let _guard = ticket.wait().await;
-            // The client was told that the operation took too long: it is not begun any more [R54].
+            // The client has already received a timeout for this operation, so it must not start
+            // now [R54].
             if result_tx.is_closed() {
                 return;
             }

@@ -1,4 +1,4 @@
-//! API keys: make, list, delete.
+//! Creating, listing and deleting API keys.
 
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
@@ -9,12 +9,12 @@ use crate::problem::Problem;
 use poem_openapi::OpenApi;
 use tertulia_protocol::record::Permission;
 
-/// The handlers of `/api-keys`.
+/// Handlers for `/api-keys`.
 pub struct ApiKeyRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
 impl ApiKeyRoutes {
-    /// Make an API key
+    /// Create an API key
     #[oai(path = "/api-keys", method = "post", operation_id = "create_api_key")]
     async fn create(
         &self,
@@ -35,9 +35,9 @@ impl ApiKeyRoutes {
     async fn list(
         &self,
         auth: Auth,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<ApiKeyPage>, Problem> {
         let broker = &auth.app.broker;
@@ -50,7 +50,7 @@ impl ApiKeyRoutes {
     async fn delete(
         &self,
         auth: Auth,
-        /// The key's id, from `list_api_keys`.
+        /// The API key id, as returned by `list_api_keys`.
         api_key_id: Path<ApiKeySegment>,
     ) -> Result<Empty, Problem> {
         auth.app.broker.access.delete_api_key(&auth.caller, &api_key_id.0.0).await?;

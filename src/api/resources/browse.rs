@@ -1,4 +1,5 @@
-//! Messages by hand: look at one, delete it, redrive, move. What shares its path with sends is there.
+//! Manual message operations: get, delete, reschedule, force release, redrive and move. Browse and
+//! purge are in `messages` because they share a path with send.
 
 use super::settlements::force_release;
 use crate::auth::Auth;
@@ -15,12 +16,12 @@ use poem_openapi::OpenApi;
 use tertulia_broker::messages::browse;
 use tertulia_broker::{Page, Source};
 
-/// The handlers of `/queues/{queue}/messages/{message_id}`, `…/redrives` and `…/moves`.
+/// Handlers for `/queues/{queue}/messages/{message_id}`, `…/redrives` and `…/moves`.
 pub struct BrowseRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
 impl BrowseRoutes {
-    /// Look at one message
+    /// Get a message
     #[oai(
         path = "/queues/:queue/messages/:message_id",
         method = "get",
@@ -29,9 +30,9 @@ impl BrowseRoutes {
     async fn get(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// The message's id: paste yours.
+        /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
@@ -39,7 +40,7 @@ impl BrowseRoutes {
         Ok(message_response(message))
     }
 
-    /// Take one message out
+    /// Delete a message
     #[oai(
         path = "/queues/:queue/messages/:message_id",
         method = "delete",
@@ -48,9 +49,9 @@ impl BrowseRoutes {
     async fn delete(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// The message's id: paste yours.
+        /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
     ) -> Result<Empty, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
@@ -58,7 +59,7 @@ impl BrowseRoutes {
         Ok(Empty::no_content())
     }
 
-    /// Give a delayed message another time
+    /// Reschedule a delayed message
     #[oai(
         path = "/queues/:queue/messages/:message_id",
         method = "patch",
@@ -67,9 +68,9 @@ impl BrowseRoutes {
     async fn reschedule(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// The message's id: paste yours.
+        /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
         body: JsonBody<RescheduleRequest>,
     ) -> Result<JsonResponse<RescheduleResult>, Problem> {
@@ -82,7 +83,7 @@ impl BrowseRoutes {
         }))
     }
 
-    /// End a consumer's lease
+    /// Force-release a leased message
     #[oai(
         path = "/queues/:queue/messages/:message_id/releases",
         method = "post",
@@ -91,21 +92,21 @@ impl BrowseRoutes {
     async fn force_release(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// The message's id: paste yours.
+        /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
         body: JsonBody<ReleaseRequest>,
     ) -> Result<Empty, Problem> {
         force_release(&auth, Source::Queue(&queue.0.0), &message_id.0.0, body.0).await
     }
 
-    /// Bring dead letters back
+    /// Redrive dead letters
     #[oai(path = "/queues/:queue/redrives", method = "post", operation_id = "redrive_queue")]
     async fn redrive(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
         body: JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
@@ -114,12 +115,12 @@ impl BrowseRoutes {
         Ok(JsonResponse::ok(future.await?.into()))
     }
 
-    /// Move messages into another queue
+    /// Move messages to another queue
     #[oai(path = "/queues/:queue/moves", method = "post", operation_id = "move_messages")]
     async fn move_messages(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
         body: JsonBody<MoveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
@@ -131,13 +132,13 @@ impl BrowseRoutes {
     }
 }
 
-/// The answer with one message and its body.
+/// Builds the response for one message, including its body.
 pub(super) fn message_response(message: browse::BrowsedMessage) -> JsonResponse<BrowsedMessage> {
     let (bytes, memory) = (message.content.size(), message.memory.clone());
     JsonResponse::with_messages(BrowsedMessage::new(message, true), bytes, memory)
 }
 
-/// The answer with a page of messages.
+/// Builds the response for a page of messages.
 pub(super) fn page_response(
     page: Page<browse::BrowsedMessage>,
     include: Option<MessageInclude>,

@@ -1,4 +1,4 @@
-//! Grants: who else may do what with a queue.
+//! Grants, which give other users permissions on a queue.
 
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
@@ -8,7 +8,7 @@ use crate::problem::Problem;
 use poem_openapi::OpenApi;
 use tertulia_protocol::record::Permission;
 
-/// The handlers of `/queues/{queue}/grants`.
+/// Handlers for `/queues/{queue}/grants`.
 pub struct QueueGrantRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
@@ -18,11 +18,11 @@ impl QueueGrantRoutes {
     async fn list(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<GrantPage>, Problem> {
         let (broker, name) = (&auth.app.broker, &queue.0.0);
@@ -31,7 +31,7 @@ impl QueueGrantRoutes {
         Ok(JsonResponse::ok(GrantPage::from_page(page, GrantView::from)))
     }
 
-    /// Grant rights on a queue
+    /// Grant permissions on a queue
     #[oai(
         path = "/queues/:queue/grants/:username",
         method = "put",
@@ -40,9 +40,9 @@ impl QueueGrantRoutes {
     async fn put(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// The user's name, or `*` for every user.
+        /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
@@ -53,7 +53,7 @@ impl QueueGrantRoutes {
         Ok(JsonResponse::ok(grant.into()))
     }
 
-    /// Take rights on a queue back
+    /// Revoke permissions on a queue
     #[oai(
         path = "/queues/:queue/grants/:username",
         method = "delete",
@@ -62,9 +62,9 @@ impl QueueGrantRoutes {
     async fn delete(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// The user's name, or `*` for every user.
+        /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
     ) -> Result<Empty, Problem> {
         auth.app.broker.objects.delete_grant(&auth.caller, &queue.0.0, &username.0.0).await?;

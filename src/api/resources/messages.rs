@@ -1,4 +1,4 @@
-//! Messages: send, receive, and what shares their paths.
+//! Sending, receiving, browsing and purging the messages of a queue.
 
 use super::browse::page_response;
 use crate::auth::Auth;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tertulia_base::limits;
 use tertulia_broker::{self as broker, Source};
 
-/// The handlers of `/queues/{queue}/messages` and `/queues/{queue}/leases`.
+/// Handlers for `/queues/{queue}/messages` and `/queues/{queue}/leases`.
 pub struct MessageRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
@@ -27,12 +27,14 @@ impl MessageRoutes {
     async fn send(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// How many copies to wait for. Default: `quorum`.
+        /// How many replicas must store the messages before the response is sent. Default:
+        /// `quorum`.
         durability: Query<Durability>,
-        /// Names this request: sent again under the same key, within the queue's `dedup_window_seconds`,
-        /// each message is stored once. 1 to 128 visible ASCII characters.
+        /// Identifies this request. If it is retried with the same key within the queue's
+        /// `dedup_window_seconds`, each message is stored only once. 1 to 128 visible ASCII
+        /// characters.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: JsonBody<SendRequest>,
@@ -53,20 +55,20 @@ impl MessageRoutes {
         .map(JsonResponse::created)
     }
 
-    /// Look at messages
+    /// Browse messages
     #[oai(path = "/queues/:queue/messages", method = "get", operation_id = "browse_messages")]
     async fn browse(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// Only messages that are doing this.
+        /// Return only messages in this state.
         state: Query<MessageState>,
-        /// What else to show: `body`.
+        /// Additional data to include: `body`.
         include: Query<MessageInclude>,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<MessagePage>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
@@ -81,7 +83,7 @@ impl MessageRoutes {
     async fn purge(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
         let future = auth.app.broker.messages.purge(&auth.caller, Source::Queue(&queue.0.0));
@@ -94,10 +96,10 @@ impl MessageRoutes {
     async fn receive(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// Names this request: sent again under the same key, it is answered with what is still
-        /// leased under it. 1 to 128 visible ASCII characters; not with `auto_ack`.
+        /// Identifies this request. A retry with the same key returns the messages that are still
+        /// leased under it. 1 to 128 visible ASCII characters. Cannot be combined with `auto_ack`.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: JsonBody<ReceiveRequest>,
@@ -106,7 +108,7 @@ impl MessageRoutes {
     }
 }
 
-/// Leases messages of a queue or subscription.
+/// Leases messages from a queue or subscription.
 pub(super) async fn receive_from(
     auth: &Auth,
     source: Source<'_>,
@@ -115,9 +117,9 @@ pub(super) async fn receive_from(
 ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
     let request = broker::ReceiveRequest { key, ..body.into() };
     let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
-    // The wait asked for is not the operation's.
+    // The long-poll wait does not count toward the operation timeout.
     auth.deadline.set(limits::OPERATION_TIMEOUT + Duration::from_secs(wait));
-    // A request that waits leaves its slot to those that have work.
+    // A waiting request releases its slot, so that other requests can use it.
     let on_idle = || auth.slot.iter().for_each(InFlight::release);
     let broker = &auth.app.broker;
     let messages = broker.messages.receive(&auth.caller, source, request, on_idle).await?;
@@ -127,8 +129,8 @@ pub(super) async fn receive_from(
     Ok(JsonResponse::with_messages(ReceiveResponse { messages }, bytes, memory))
 }
 
-/// A batch of which something is stored is a success that tells of each message. One of which
-/// nothing is stored never is: it is the problem of its first message, and tells of each.
+/// Builds the response to a batch send, with one result per message. If no message was stored,
+/// returns a problem that lists every failure instead.
 pub(crate) fn send_response(results: Vec<broker::SendResult>) -> Result<SendResponse, Problem> {
     let outcomes = results.into_iter().enumerate();
     let outcomes: Vec<_> = outcomes.map(|(i, result)| SendResult::new(i, result.status)).collect();
@@ -142,7 +144,8 @@ pub(crate) fn send_response(results: Vec<broker::SendResult>) -> Result<SendResp
     Err(batch_problem(problems, |index| format!("messages[{index}]")))
 }
 
-/// The problem of a batch of which nothing succeeded. Where one item is unknown, so is the whole.
+/// Returns the problem for a batch in which no item succeeded. It is the first item's problem,
+/// unless an item has an unknown outcome, which then applies to the whole batch.
 pub(super) fn batch_problem(problems: Vec<Problem>, field: impl Fn(usize) -> String) -> Problem {
     let errors = problems.iter().enumerate().map(|(index, problem)| FieldError {
         field: field(index),

@@ -1,5 +1,5 @@
-//! The handlers: one file per resource. A handler reads a body's type, asks the broker, writes a
-//! body's type; rules of the product live in the broker.
+//! The request handlers, one file per resource. A handler parses the request, calls the broker and
+//! builds the response. Business rules live in the broker.
 
 pub mod api_keys;
 pub mod browse;
@@ -18,7 +18,7 @@ pub mod users;
 use super::push::event_stream::Streams;
 use super::push::events::Events;
 
-/// All handlers, as one description of the API.
+/// The tuple of all handler groups, from which the OpenAPI document is generated.
 pub type Resources = (
     users::UserRoutes,
     sessions::SessionRoutes,
@@ -38,7 +38,6 @@ pub type Resources = (
     operations::OperationRoutes,
 );
 
-/// All handlers.
 pub const RESOURCES: Resources = (
     users::UserRoutes,
     sessions::SessionRoutes,

@@ -1,4 +1,4 @@
-//! The node's state, for those who run it.
+//! Operator endpoints: cluster state, layout, background tasks, probes and metrics.
 
 use crate::auth::Auth;
 use crate::body::{JsonBody, JsonResponse, MetricsResponse};
@@ -8,24 +8,24 @@ use crate::dto::operations::{ClusterView, Liveness, Readiness, TaskPage, TaskVie
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
 
-/// The handlers at the root.
+/// Handlers for `/v1/cluster`, the probes and `/metrics`.
 pub struct OperationRoutes;
 
 #[OpenApi]
 impl OperationRoutes {
-    /// The cluster's nodes, and what is wrong with them
+    /// Get the cluster's nodes and their health
     #[oai(path = "/v1/cluster", method = "get", operation_id = "get_cluster")]
     async fn cluster(&self, auth: Auth) -> JsonResponse<ClusterView> {
         JsonResponse::ok(auth.app.broker.cluster.state().await.into())
     }
 
-    /// Which nodes are members
+    /// Get the cluster layout
     #[oai(path = "/v1/cluster/layout", method = "get", operation_id = "get_layout")]
     async fn layout(&self, auth: Auth) -> Result<JsonResponse<LayoutView>, Problem> {
         Ok(JsonResponse::ok(auth.app.broker.cluster.layout(&auth.caller).await?.into()))
     }
 
-    /// Change which nodes are members
+    /// Change the cluster layout
     #[oai(path = "/v1/cluster/layout/changes", method = "post", operation_id = "change_layout")]
     async fn change_layout(
         &self,
@@ -41,20 +41,20 @@ impl OperationRoutes {
         })
     }
 
-    /// What the node does by itself, and how that goes
+    /// List the node's background tasks
     #[oai(path = "/v1/cluster/tasks", method = "get", operation_id = "list_tasks")]
     async fn tasks(&self, auth: Auth) -> Result<JsonResponse<TaskPage>, Problem> {
         let page = auth.app.broker.cluster.list_tasks(&auth.caller).await?;
         Ok(JsonResponse::ok(TaskPage::from_page(page, TaskView::from)))
     }
 
-    /// Whether the node runs
+    /// Check liveness
     #[oai(path = "/livez", method = "get", operation_id = "get_liveness")]
     async fn liveness(&self) -> JsonResponse<Liveness> {
         JsonResponse::ok(Liveness { status: "live".to_owned() })
     }
 
-    /// Whether the node takes requests
+    /// Check readiness
     #[oai(path = "/readyz", method = "get", operation_id = "get_readiness")]
     async fn readiness(&self, ctx: RequestContext) -> Result<JsonResponse<Readiness>, Problem> {
         if let Some(problem) = ctx.app.ready.borrow().problem() {
@@ -65,7 +65,7 @@ impl OperationRoutes {
         Ok(JsonResponse::ok(Readiness { ready: true, problems }))
     }
 
-    /// Numbers about the node, in Prometheus' text format
+    /// Get metrics in the Prometheus text format
     #[oai(path = "/metrics", method = "get", operation_id = "get_metrics")]
     async fn metrics(&self, request: &poem::Request) -> Result<MetricsResponse, Problem> {
         crate::exposition::render(request).await.map(MetricsResponse)

@@ -1,4 +1,4 @@
-//! Queues: declare, look up, change, delete.
+//! Creating, listing, getting, updating and deleting queues.
 
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
@@ -9,17 +9,17 @@ use poem_openapi::OpenApi;
 use tertulia_broker::{DeletionOutcome, Entry, MessagePolicy};
 use tertulia_protocol::record::Queue;
 
-/// The handlers of `/queues`.
+/// Handlers for `/queues`.
 pub struct QueueRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
 impl QueueRoutes {
-    /// Create a queue, or compare it with what you want
+    /// Create a queue, or verify an existing queue's settings
     #[oai(path = "/queues/:queue", method = "put", operation_id = "put_queue")]
     async fn put(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
         body: JsonBody<QueueConfig>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
@@ -38,15 +38,15 @@ impl QueueRoutes {
     async fn list(
         &self,
         auth: Auth,
-        /// Only queues of this user; `me` means yourself.
+        /// Return only queues owned by this user. Use `me` for your own.
         owner: Query<Owner>,
-        /// Only names that begin so.
+        /// Return only names that start with this prefix.
         prefix: Query<Prefix>,
-        /// What else to show: `stats`.
+        /// Additional data to include: `stats`.
         include: Query<QueueInclude>,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<QueuePage>, Problem> {
         let owner = match owner.text() {
@@ -59,7 +59,7 @@ impl QueueRoutes {
             broker.objects.list_queues(caller, owner, prefix, cursor.text(), limit.get()).await?;
         let mut stats = Vec::new();
         if include.0 == Some(QueueInclude::Stats) {
-            // One that cannot be counted now is listed without.
+            // An item whose stats are unavailable is listed without them.
             stats.extend(
                 broker.messages.queue_stats_batch(&page.items).await.into_iter().map(Result::ok),
             );
@@ -72,12 +72,12 @@ impl QueueRoutes {
         Ok(JsonResponse::ok(QueuePage::from_page(page, item)))
     }
 
-    /// Look at a queue
+    /// Get a queue
     #[oai(path = "/queues/:queue", method = "get", operation_id = "get_queue")]
     async fn get(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
@@ -88,14 +88,14 @@ impl QueueRoutes {
         Ok(JsonResponse::ok(view).etag(&etag))
     }
 
-    /// Change a queue
+    /// Update a queue
     #[oai(path = "/queues/:queue", method = "patch", operation_id = "update_queue")]
     async fn update(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// Only if its etag is still this one.
+        /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
         body: JsonBody<QueueConfig>,
@@ -112,11 +112,11 @@ impl QueueRoutes {
     async fn delete(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// What becomes of its messages. Default: `discard`.
+        /// What to do with the queue's remaining messages. Default: `discard`.
         messages: Query<DeletionMode>,
-        /// Only if its etag is still this one.
+        /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<Empty, Problem> {
@@ -133,7 +133,7 @@ impl QueueRoutes {
     }
 }
 
-/// A queue as an answer with its etag.
+/// Builds the response for a queue, with its `ETag` header.
 fn queue_response(
     respond: fn(QueueView) -> JsonResponse<QueueView>,
     auth: &Auth,

@@ -1,4 +1,4 @@
-//! Sessions: log in, list, log out.
+//! Logging in and out, and listing and revoking sessions.
 
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
@@ -9,7 +9,7 @@ use crate::problem::Problem;
 use poem_openapi::OpenApi;
 use tertulia_broker::{Credential, SessionOptions};
 
-/// The handlers of `/sessions`.
+/// Handlers for `/sessions`.
 pub struct SessionRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
@@ -37,9 +37,9 @@ impl SessionRoutes {
     async fn list(
         &self,
         auth: Auth,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<SessionPage>, Problem> {
         let current = match &auth.caller.credential {
@@ -60,12 +60,12 @@ impl SessionRoutes {
         Ok(Empty::no_content())
     }
 
-    /// End a session
+    /// Revoke a session
     #[oai(path = "/sessions/:session_id", method = "delete", operation_id = "delete_session")]
     async fn delete(
         &self,
         auth: Auth,
-        /// The session's id, from `list_sessions`.
+        /// The session id, as returned by `list_sessions`.
         session_id: Path<SessionSegment>,
     ) -> Result<Empty, Problem> {
         auth.app.broker.access.delete_session(&auth.caller, &session_id.0.0).await?;

@@ -15,7 +15,7 @@ use tertulia_broker::{
     Action, Broker, BrokerError, Caller, ExtendedLease, FieldViolation, Settlement, Source,
 };
 
-/// The handlers of `/queues/{queue}/leases/{receipt}` and `/queues/{queue}/settlements`.
+/// Handlers for `/queues/{queue}/leases/{receipt}` and `/queues/{queue}/settlements`.
 pub struct SettlementRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
@@ -25,9 +25,9 @@ impl SettlementRoutes {
     async fn ack(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// The receipt that `receive_messages` gave: paste yours.
+        /// The receipt returned by `receive_messages`. Replace the example with your own.
         receipt: Path<ReceiptSegment>,
     ) -> Result<Empty, Problem> {
         settle_one(
@@ -45,16 +45,16 @@ impl SettlementRoutes {
     async fn extend(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// The receipt that `receive_messages` gave: paste yours.
+        /// The receipt returned by `receive_messages`. Replace the example with your own.
         receipt: Path<ReceiptSegment>,
         body: JsonBody<LeaseExtension>,
     ) -> Result<JsonResponse<LeaseView>, Problem> {
         extend_one(&auth, Source::Queue(&queue.0.0), receipt.0.0, &body.0).await
     }
 
-    /// Give a message back
+    /// Release a message
     #[oai(
         path = "/queues/:queue/leases/:receipt/releases",
         method = "post",
@@ -63,9 +63,9 @@ impl SettlementRoutes {
     async fn release(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
-        /// The receipt that `receive_messages` gave: paste yours.
+        /// The receipt returned by `receive_messages`. Replace the example with your own.
         receipt: Path<ReceiptSegment>,
         body: JsonBody<ReleaseRequest>,
     ) -> Result<Empty, Problem> {
@@ -76,12 +76,12 @@ impl SettlementRoutes {
         Ok(Empty::no_content())
     }
 
-    /// Settle many leases
+    /// Settle a batch of leases
     #[oai(path = "/queues/:queue/settlements", method = "post", operation_id = "settle_messages")]
     async fn settle(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
         body: JsonBody<SettlementRequest>,
     ) -> Result<JsonResponse<SettlementResponse>, Problem> {
@@ -89,7 +89,8 @@ impl SettlementRoutes {
     }
 }
 
-/// What the broker finds wrong with settlement `i`, as a fault of the field that asked for it.
+/// Rewrites the broker's `settlements[i]` field paths to the corresponding fields of the request
+/// body.
 fn map_field_paths(
     mut violations: Vec<FieldViolation>,
     names: &[(&str, usize)],
@@ -106,7 +107,7 @@ fn map_field_paths(
     violations
 }
 
-/// Settles many leases.
+/// Settles a batch of leases.
 pub(super) async fn settle_all(
     auth: &Auth,
     source: Source<'_>,
@@ -164,7 +165,7 @@ pub(crate) async fn settle_one(
     classify(decision).map_err(|(_, problem)| problem)
 }
 
-/// Ends the lease on a message, whoever holds it.
+/// Releases a leased message without a receipt, regardless of which consumer holds the lease.
 pub(super) async fn force_release(
     auth: &Auth,
     source: Source<'_>,
@@ -177,7 +178,8 @@ pub(super) async fn force_release(
     future.await.map(|()| Empty::no_content()).map_err(single_settlement_problem)
 }
 
-/// A refusal for a request whose body is the one settlement that the broker was given.
+/// Converts an error for a request with a single settlement, removing the `settlements[0].` prefix
+/// from field paths.
 fn single_settlement_problem(error: BrokerError) -> Problem {
     let BrokerError::Invalid(mut violations) = error else { return error.into() };
     for violation in &mut violations {

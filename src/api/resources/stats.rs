@@ -1,4 +1,4 @@
-//! Counts of many queues at once, and their history.
+//! Statistics for queues, topics and subscriptions, and their history.
 
 use crate::auth::Auth;
 use crate::body::JsonResponse;
@@ -11,25 +11,25 @@ use poem_openapi::OpenApi;
 use tertulia_broker::Source;
 use tertulia_broker::stats::{StatsQuery, StatsScope};
 
-/// The handlers of `/backlogs` and `…/history`.
+/// Handlers for `/stats` and `…/stats/history`.
 pub struct StatsRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
 impl StatsRoutes {
-    /// Search and sort queues, topics and subscriptions by what waits there
+    /// List statistics for queues, topics and subscriptions
     #[oai(path = "/stats", method = "get", operation_id = "list_stats")]
     async fn list(
         &self,
         auth: Auth,
-        /// Only this kind. Default: queues and subscriptions.
+        /// Return only resources of this kind. Default: queues and subscriptions.
         kind: Query<ResourceKind>,
-        /// Only names that contain this text, in any case.
+        /// Return only names that contain this string (case-insensitive).
         search: Query<Search>,
-        /// The order. Default: `name`.
+        /// The sort order. Default: `name`.
         sort: Query<StatsSort>,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<StatsPage>, Problem> {
         let query = StatsQuery {
@@ -44,13 +44,13 @@ impl StatsRoutes {
         Ok(JsonResponse::ok(StatsPage::new(broker, page)))
     }
 
-    /// The totals of the last hour
+    /// Get total statistics for the last hour
     #[oai(path = "/stats/history", method = "get", operation_id = "get_stats_history")]
     async fn total_history(&self, auth: Auth) -> Result<JsonResponse<StatsHistory>, Problem> {
         history(&auth, StatsScope::All).await
     }
 
-    /// A queue's counts of the last hour
+    /// Get a queue's statistics for the last hour
     #[oai(
         path = "/queues/:queue/stats/history",
         method = "get",
@@ -59,13 +59,13 @@ impl StatsRoutes {
     async fn queue_history(
         &self,
         auth: Auth,
-        /// The queue's name.
+        /// The queue name.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<StatsHistory>, Problem> {
         history(&auth, StatsScope::Single(Source::Queue(&queue.0.0))).await
     }
 
-    /// A topic's counts of the last hour
+    /// Get a topic's statistics for the last hour
     #[oai(
         path = "/topics/:topic/stats/history",
         method = "get",
@@ -74,13 +74,13 @@ impl StatsRoutes {
     async fn topic_history(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
     ) -> Result<JsonResponse<StatsHistory>, Problem> {
         history(&auth, StatsScope::Topic(&topic.0.0)).await
     }
 
-    /// A subscription's counts of the last hour
+    /// Get a subscription's statistics for the last hour
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/stats/history",
         method = "get",
@@ -89,9 +89,9 @@ impl StatsRoutes {
     async fn subscription_history(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<StatsHistory>, Problem> {
         let source = Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 };

@@ -1,4 +1,4 @@
-//! Subscriptions: declare, look up, change, delete.
+//! Creating, listing, getting, updating and deleting subscriptions, and testing filters.
 
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
@@ -11,17 +11,17 @@ use poem_openapi::OpenApi;
 use tertulia_broker::Entry;
 use tertulia_protocol::record::Subscription;
 
-/// The handlers of `/topics/{topic}/subscriptions`.
+/// Handlers for `/topics/{topic}/subscriptions`.
 pub struct SubscriptionRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
 impl SubscriptionRoutes {
-    /// Try a message against filters
+    /// Test a message against filters
     #[oai(path = "/topics/:topic/filter-tests", method = "post", operation_id = "test_filters")]
     async fn test_filters(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
         body: JsonBody<FilterTestRequest>,
     ) -> Result<JsonResponse<FilterTestResult>, Problem> {
@@ -31,7 +31,7 @@ impl SubscriptionRoutes {
         Ok(JsonResponse::ok(FilterTestResult { subscriptions, filter_matches }))
     }
 
-    /// Subscribe to a topic, or compare the subscription with what you want
+    /// Create a subscription, or verify an existing subscription's settings
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription",
         method = "put",
@@ -40,9 +40,9 @@ impl SubscriptionRoutes {
     async fn put(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
         body: JsonBody<SubscriptionConfig>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
@@ -67,11 +67,11 @@ impl SubscriptionRoutes {
     async fn list(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<SubscriptionPage>, Problem> {
         let (broker, topic) = (&auth.app.broker, &topic.0.0);
@@ -82,7 +82,7 @@ impl SubscriptionRoutes {
         Ok(JsonResponse::ok(SubscriptionPage::from_page(page, item)))
     }
 
-    /// Look at a subscription
+    /// Get a subscription
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription",
         method = "get",
@@ -91,9 +91,9 @@ impl SubscriptionRoutes {
     async fn get(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
         let (topic, name) = (&topic.0.0, &subscription.0.0);
@@ -105,7 +105,7 @@ impl SubscriptionRoutes {
         Ok(JsonResponse::ok(view).etag(&etag))
     }
 
-    /// Change a subscription
+    /// Update a subscription
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription",
         method = "patch",
@@ -114,11 +114,11 @@ impl SubscriptionRoutes {
     async fn update(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// Only if its etag is still this one.
+        /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
         body: JsonBody<SubscriptionConfig>,
@@ -141,11 +141,11 @@ impl SubscriptionRoutes {
     async fn delete(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// Only if its etag is still this one.
+        /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<Empty, Problem> {
@@ -156,7 +156,7 @@ impl SubscriptionRoutes {
     }
 }
 
-/// A subscription as an answer with its etag.
+/// Builds the response for a subscription, with its `ETag` header.
 fn to_response(
     respond: fn(SubscriptionView) -> JsonResponse<SubscriptionView>,
     auth: &Auth,

@@ -1,4 +1,4 @@
-//! Messages of topics: publish; receive and settle through a subscription.
+//! Publishing to topics, and receiving and settling messages through subscriptions.
 
 use super::browse::{message_response, page_response};
 use super::messages::{receive_from, send_response};
@@ -24,10 +24,10 @@ use crate::trace::with_traceparent;
 use poem_openapi::OpenApi;
 use tertulia_broker::{Action, PublishResult, Settlement, Source};
 
-/// The handlers of `/topics/{topic}/messages` and `/topics/{topic}/subscriptions/{subscription}/…`.
+/// Handlers for `/topics/{topic}/messages` and `/topics/{topic}/subscriptions/{subscription}/…`.
 pub struct TopicMessageRoutes;
 
-/// The same as for a batch that was sent.
+/// Builds the response to a publish, by the same rules as for a batch send.
 pub(crate) fn publish_response(published: Vec<PublishResult>) -> Result<PublishResponse, Problem> {
     let matched = published.iter().map(|published| published.matched).collect();
     let results = published.into_iter().map(|published| published.result).collect();
@@ -45,14 +45,16 @@ impl TopicMessageRoutes {
     async fn publish(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// How many copies to wait for. Default: `quorum`.
+        /// How many replicas must store the messages before the response is sent. Default:
+        /// `quorum`.
         durability: Query<Durability>,
-        /// Whether a message that no subscription wants is refused. Default: false.
+        /// Whether to reject a message that matches no subscription. Default: `false`.
         require_route: Query<RequireRoute>,
-        /// Names this request: sent again under the same key, within the topic's `dedup_window_seconds`,
-        /// each message is stored once. 1 to 128 visible ASCII characters.
+        /// Identifies this request. If it is retried with the same key within the topic's
+        /// `dedup_window_seconds`, each message is stored only once. 1 to 128 visible ASCII
+        /// characters.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: JsonBody<SendRequest>,
@@ -67,7 +69,7 @@ impl TopicMessageRoutes {
         publish_response(results).map(JsonResponse::created)
     }
 
-    /// Look at messages of a subscription
+    /// Browse a subscription's messages
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/messages",
         method = "get",
@@ -77,17 +79,17 @@ impl TopicMessageRoutes {
     async fn browse(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// Only messages that are doing this.
+        /// Return only messages in this state.
         state: Query<MessageState>,
-        /// What else to show: `body`.
+        /// Additional data to include: `body`.
         include: Query<MessageInclude>,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<MessagePage>, Problem> {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
@@ -106,9 +108,9 @@ impl TopicMessageRoutes {
     async fn purge(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
         let future = auth.app.broker.messages.purge(&auth.caller, source(&topic, &subscription));
@@ -116,7 +118,7 @@ impl TopicMessageRoutes {
         Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
     }
 
-    /// Bring dead letters of a subscription back
+    /// Redrive a subscription's dead letters
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/redrives",
         method = "post",
@@ -125,9 +127,9 @@ impl TopicMessageRoutes {
     async fn redrive(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
         body: JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
@@ -137,7 +139,7 @@ impl TopicMessageRoutes {
         ))
     }
 
-    /// Look at one message of a subscription
+    /// Get a subscription message
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/messages/:message_id",
         method = "get",
@@ -146,11 +148,11 @@ impl TopicMessageRoutes {
     async fn get(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// The message's id: paste yours.
+        /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
@@ -158,7 +160,7 @@ impl TopicMessageRoutes {
         Ok(message_response(message))
     }
 
-    /// End a consumer's lease in a subscription
+    /// Force-release a leased subscription message
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/messages/:message_id/releases",
         method = "post",
@@ -167,18 +169,18 @@ impl TopicMessageRoutes {
     async fn force_release(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// The message's id: paste yours.
+        /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
         body: JsonBody<ReleaseRequest>,
     ) -> Result<Empty, Problem> {
         force_release(&auth, source(&topic, &subscription), &message_id.0.0, body.0).await
     }
 
-    /// Receive messages of a subscription
+    /// Receive messages from a subscription
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/leases",
         method = "post",
@@ -187,12 +189,12 @@ impl TopicMessageRoutes {
     async fn receive(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// Names this request: sent again under the same key, it is answered with what is still
-        /// leased under it. 1 to 128 visible ASCII characters; not with `auto_ack`.
+        /// Identifies this request. A retry with the same key returns the messages that are still
+        /// leased under it. 1 to 128 visible ASCII characters. Cannot be combined with `auto_ack`.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: JsonBody<ReceiveRequest>,
@@ -200,7 +202,7 @@ impl TopicMessageRoutes {
         receive_from(&auth, source(&topic, &subscription), body.0, key.0).await
     }
 
-    /// Acknowledge a message of a subscription
+    /// Acknowledge a subscription message
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/leases/:receipt",
         method = "delete",
@@ -209,11 +211,12 @@ impl TopicMessageRoutes {
     async fn ack(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// The receipt that `receive_subscription_messages` gave: paste yours.
+        /// The receipt returned by `receive_subscription_messages`. Replace the example with your
+        /// own.
         receipt: Path<ReceiptSegment>,
     ) -> Result<Empty, Problem> {
         settle_one(
@@ -226,7 +229,7 @@ impl TopicMessageRoutes {
         Ok(Empty::no_content())
     }
 
-    /// Extend a lease of a subscription
+    /// Extend the lease on a subscription message
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/leases/:receipt",
         method = "patch",
@@ -235,18 +238,19 @@ impl TopicMessageRoutes {
     async fn extend(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// The receipt that `receive_subscription_messages` gave: paste yours.
+        /// The receipt returned by `receive_subscription_messages`. Replace the example with your
+        /// own.
         receipt: Path<ReceiptSegment>,
         body: JsonBody<LeaseExtension>,
     ) -> Result<JsonResponse<LeaseView>, Problem> {
         extend_one(&auth, source(&topic, &subscription), receipt.0.0, &body.0).await
     }
 
-    /// Give a message of a subscription back
+    /// Release a subscription message
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/leases/:receipt/releases",
         method = "post",
@@ -255,11 +259,12 @@ impl TopicMessageRoutes {
     async fn release(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// The receipt that `receive_subscription_messages` gave: paste yours.
+        /// The receipt returned by `receive_subscription_messages`. Replace the example with your
+        /// own.
         receipt: Path<ReceiptSegment>,
         body: JsonBody<ReleaseRequest>,
     ) -> Result<Empty, Problem> {
@@ -270,7 +275,7 @@ impl TopicMessageRoutes {
         Ok(Empty::no_content())
     }
 
-    /// Settle many leases of a subscription
+    /// Settle a batch of subscription leases
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/settlements",
         method = "post",
@@ -279,9 +284,9 @@ impl TopicMessageRoutes {
     async fn settle(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The subscription's name.
+        /// The subscription name.
         subscription: Path<SubscriptionSegment>,
         body: JsonBody<SettlementRequest>,
     ) -> Result<JsonResponse<SettlementResponse>, Problem> {

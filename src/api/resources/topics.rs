@@ -1,4 +1,4 @@
-//! Topics: declare, look up, change, delete; and who else may use them.
+//! Creating, listing, getting, updating and deleting topics, and managing their grants.
 
 use crate::auth::Auth;
 use crate::body::{Empty, JsonBody, JsonResponse};
@@ -12,17 +12,17 @@ use poem_openapi::OpenApi;
 use tertulia_broker::Entry;
 use tertulia_protocol::record::{Permission, Topic};
 
-/// The handlers of `/topics`.
+/// Handlers for `/topics`.
 pub struct TopicRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
 impl TopicRoutes {
-    /// Create a topic, or compare it with what you want
+    /// Create a topic, or verify an existing topic's settings
     #[oai(path = "/topics/:topic", method = "put", operation_id = "put_topic")]
     async fn put(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
         body: JsonBody<TopicConfig>,
     ) -> Result<JsonResponse<TopicView>, Problem> {
@@ -41,15 +41,15 @@ impl TopicRoutes {
     async fn list(
         &self,
         auth: Auth,
-        /// Only topics of this user; `me` means yourself.
+        /// Return only topics owned by this user. Use `me` for your own.
         owner: Query<Owner>,
-        /// Only names that begin so.
+        /// Return only names that start with this prefix.
         prefix: Query<Prefix>,
-        /// What else to show: `stats`.
+        /// Additional data to include: `stats`.
         include: Query<TopicInclude>,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<TopicPage>, Problem> {
         let owner = match owner.text() {
@@ -63,7 +63,7 @@ impl TopicRoutes {
         let mut stats = Vec::new();
         if include.0 == Some(TopicInclude::Stats) {
             for entry in &page.items {
-                // One that cannot be counted now is listed without.
+                // An item whose stats are unavailable is listed without them.
                 stats.push(broker.messages.topic_stats(entry).await.ok());
             }
         }
@@ -75,12 +75,12 @@ impl TopicRoutes {
         Ok(JsonResponse::ok(TopicPage::from_page(page, item)))
     }
 
-    /// Look at a topic
+    /// Get a topic
     #[oai(path = "/topics/:topic", method = "get", operation_id = "get_topic")]
     async fn get(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
@@ -91,14 +91,14 @@ impl TopicRoutes {
         Ok(JsonResponse::ok(view).etag(&etag))
     }
 
-    /// Change a topic
+    /// Update a topic
     #[oai(path = "/topics/:topic", method = "patch", operation_id = "update_topic")]
     async fn update(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// Only if its etag is still this one.
+        /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
         body: JsonBody<TopicConfig>,
@@ -115,11 +115,11 @@ impl TopicRoutes {
     async fn delete(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// Whether it goes though it has messages. Default: `discard`.
+        /// What to do if the topic still has messages. Default: `discard`.
         messages: Query<TopicDeletionMode>,
-        /// Only if its etag is still this one.
+        /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<Empty, Problem> {
@@ -130,7 +130,7 @@ impl TopicRoutes {
     }
 }
 
-/// The handlers of `/topics/{topic}/grants`.
+/// Handlers for `/topics/{topic}/grants`.
 pub struct TopicGrantRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
@@ -140,11 +140,11 @@ impl TopicGrantRoutes {
     async fn list(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<GrantPage>, Problem> {
         let (broker, name) = (&auth.app.broker, &topic.0.0);
@@ -155,7 +155,7 @@ impl TopicGrantRoutes {
         Ok(JsonResponse::ok(GrantPage::from_page(page, GrantView::from)))
     }
 
-    /// Grant rights on a topic
+    /// Grant permissions on a topic
     #[oai(
         path = "/topics/:topic/grants/:username",
         method = "put",
@@ -164,9 +164,9 @@ impl TopicGrantRoutes {
     async fn put(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The user's name, or `*` for every user.
+        /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
@@ -177,7 +177,7 @@ impl TopicGrantRoutes {
         Ok(JsonResponse::ok(grant.into()))
     }
 
-    /// Take rights on a topic back
+    /// Revoke permissions on a topic
     #[oai(
         path = "/topics/:topic/grants/:username",
         method = "delete",
@@ -186,9 +186,9 @@ impl TopicGrantRoutes {
     async fn delete(
         &self,
         auth: Auth,
-        /// The topic's name.
+        /// The topic name.
         topic: Path<TopicSegment>,
-        /// The user's name, or `*` for every user.
+        /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
     ) -> Result<Empty, Problem> {
         let (broker, caller) = (&auth.app.broker, &auth.caller);
@@ -197,7 +197,7 @@ impl TopicGrantRoutes {
     }
 }
 
-/// A topic as an answer with its etag.
+/// Builds the response for a topic, with its `ETag` header.
 fn topic_response(
     respond: fn(TopicView) -> JsonResponse<TopicView>,
     auth: &Auth,

@@ -1,4 +1,4 @@
-//! Users: register, look up, change, delete.
+//! Registering, listing, getting, updating and deleting users.
 
 use crate::auth::{Auth, OptionalAuth};
 use crate::body::{Empty, JsonBody, JsonResponse};
@@ -11,7 +11,7 @@ use tertulia_base::names::UserName;
 use tertulia_broker as broker;
 use tertulia_protocol::record::{Quotas, User};
 
-/// The handlers of `/users`.
+/// Handlers for `/users`.
 pub struct UserRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
@@ -38,11 +38,11 @@ impl UserRoutes {
     async fn list(
         &self,
         auth: Auth,
-        /// Only names that begin so.
+        /// Return only names that start with this prefix.
         prefix: Query<Prefix>,
-        /// Items on a page. Default: 100.
+        /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
-        /// Where the page before ended: its `next_cursor`.
+        /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<UserPage>, Problem> {
         let prefix = prefix.text().unwrap_or_default();
@@ -52,37 +52,38 @@ impl UserRoutes {
         Ok(JsonResponse::ok(UserPage::from_page(page, UserView::from)))
     }
 
-    /// Look at yourself
+    /// Get the current user
     #[oai(path = "/users/me", method = "get", operation_id = "get_current_user")]
     async fn me(&self, auth: Auth) -> Result<JsonResponse<UserView>, Problem> {
         let user = auth.app.broker.access.get_user(&auth.caller, auth.caller.name.as_str()).await?;
-        // Clients ask this to check their credentials: that must not count all their queues.
+        // Clients call this to check their credentials, so skip the expensive usage count unless
+        // the user has quotas.
         if user.value.quotas == Quotas::default() {
             return Ok(user_response(JsonResponse::ok, user));
         }
         Ok(with_usage(&auth, user).await)
     }
 
-    /// Look at a user
+    /// Get a user
     #[oai(path = "/users/:username", method = "get", operation_id = "get_user")]
     async fn get(
         &self,
         auth: Auth,
-        /// The user's name.
+        /// The username.
         username: Path<UserSegment>,
     ) -> Result<JsonResponse<UserView>, Problem> {
         let user = auth.app.broker.access.get_user(&auth.caller, &username.0.0).await?;
         Ok(with_usage(&auth, user).await)
     }
 
-    /// Change a user
+    /// Update a user
     #[oai(path = "/users/:username", method = "patch", operation_id = "update_user")]
     async fn update(
         &self,
         auth: Auth,
-        /// The user's name.
+        /// The username.
         username: Path<UserSegment>,
-        /// Only if its etag is still this one.
+        /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
         body: JsonBody<UserPatch>,
@@ -98,13 +99,14 @@ impl UserRoutes {
     async fn delete(
         &self,
         auth: Auth,
-        /// The user's name.
+        /// The username.
         username: Path<UserSegment>,
-        /// What becomes of the user's queues. Default: `refuse`.
+        /// What to do with the user's queues and topics. Default: `fail`.
         owned: Query<OwnedResources>,
-        /// Who gets them, with `owned=transfer`. Only administrators may transfer.
+        /// The user who receives the resources with `owned=transfer`. Only administrators can
+        /// transfer ownership.
         new_owner: Query<NewOwner>,
-        /// Only if its etag is still this one.
+        /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<Empty, Problem> {
@@ -115,7 +117,7 @@ impl UserRoutes {
     }
 }
 
-/// A user as an answer with its etag.
+/// Builds the response for a user, with its `ETag` header.
 fn user_response(
     respond: fn(UserView) -> JsonResponse<UserView>,
     user: broker::Entry<User>,
@@ -125,14 +127,14 @@ fn user_response(
     respond(view).etag(&etag)
 }
 
-/// A user as an answer, with what its queues and topics hold.
+/// Builds the response for a user, including the usage of their queues and topics.
 async fn with_usage(auth: &Auth, user: broker::Entry<User>) -> JsonResponse<UserView> {
     let usage = Some(auth.app.broker.messages.user_usage(user.value.id).await.into());
     let etag = broker::etag(&user.record);
     JsonResponse::ok(UserView { usage, ..user.into() }).etag(&etag)
 }
 
-/// What becomes of the queues; the two parameters must fit each other.
+/// Combines the `owned` and `new_owner` parameters, and checks that they are consistent.
 fn parse_owned(
     owned: OwnedResources,
     new_owner: Option<&str>,

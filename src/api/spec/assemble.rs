@@ -1,5 +1,6 @@
-//! Makes the document: takes what the handlers' types generate, and adds what the table, the
-//! bounds and the examples know. Keeps the table's order, which a page shows from top to bottom.
+//! Builds the OpenAPI document. It starts from the schemas generated for the handlers, then adds
+//! the data from the operations table, the field constraints and the examples. Operations keep the
+//! table's order, which is the order in which documentation tools display them.
 
 use super::examples;
 use super::links;
@@ -29,7 +30,7 @@ const INTRODUCTION: &str = "A leaderless replicated message broker. You can send
     except in a PATCH.\n\nThe WebSocket API at `/v1/connect` has \
     [its own reference](/docs/websocket).";
 
-/// The whole document.
+/// Builds the complete OpenAPI document.
 #[must_use]
 pub fn document() -> Value {
     let text = OpenApiService::new(RESOURCES, TITLE, VERSION).spec();
@@ -48,8 +49,9 @@ pub fn document() -> Value {
     document
 }
 
-/// Says of what only requests have that unknown fields are refused: a typo is then found by the
-/// compiler. What answers have may grow.
+/// Sets `additionalProperties: false` on schemas used only in requests, so that generated clients
+/// catch misspelled fields at compile time. Response schemas stay open because they may gain
+/// fields.
 fn deny_unknown_request_fields(document: &mut Value) {
     let (mut request_schemas, mut response_schemas) = (BTreeSet::new(), BTreeSet::new());
     for (_, path) in document["paths"].as_mapping().into_iter().flatten() {
@@ -66,7 +68,7 @@ fn deny_unknown_request_fields(document: &mut Value) {
     }
 }
 
-/// Adds the names of all schemas that a value refers to, however indirectly.
+/// Adds the names of all schemas that `value` references, directly or indirectly, to `names`.
 fn collect_references(document: &Value, value: &Value, names: &mut BTreeSet<String>) {
     match value {
         Value::Sequence(items) => {
@@ -91,7 +93,7 @@ fn collect_references(document: &Value, value: &Value, names: &mut BTreeSet<Stri
     }
 }
 
-/// Takes a value out of its place.
+/// Moves a value out, leaving the default in its place.
 trait Take {
     fn take(&mut self) -> Self;
 }
@@ -102,22 +104,22 @@ impl Take for Value {
     }
 }
 
-/// A value of the document, fields in their order.
+/// Converts `value` to a document node, preserving field order.
 pub(crate) fn to_value(value: &impl Serialize) -> Value {
     serde_yaml_ng::to_value(value).expect("the value is serializable")
 }
 
-/// A value of the document from JSON text.
+/// Parses JSON text into a document node.
 fn parse_json(text: &str) -> Value {
     serde_json::from_str(text).expect("examples are valid JSON")
 }
 
-/// A map of the document from pairs, in their order.
+/// Builds a mapping from key-value pairs, preserving their order.
 pub(crate) fn map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
     Value::Mapping(pairs.into_iter().map(|(key, value)| (key.into(), value)).collect())
 }
 
-/// What a document says of itself.
+/// Builds the `info` object of an OpenAPI document.
 pub(crate) fn info(title: &str, description: &str) -> Value {
     let url = "https://www.apache.org/licenses/LICENSE-2.0";
     map([
@@ -136,7 +138,7 @@ fn tags() -> Value {
     Value::Sequence(TAGS.iter().map(tag).collect())
 }
 
-/// Every row's operation, in the table's order.
+/// Builds the `paths` object, with operations in table order.
 fn paths(generated: &mut Value) -> Value {
     let mut paths = Mapping::new();
     for op in OPERATIONS {
@@ -149,7 +151,7 @@ fn paths(generated: &mut Value) -> Value {
     Value::Mapping(paths)
 }
 
-/// One operation.
+/// Builds an operation object from its table entry and its generated description.
 fn operation(op: &Operation, mut generated: Value) -> Value {
     let mut operation = Mapping::new();
     operation.insert("tags".into(), Value::Sequence(vec![op.tag.into()]));
@@ -199,7 +201,8 @@ fn security(access: AccessRule) -> Value {
     }
 }
 
-/// A parameter. Only those of the path get examples: a page sends what it is given.
+/// Adds an example to a path parameter. Other parameters get none, because Swagger UI would send
+/// the example values.
 fn with_example(op: &Operation, mut parameter: Value) -> Value {
     let name = parameter["name"].as_str().unwrap_or_default().to_owned();
     if parameter["in"] == "path" {
@@ -213,7 +216,7 @@ fn with_example(op: &Operation, mut parameter: Value) -> Value {
     parameter
 }
 
-/// Every status that the operation may answer.
+/// Builds the `responses` object, with every status that the operation can return.
 fn responses(op: &Operation, generated: &Value) -> Value {
     let mut responses = Mapping::new();
     let generated = generated.as_mapping().and_then(|statuses| statuses.values().next());
@@ -252,13 +255,13 @@ fn content_with_example(mut content: Value) -> Value {
     content
 }
 
-/// The name of the answer that some problems share.
+/// Returns the component name of the response shared by a group of error codes.
 fn response_name(group: &[Code]) -> String {
     let names: Vec<_> = group.iter().map(|code| code.id).collect();
     format!("{}_{}", group[0].status, names.join("_"))
 }
 
-/// Every answer that is a problem, once.
+/// Builds the shared error responses, without duplicates.
 fn problem_responses() -> Value {
     let mut responses = BTreeMap::new();
     for op in OPERATIONS {
@@ -269,7 +272,7 @@ fn problem_responses() -> Value {
     Value::Mapping(responses.into_iter().map(|(name, value)| (name.into(), value)).collect())
 }
 
-/// The answer of a status that some problems share.
+/// Builds the response for a group of error codes that have the same status.
 fn problem_response(group: &[Code]) -> Value {
     let extra_headers: &[&str] = match group[0].status {
         401 => &["WWW-Authenticate"],
@@ -293,7 +296,7 @@ fn problem_response(group: &[Code]) -> Value {
     ])
 }
 
-/// The headers of an answer: those of its own, and the request's id.
+/// Builds a response's `headers` object from `extra_headers` and `X-Request-Id`.
 fn headers(extra_headers: &[&str]) -> Value {
     let names = extra_headers.iter().chain(&["X-Request-Id"]);
     let reference = |name: &&str| {
@@ -318,7 +321,8 @@ fn components(mut schemas: Value) -> Value {
         "description": "The number of seconds to wait before retrying.",
         "schema": { "type": "integer", "format": "int32" },
     }));
-    // Unknown routes and methods are of no operation: nothing in the document shows their problem.
+    // Errors for unknown routes and methods belong to no operation, so their examples would be
+    // unused.
     let is_used = |code: &&Code| OPERATIONS.iter().any(|op| op.codes().contains(code));
     let examples = codes::ALL.iter().filter(is_used).map(|code| {
         let value = to_value(&examples::problem(*code));
@@ -349,7 +353,7 @@ fn components(mut schemas: Value) -> Value {
 /// Adds a property for each setting, and a schema for each setting that is an enum.
 fn add_settings(schemas: &mut Value) {
     for (object, settings) in dto::settings::SCHEMAS {
-        // In the order of responses.
+        // Sort in the order that responses use.
         let mut settings: Vec<_> = settings.iter().collect();
         settings.sort_by_key(|setting| setting.tag);
         for setting in settings {
@@ -367,7 +371,7 @@ fn add_settings(schemas: &mut Value) {
     }
 }
 
-/// Writes the bounds that the checks use into the schemas.
+/// Adds the validation constraints to the schemas.
 fn add_bounds(schemas: &mut Value) {
     for (name, bounds) in dto::bounds() {
         for bound in bounds {
@@ -393,7 +397,7 @@ fn security_schemes() -> Value {
     }))
 }
 
-/// Removes what the generator writes and nobody needs; whole numbers lose their fraction.
+/// Removes redundant generator output and converts integral floats to integers.
 fn clean_up(value: &mut Value) {
     match value {
         Value::Sequence(items) => items.iter_mut().for_each(clean_up),
@@ -403,7 +407,8 @@ fn clean_up(value: &mut Value) {
                 fields.shift_remove("title");
             }
             if let Some(Value::Sequence(parts)) = fields.get_mut("allOf") {
-                // The description stands beside it.
+                // The second part only repeats the description, which is already a sibling of
+                // `allOf`.
                 parts.truncate(1);
             }
             fields.iter_mut().for_each(|(_, value)| clean_up(value));

@@ -1,7 +1,7 @@
-//! Examples of the document. They tell one story: alice registers, declares the queue `orders`,
-//! sends a message, receives and acknowledges it; then the topic `news` and its subscription
-//! `sports`. Each request works as it stands on a fresh
-//! node; only receipts and ids have to be pasted.
+//! Examples for the OpenAPI document. They follow one scenario: alice registers, creates the queue
+//! `orders`, then sends, receives and acknowledges a message. The topic examples use the topic
+//! `news` and its subscription `sports`. Each request works unmodified on a new node, except that
+//! receipts and ids must be filled in.
 
 use crate::codes::{self, Code};
 use crate::dto::settings::Settings;
@@ -9,12 +9,12 @@ use crate::problem::Problem;
 use tertulia_broker::error::{FieldViolation, Outcome};
 use tertulia_protocol::settings::{Change, DeliveryChange, QueueChange, TopicChange};
 
-/// A request's id in examples.
+/// The request id used in examples.
 const REQUEST_ID: &str = "Zm9vYmFyYmF6cXV4MTIzNA";
-/// A node in examples.
+/// The node id used in examples.
 const NODE: &str = "5f0c1d2e3a4b5c6d";
 
-/// The body of a request, by operation id.
+/// Returns the example request body for an operation id.
 #[must_use]
 pub fn request(operation: &str) -> Option<&'static str> {
     Some(match operation {
@@ -58,7 +58,8 @@ pub fn request(operation: &str) -> Option<&'static str> {
     })
 }
 
-/// Further bodies of a request, by operation id: name, summary and text of each.
+/// Returns additional example request bodies for an operation id, each as a name, a summary and the
+/// JSON text.
 #[must_use]
 pub fn variants(operation: &str) -> &'static [(&'static str, &'static str, &'static str)] {
     match operation {
@@ -84,11 +85,11 @@ pub fn variants(operation: &str) -> &'static [(&'static str, &'static str, &'sta
     }
 }
 
-/// A path parameter, by operation id and name.
+/// Returns the example value of an operation's path parameter.
 #[must_use]
 pub fn path_parameter(operation: &str, name: &str) -> Option<&'static str> {
     Some(match (operation, name) {
-        // Everybody: on a fresh node there is nobody else yet.
+        // Grant to all users, because a new node has no other user yet.
         (
             "put_queue_grant" | "delete_queue_grant" | "put_topic_grant" | "delete_topic_grant",
             "username",
@@ -169,7 +170,7 @@ const TASK: &str = r#"{"name": "repair:5f0c1d2e3a4b5c6d", "state": "failing",
     "backlog": 2, "last_run_at": "2026-01-02T03:04:05.678Z",
     "last_error": "the node is unreachable"}"#;
 
-/// An answer's body, by the name of its schema.
+/// Returns the example response body for a schema name.
 #[must_use]
 pub fn response(schema: &str) -> Option<String> {
     let page = |item: &str| format!(r#"{{"items": [{item}]}}"#);
@@ -206,7 +207,7 @@ pub fn response(schema: &str) -> Option<String> {
     })
 }
 
-/// The same for messages and the node's state.
+/// Returns the example response body for the message and node status schemas.
 fn message_response(schema: &str) -> Option<String> {
     let text = match schema {
         "SendResponse" => {
@@ -249,7 +250,7 @@ fn message_response(schema: &str) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// A problem of a code.
+/// Returns an example error response for an error code.
 #[must_use]
 pub fn problem(code: Code) -> Problem {
     let problem = match code {

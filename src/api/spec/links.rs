@@ -1,13 +1,14 @@
-//! What may follow an answer: the operations that take what it carries, and from where. Pages show
-//! it, and tools that try the API go that way.
+//! OpenAPI links, which describe how values in one response become parameters of later operations.
+//! Documentation tools display them, and API fuzzers follow them.
 
 use serde_yaml_ng::{Mapping, Value};
 
-/// After an operation has succeeded.
+/// The operations that can follow a successful call of one operation.
 struct OperationLinks {
     from: &'static str,
     to: &'static [&'static str],
-    /// Path parameters, and where their values are.
+    /// The path parameters of the targets, each with the runtime expression that supplies its
+    /// value.
     parameters: &'static [(&'static str, &'static str)],
 }
 
@@ -64,7 +65,7 @@ static LINKS: &[OperationLinks] = &[
     },
 ];
 
-/// The links of an operation's answer, by the operation that they lead to.
+/// Returns the links of an operation's success response, keyed by target operation id.
 pub fn for_operation(operation: &str) -> Option<Value> {
     let links = LINKS.iter().find(|links| links.from == operation)?;
     let parameters =

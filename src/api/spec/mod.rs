@@ -1,5 +1,5 @@
-//! The document: made from the handlers' types and the table of operations, the same on every
-//! node and at every call.
+//! The OpenAPI document, generated from the handler types and the operations table. The output is
+//! deterministic, so every node serves the same document.
 
 pub(super) mod assemble;
 mod examples;
@@ -14,9 +14,9 @@ use serde_yaml_ng::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-/// The document's title.
+/// The title of the OpenAPI document.
 pub const TITLE: &str = "Tertulia";
-/// The document's version: the program's.
+/// The version of the OpenAPI document, which is the crate version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 static DOCUMENT: LazyLock<Value> = LazyLock::new(assemble::document);
@@ -24,43 +24,43 @@ static QUERY_PARAMETERS: LazyLock<BTreeMap<&'static str, BTreeSet<String>>> =
     LazyLock::new(collect_query_parameters);
 static NO_PARAMETERS: BTreeSet<String> = BTreeSet::new();
 
-/// The document as JSON.
+/// Returns the OpenAPI document as JSON.
 ///
 /// # Panics
-/// Never: the document is plain data.
+/// Never panics, because the document is always serializable.
 #[must_use]
 pub fn json() -> String {
     to_json(&DOCUMENT)
 }
 
-/// A document as JSON.
+/// Formats a document as pretty-printed JSON.
 pub(super) fn to_json(document: &Value) -> String {
     let mut text = serde_json::to_string_pretty(document).expect("the document is serializable");
     text.push('\n');
     text
 }
 
-/// The document as YAML.
+/// Returns the OpenAPI document as YAML.
 ///
 /// # Panics
-/// Never: the document is plain data.
+/// Never panics, because the document is always serializable.
 #[must_use]
 pub fn yaml() -> String {
     to_yaml(&DOCUMENT)
 }
 
-/// A document as YAML.
+/// Formats a document as YAML.
 pub(super) fn to_yaml(document: &Value) -> String {
     let text = serde_yaml_ng::to_string(document).expect("the document is serializable");
     let lines = text.lines().map(|line| match line.split_once(": ") {
-        // Older readers take a bare time for something else than text.
+        // YAML 1.1 parsers read an unquoted timestamp as a date instead of a string.
         Some((key, value)) if is_timestamp(value) => format!("{key}: '{value}'\n"),
         _ => format!("{line}\n"),
     });
     lines.collect()
 }
 
-/// Whether a text begins like a time.
+/// Returns whether `text` starts with an RFC 3339 date followed by a time.
 fn is_timestamp(text: &str) -> bool {
     let pattern = b"dddd-dd-ddT";
     let char_matches = |(byte, pattern): (u8, &u8)| match pattern {
@@ -70,13 +70,13 @@ fn is_timestamp(text: &str) -> bool {
     text.len() > pattern.len() && text.bytes().zip(pattern).all(char_matches)
 }
 
-/// The query parameters that an operation takes.
+/// Returns the names of the query parameters that an operation accepts.
 #[must_use]
 pub fn query_parameters(operation: &str) -> &'static BTreeSet<String> {
     QUERY_PARAMETERS.get(operation).unwrap_or(&NO_PARAMETERS)
 }
 
-/// The same for all, from the handlers.
+/// Collects the query parameter names of every operation from the handlers.
 fn collect_query_parameters() -> BTreeMap<&'static str, BTreeSet<String>> {
     let apis = <Resources as OpenApi>::meta();
     let paths = apis.into_iter().flat_map(|api| api.paths);

@@ -1,5 +1,5 @@
-//! THE table: a row per operation. The document, the answers' check, `Allow` and the log's route
-//! templates all read it.
+//! The operations table, with one entry per API operation. It drives the OpenAPI document, the
+//! check of returned error codes, the `Allow` header and the route templates in logs.
 
 mod table;
 
@@ -8,32 +8,32 @@ pub use table::OPERATIONS;
 use crate::codes::{self, Code};
 use tertulia_base::limits;
 
-/// Who may do it.
+/// Who is authorized to call an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessRule {
-    /// Anybody, without credentials.
+    /// Anyone, without credentials.
     Public,
-    /// Anybody where registration is open, else administrators.
+    /// Anyone if registration is open, otherwise administrators.
     OpenRegistration,
-    /// Any user.
+    /// Any authenticated user.
     AnyUser,
     /// Administrators.
     Admin,
-    /// The user in the path, or administrators.
+    /// The user named in the path, or administrators.
     SelfOrAdmin,
-    /// Whose it is, or administrators.
+    /// The owner of the resource, or administrators.
     OwnerOrAdmin,
     /// The queue's owner, or administrators.
     QueueOwner,
-    /// Any right on the queue.
+    /// Users with any permission on the queue.
     AnyQueuePermission,
-    /// This right on the queue.
+    /// Users with this permission on the queue.
     QueuePermission(&'static str),
     /// The topic's owner, or administrators.
     TopicOwner,
-    /// Any right on the topic.
+    /// Users with any permission on the topic.
     AnyTopicPermission,
-    /// This right on the topic.
+    /// Users with this permission on the topic.
     TopicPermission(&'static str),
     /// The subscription's creator, the topic's owner, or administrators.
     CreatorOrTopicOwner,
@@ -42,7 +42,7 @@ pub enum AccessRule {
 }
 
 impl AccessRule {
-    /// The same in words.
+    /// Returns the description of this rule for the OpenAPI document.
     #[must_use]
     pub fn description(self) -> String {
         match self {
@@ -81,52 +81,53 @@ impl AccessRule {
         }
     }
 
-    /// Whether a request without credentials may succeed.
+    /// Returns whether a request without credentials can succeed.
     #[must_use]
     pub fn is_public(self) -> bool {
         matches!(self, Self::Public | Self::OpenRegistration)
     }
 }
 
-/// One operation.
+/// An API operation.
 #[derive(Debug)]
 pub struct Operation {
-    /// Its id, the same in every client.
+    /// The operation id, from which generated clients derive their method names.
     pub id: &'static str,
-    /// Its method.
+    /// The HTTP method.
     pub method: &'static str,
-    /// Its path, as the document writes it.
+    /// The path template, as it appears in the OpenAPI document.
     pub path: &'static str,
-    /// Its tag.
+    /// The OpenAPI tag.
     pub tag: &'static str,
-    /// Who may do it.
+    /// Who is authorized to call the operation.
     pub access: AccessRule,
-    /// Whether it takes a body.
+    /// Whether the operation takes a request body.
     pub has_body: bool,
-    /// Whether its answers carry an etag.
+    /// Whether successful responses have an `ETag` header.
     pub has_etag: bool,
-    /// How it may succeed.
+    /// The success statuses and their descriptions.
     pub success: &'static [(u16, &'static str)],
-    /// What to know about it.
+    /// The description in the OpenAPI document. May be empty.
     pub description: &'static str,
-    /// How it may fail, beside what all operations of its kind share.
+    /// The error codes specific to this operation, in addition to those that similar operations
+    /// share.
     extra_codes: &'static [Code],
 }
 
 impl Operation {
-    /// Whether it answers with server-sent events.
+    /// Returns whether the operation responds with server-sent events.
     #[must_use]
     pub fn is_event_stream(&self) -> bool {
         self.id.starts_with("stream_")
     }
 
-    /// Every code it may answer with, by status.
+    /// Returns every error code that the operation can return, sorted by status.
     #[must_use]
     pub fn codes(&self) -> Vec<Code> {
         codes::ALL.iter().copied().filter(|code| self.may_fail_with(*code)).collect()
     }
 
-    /// Whether it may answer with a code.
+    /// Returns whether the operation can fail with `code`.
     fn may_fail_with(&self, code: Code) -> bool {
         let rules: &[(bool, &[Code])] = &[
             (true, self.extra_codes),
@@ -139,20 +140,22 @@ impl Operation {
         rules.iter().any(|(applies, codes)| *applies && codes.contains(&code))
     }
 
-    /// Whether a problem's code is in its row. What the transport refuses is of no operation.
+    /// Returns whether the table allows this error code for the operation. Request body errors are
+    /// always allowed, because the transport can return them for any operation.
     #[must_use]
     pub fn declares_code(&self, name: &str) -> bool {
         let found = codes::ALL.iter().find(|code| code.id == name);
         found.is_some_and(|code| self.may_fail_with(*code) || BODY_CODES.contains(code))
     }
 
-    /// Whether it lies under `/v1`.
+    /// Returns whether the path is under `/v1`.
     #[must_use]
     pub fn is_versioned(&self) -> bool {
         self.path.starts_with("/v1/")
     }
 
-    /// Bytes of its body, at most; `None`: what the node takes at all.
+    /// Returns the maximum size of the request body in bytes, or `None` if only the node's global
+    /// limit applies.
     #[must_use]
     pub fn body_bytes_max(&self) -> Option<usize> {
         match self.access {
@@ -165,21 +168,22 @@ impl Operation {
         }
     }
 
-    /// Whether nobody may do it without credentials.
+    /// Returns whether the operation always requires credentials.
     #[must_use]
     pub fn requires_auth(&self) -> bool {
         !matches!(self.access, AccessRule::Public | AccessRule::OpenRegistration)
     }
 
-    /// Whether an API key with scopes gets so far at all: what is about messages, not about
-    /// identities and the node. What is new is not, until it is named here.
+    /// Returns whether a scoped API key can call the operation. Messaging operations accept scoped
+    /// keys, while identity and node administration operations do not. New tags are denied until
+    /// they are listed here.
     #[must_use]
     pub fn accepts_scoped_keys(&self) -> bool {
         matches!(self.tag, "queues" | "messages" | "topics" | "subscriptions" | "stats")
     }
 
-    /// Whether an API key with scopes may be refused: everywhere but where credentials are not
-    /// looked at, and in lists, which show less.
+    /// Returns whether the operation can reject a scoped API key. Public operations ignore
+    /// credentials, and list operations filter their results instead.
     fn may_reject_scoped_key(&self) -> bool {
         self.access != AccessRule::Public
             && !matches!(
@@ -192,7 +196,7 @@ impl Operation {
             )
     }
 
-    /// Whether it changes nothing.
+    /// Returns whether the operation is read-only.
     #[must_use]
     pub fn is_read(&self) -> bool {
         self.method == "GET"
@@ -206,7 +210,7 @@ const BODY_CODES: &[Code] = &[
     codes::UNSUPPORTED_MEDIA_TYPE,
 ];
 
-/// Tags, in the document's order.
+/// The tags and their descriptions, in document order.
 pub const TAGS: &[(&str, &str)] = &[
     ("users", "User accounts. Start here: register a user, then authorize."),
     ("sessions", "Log in to get a bearer token, and log out to revoke it."),
@@ -225,7 +229,7 @@ pub const TAGS: &[(&str, &str)] = &[
     ("operations", "Health checks, metrics and cluster administration."),
 ];
 
-/// The paths that are served beside the operations, all by `GET`.
+/// The paths that are served in addition to the operations. They support only `GET`.
 pub const EXTRA_PATHS: &[&str] = &[
     "/",
     "/docs/websocket",
@@ -242,7 +246,7 @@ pub const EXTRA_PATHS: &[&str] = &[
     "/mom/docs/",
 ];
 
-/// The row of an operation id.
+/// Returns the operation with the given id.
 #[must_use]
 pub fn by_id(id: &str) -> Option<&'static Operation> {
     OPERATIONS.iter().find(|operation| operation.id == id)

@@ -1,28 +1,28 @@
-//! From a request to its row.
+//! Maps a request's method and path to its entry in the operations table.
 
 use super::operations::{EXTRA_PATHS, OPERATIONS, Operation};
 use crate::legacy;
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
-/// What a path belongs to.
+/// The route that matches a request path.
 #[derive(Clone, Copy, Debug)]
 pub struct MatchedPath {
-    /// The template, as the log and the metrics write it.
+    /// The path template, as it appears in logs and metrics.
     pub template: &'static str,
-    /// The row, where the method has one.
+    /// The operation, or `None` if the table has no entry for this method and path.
     pub operation: Option<&'static Operation>,
 }
 
-/// A template and its rows.
+/// A path template and its operations.
 struct Template {
     path: &'static str,
     has_parameters: bool,
     operations: Vec<&'static Operation>,
 }
 
-/// The templates by their number of segments: each request asks, and few have the same number.
-/// One without parameters goes first.
+/// The templates, indexed by segment count so that each request scans only a few. Within each
+/// group, templates without parameters come first.
 static TEMPLATES: LazyLock<Vec<Vec<Template>>> = LazyLock::new(|| {
     let mut by_segments: Vec<Vec<Template>> = Vec::new();
     let paths = OPERATIONS.iter().map(|operation| operation.path);
@@ -49,7 +49,7 @@ fn segment_count(path: &str) -> usize {
     path.bytes().filter(|byte| *byte == b'/').count()
 }
 
-/// Whether a path of as many segments fits a template.
+/// Returns whether `path` matches `template`. Both must have the same number of segments.
 fn matches_template(template: &Template, path: &str) -> bool {
     if !template.has_parameters {
         return template.path == path;
@@ -60,7 +60,7 @@ fn matches_template(template: &Template, path: &str) -> bool {
     })
 }
 
-/// The route of a request. `HEAD` goes the way of `GET`.
+/// Returns the route that matches a request. A HEAD request is routed like a GET request.
 #[must_use]
 pub fn route(method: &str, path: &str) -> Option<MatchedPath> {
     let template =
@@ -70,7 +70,8 @@ pub fn route(method: &str, path: &str) -> Option<MatchedPath> {
     Some(MatchedPath { template: template.path, operation })
 }
 
-/// A segment of a path with its escapes undone; `None`: that is no UTF-8.
+/// Percent-decodes a path segment. Returns `None` if an escape is malformed or the result is not
+/// UTF-8.
 #[must_use]
 pub fn percent_decode(segment: &str) -> Option<Cow<'_, str>> {
     if !segment.contains('%') {
@@ -84,14 +85,15 @@ pub fn percent_decode(segment: &str) -> Option<Cow<'_, str>> {
     String::from_utf8(bytes).ok().map(Cow::Owned)
 }
 
-/// The value of a template's parameter with this number, from 0, in a path that fits the template.
+/// Returns the decoded value of the path parameter at the zero-based `index`. `path` must match
+/// `template`.
 #[must_use]
 pub fn parameter<'a>(template: &str, path: &'a str, index: usize) -> Option<Cow<'a, str>> {
     let pairs = template.split('/').zip(path.split('/'));
     percent_decode(pairs.filter(|(expected, _)| expected.starts_with('{')).nth(index)?.1)
 }
 
-/// The methods that a template takes, for the header `Allow`.
+/// Returns the methods that a template supports, formatted for the `Allow` header.
 #[must_use]
 pub fn allowed_methods(template: &str) -> String {
     let operations = OPERATIONS.iter().filter(|row| row.path == template);

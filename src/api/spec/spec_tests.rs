@@ -11,7 +11,7 @@ fn document() -> Value {
     serde_json::from_str(&json()).unwrap()
 }
 
-/// Visits every object of the document.
+/// Calls `visitor` for every JSON object in `value`, recursively.
 fn visit(
     value: &Value,
     path: &str,
@@ -117,7 +117,7 @@ fn every_response_has_a_schema_and_an_example() {
     }
 }
 
-/// Whether a value fits a schema, as far as names, presence and kinds go.
+/// Asserts that a value matches a schema's field names, required fields and types.
 fn assert_matches_schema(document: &Value, schema: &Value, value: &Value, path: &str) {
     let reference = schema.get("$ref").or(schema.pointer("/allOf/0/$ref"));
     if let Some(reference) = reference.and_then(Value::as_str) {

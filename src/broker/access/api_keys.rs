@@ -1,4 +1,4 @@
-//! API keys: credentials for programs, which live until they expire or are deleted.
+//! API keys: credentials for applications, valid until they expire or are deleted.
 
 use super::Access;
 use super::permissions::format_permissions;
@@ -11,15 +11,16 @@ use tertulia_base::limits::API_KEYS_PER_USER_MAX;
 use tertulia_protocol::record::{ApiKey, Kind, Permission, Record, RecordKey, Value};
 use tertulia_security::{Token, TokenKind};
 
-/// Characters of an API key's name, at most.
+/// The maximum length of an API key's name.
 const NAME_CHARS_MAX: usize = 128;
 
 impl Access {
-    /// Makes an API key for the caller, that ends at wall time `expires_ms` if given, and gives no other
-    /// rights than `scopes` if given. The token is its secret, which is shown only once.
+    /// Creates an API key for the caller. If given, `expires_ms` is its wall-clock expiry time and
+    /// `scopes` restricts its permissions. The returned token is the key's secret and is shown only
+    /// once.
     ///
     /// # Errors
-    /// `Invalid`, `Quota`, `Overloaded`, `NotEnoughReplicas`.
+    /// `Invalid`, `QuotaExceeded`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn create_api_key(
         &self,
         caller: &Caller,
@@ -38,7 +39,8 @@ impl Access {
             return Err(BrokerError::invalid("expires_at", "in-the-past", message));
         }
         self.check_expiry_limit(caller, expires_ms)?;
-        // Read before the caller is judged again: a key must not outlive a password that has just changed.
+        // Read the epoch before revalidating the caller, so that the key cannot survive a
+        // concurrent password change.
         let epoch = self
             .with_caller(caller, |user| user.keys_epoch)
             .filter(|_| self.is_credential_valid(caller));
@@ -52,7 +54,7 @@ impl Access {
         };
         let (active, expired): (Vec<_>, Vec<_>) =
             self.catalog.api_keys_of(caller.user).into_iter().partition(is_active);
-        // Expired keys are kept for a day, unless there are too many.
+        // Expired keys are retained for a day, unless there are too many.
         if expired.len() >= API_KEYS_PER_USER_MAX {
             self.records.free_all(expired.into_iter().map(|(key, _)| key).collect()).await?;
         }
@@ -82,7 +84,7 @@ impl Access {
         Ok((token, api_key))
     }
 
-    /// Refuses a new key that would last longer than the key by which it is made.
+    /// Rejects a new key that would outlive the key used to create it.
     fn check_expiry_limit(&self, caller: &Caller, expires_ms: Option<u64>) -> BrokerResult<()> {
         let Credential::ApiKey { id, .. } = &caller.credential else { return Ok(()) };
         let caller_key = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
@@ -95,7 +97,7 @@ impl Access {
         }
     }
 
-    /// The caller's own API keys, the oldest first; ended ones are left out.
+    /// Lists the caller's API keys, oldest first. Expired and revoked keys are omitted.
     ///
     /// # Errors
     /// `Invalid`.
@@ -117,10 +119,10 @@ impl Access {
         self.paginate_owned(b"api-keys", caller, cursor, limit, active.collect(), sort_key)
     }
 
-    /// Ends one of the caller's own API keys; no node accepts it once this returns.
+    /// Deletes one of the caller's API keys. Once this returns, no node accepts the key.
     ///
     /// # Errors
-    /// `ApiKeyNotFound` also for keys of other users; `Overloaded`, `NotEnoughReplicas`.
+    /// `ApiKeyNotFound` (also for another user's key), `Overloaded`, `NotEnoughReplicas`.
     pub async fn delete_api_key(&self, caller: &Caller, id: &str) -> BrokerResult<()> {
         let id = ApiKeyId::parse(id).ok_or(BrokerError::ApiKeyNotFound)?;
         let key = RecordKey::new(Kind::ApiKey, id.0);

@@ -1,25 +1,27 @@
-//! Tells users that were deleted from users that this node does not know yet [R40].
+//! Distinguishes deleted users from users that this node has not learned about yet [R40].
 //!
-//! A node that has just joined, or was away, lacks the records of some users. Sessions, grants and whatever
-//! else ends with its user must not be deleted because of that.
+//! A node that has just joined or was offline lacks some user records. That must not cause it to
+//! delete those users' sessions, grants or other dependent data.
 
 use super::Access;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use tertulia_base::ids::UserId;
 
-/// How long a user's record must be missing, at a node that is up to date with the other members, before the
-/// user counts as deleted, in ms: longer than it takes to receive what the node has missed.
+/// How long a user's record must be missing on an up-to-date node before the user counts as
+/// deleted. This is longer than the node needs to catch up.
 pub(crate) const MISSING_GRACE_MS: u64 = 10_000;
-/// How long a node remembers that a user's record is missing, in ms.
+/// How long a node remembers that a user's record is missing.
 const MISSING_TTL_MS: u64 = 600_000;
 
-/// Users that other records name but that have no record here, and since when, on the boot-time clock in ms.
+/// Users that other records refer to but that have no local record, each with the time it was first
+/// found missing, in ms on the boot-time clock.
 #[derive(Default)]
 pub(crate) struct MissingUsers(Mutex<BTreeMap<UserId, u64>>);
 
 impl Access {
-    /// Whether a user was deleted for certain. `false` may become `true` later, so callers ask again.
+    /// Returns whether a user has definitely been deleted. `false` may become `true` later, so
+    /// callers must check again.
     pub(crate) fn is_deleted(&self, user: UserId) -> bool {
         if self.catalog.user_by_id(user).is_some() || self.catalog.is_partial() {
             return false;
@@ -37,7 +39,7 @@ impl Access {
 
 #[cfg(test)]
 impl Access {
-    /// Makes a user's record count as missing for long enough.
+    /// Backdates a user's missing record so that the grace period has elapsed.
     pub(crate) fn skip_missing_grace(&self, user: UserId) {
         let since_ms = self.clock.boottime_ms().saturating_sub(MISSING_GRACE_MS);
         self.missing_users.0.lock().unwrap_or_else(PoisonError::into_inner).insert(user, since_ms);

@@ -1,5 +1,5 @@
-//! The first administrator: the configured one, or else the first user that shows the setup token or
-//! registers on the machine of a node.
+//! Appoints the first administrator: the configured one, or else the first user to present the
+//! setup token or to register locally on a node.
 
 use super::Access;
 use super::users::{HASHERS_BUSY, InitialRole, live_user, user_draft, user_key, validate_new_user};
@@ -15,11 +15,11 @@ use tertulia_base::names::UserName;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, User, Value};
 
-/// The address of what the node does by itself.
+/// The client address recorded for operations that the node itself initiates.
 const INTERNAL_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 impl Access {
-    /// Whether the cluster still waits for its first administrator, as far as this node knows.
+    /// Returns whether, as far as this node knows, the cluster still needs its first administrator.
     #[must_use]
     pub fn needs_first_admin(&self) -> bool {
         self.catalog.count_admins() == 0
@@ -32,15 +32,15 @@ impl Access {
         if !self.keys.is_setup_token(token) {
             return Err(BrokerError::SetupTokenRejected);
         }
-        // A node that has just joined, or was away, may not know of the administrators yet.
+        // A node that has just joined or was offline may not know about the administrators yet.
         if !self.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
         if self.needs_first_admin() { Ok(()) } else { Err(BrokerError::SetupTokenRejected) }
     }
 
-    /// Removes a user that has registered with the setup token at the same time as the first administrator:
-    /// the token is for one user.
+    /// Removes a user who registered with the setup token concurrently with the first
+    /// administrator. The token is valid for only one user.
     pub(super) async fn remove_unless_first(&self, name: &UserName) -> BrokerResult<()> {
         let id = self.catalog.user(name).and_then(|record| Some(record.user()?.id));
         let first = self.catalog.get(&RecordKey::new(Kind::FirstAdmin, Vec::new()));
@@ -55,11 +55,12 @@ impl Access {
         }
     }
 
-    /// Makes the configured administrator, once for each name: a record says that it was done, so a user that was
-    /// removed or demoted since does not return. The password is set only when the user is made by this call.
+    /// Creates the configured administrator, once per name. A marker record prevents a user who was
+    /// later deleted or demoted from being restored. The password is set only if this call creates
+    /// the user.
     ///
     /// # Errors
-    /// `Invalid` when name or password may not be, `Overloaded`, `NotEnoughReplicas`.
+    /// `Invalid` (for the name or password), `Overloaded`, `NotEnoughReplicas`.
     pub async fn ensure_admin(&self, name: &str, password: &str) -> BrokerResult<()> {
         let name = UserName::parse(name)
             .map_err(|e| BrokerError::invalid("username", "name", e.to_string()))?;
@@ -73,12 +74,13 @@ impl Access {
         if self.catalog.user(&name).is_none() {
             validate_new_user(name.as_str(), password)?;
             match self.create_user(&name, password, InitialRole::Admin, INTERNAL_ADDRESS).await {
-                // Another node was faster: the user exists, and is made an administrator below.
+                // If another node created the user first, the user is promoted below.
                 Ok(()) | Err(BrokerError::AlreadyExists { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        // A stranger may have registered the name: only the configured password proves the user.
+        // Anyone could have registered this name, so require the configured password before
+        // promoting the user.
         let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
         let user = record.user().ok_or(BrokerError::UserNotFound)?;
         if !user.admin {
@@ -98,13 +100,14 @@ impl Access {
         self.records.update(&marker_key, rule).await.map(drop)
     }
 
-    /// Makes the oldest trusted user the administrator of a cluster that has none, and none configured. The choice
-    /// is decided in a record of its own, so that two nodes make the same choice. It is decided only after
-    /// the user exists, so that a failed registration leaves no choice to be undone. If a crash comes in
-    /// between, the next registration or the sweep completes it.
+    /// Promotes the oldest trusted user if the cluster has no administrator and none is configured.
+    /// The choice is stored in its own record, so that all nodes agree. It is made only after the
+    /// user exists, so a failed registration leaves nothing to undo. After a crash between the two
+    /// steps, the next registration or sweep completes the promotion.
     ///
-    /// A node that has just joined, or was away, may not know of the administrators yet. So it chooses only
-    /// once it is up to date, and replaces an earlier choice only after finding none for a while.
+    /// A node that has just joined or was offline may not know about the administrators yet. It
+    /// therefore chooses only once it is up to date, and replaces an earlier choice only after it
+    /// has seen no administrator for a grace period.
     pub(crate) async fn appoint_first_admin(&self) -> BrokerResult<()> {
         if !self.lacks_admin() || !self.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
             self.track_missing_admin(false);
@@ -142,12 +145,13 @@ impl Access {
         Ok(())
     }
 
-    /// Whether this node knows of no administrator, and the first user should become one.
+    /// Returns whether users exist, but the cluster still needs its first administrator.
     fn lacks_admin(&self) -> bool {
         self.needs_first_admin() && self.catalog.count_users() > 0
     }
 
-    /// For how long this node has found no administrator, in ms. `lacks_admin`: what it finds now.
+    /// Records whether an administrator is currently missing, and returns for how many ms that has
+    /// been the case.
     fn track_missing_admin(&self, lacks_admin: bool) -> u64 {
         let now_ms = self.clock.boottime_ms();
         let mut since = self.no_admin_since_ms.lock().unwrap_or_else(PoisonError::into_inner);
@@ -155,7 +159,7 @@ impl Access {
         since.map_or(0, |since| now_ms.saturating_sub(since))
     }
 
-    /// The trusted user that registered first of all that exist.
+    /// Returns the existing trusted user that registered first.
     fn oldest_trusted_user(&self) -> Option<UserId> {
         let accept_all = |_: &RecordKey, _: &Record| true;
         let users = self.catalog.page(Kind::User, b"", None, usize::MAX, &accept_all);
@@ -164,7 +168,7 @@ impl Access {
         trusted.min_by_key(|user| (user.created_ms, user.id)).map(|user| user.id)
     }
 
-    /// Makes a user an administrator. Answers whether it was none before.
+    /// Makes a user an administrator. Returns `false` if the user already was one.
     async fn promote_to_admin(&self, name: &UserName) -> BrokerResult<bool> {
         let mut is_promoted = false;
         let rule = |latest: Option<&Arc<Record>>| {
@@ -181,7 +185,7 @@ impl Access {
     }
 }
 
-/// Logs that a user became the first administrator: by the node itself, not by a request.
+/// Writes the audit entry for the first administrator, with the node as the actor.
 fn audit_first_admin(name: &str, reason: &str) {
     let entry = AuditEntry {
         event: "first_admin",

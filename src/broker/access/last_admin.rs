@@ -1,4 +1,4 @@
-//! Makes sure that the cluster never loses its last administrator.
+//! Ensures that the cluster never loses its last administrator.
 
 use super::Access;
 use super::users::{live_user, user_draft, user_key};
@@ -9,17 +9,17 @@ use tertulia_base::ids::{Generation, UserId};
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Record, RecordKey, RecordState, User};
 
-/// The refusal of a change that would remove the last administrator.
+/// The error for a change that would remove the last administrator.
 pub(crate) const LAST_ADMIN_ERROR: BrokerError =
     BrokerError::Forbidden { required: "another administrator" };
 
-/// Whether a user is an administrator that can log in.
+/// Returns whether a user is an administrator who can log in.
 pub(crate) fn is_enabled_admin(user: &User) -> bool {
     user.admin && !user.disabled
 }
 
 impl Access {
-    /// Refuses when this user is the only enabled administrator that this node knows of.
+    /// Fails if `user` is the only enabled administrator known to this node.
     pub(crate) fn require_another_admin(&self, user: &User) -> BrokerResult<()> {
         if is_enabled_admin(user) && self.catalog.count_admins() <= 1 {
             return Err(LAST_ADMIN_ERROR);
@@ -27,14 +27,14 @@ impl Access {
         Ok(())
     }
 
-    /// Called after a change of a user's record was decided: if it removed an administrator, another one
-    /// must be left. Two administrators that remove each other through two nodes at once both pass the check
-    /// before the change. But at least one of the two requests then finds the other's change here, takes its
-    /// own back, and is refused.
+    /// Verifies that an administrator remains after a change to a user's record has been decided.
+    /// Two administrators who remove each other concurrently through different nodes both pass the
+    /// check that precedes the change. At least one of the two requests then sees the other's
+    /// change here, rolls back its own, and fails.
     ///
     /// # Errors
-    /// `Forbidden` when no administrator was left and the change was taken back, `NotEnoughReplicas` when it
-    /// is not known whether one is left.
+    /// Returns `Forbidden` if no administrator remained and the change was rolled back, or
+    /// `NotEnoughReplicas` if it is unknown whether one remains.
     pub(crate) async fn ensure_admin_remains(
         &self,
         key: &RecordKey,
@@ -49,7 +49,8 @@ impl Access {
         for name in self.catalog.admins() {
             let admin_key = user_key(&name);
             if self.records.confirm(&admin_key).await.is_err() {
-                // The homes of this record do not answer; those of another administrator's may.
+                // This record's acceptors are unreachable, but those of another administrator may
+                // respond.
                 is_uncertain = true;
                 continue;
             }
@@ -68,7 +69,7 @@ impl Access {
         Err(LAST_ADMIN_ERROR)
     }
 
-    /// Takes back a change of a user, or its deletion, unless the record has changed again since.
+    /// Rolls back an update or deletion of a user, unless the record has changed again since.
     pub(crate) async fn restore_user(
         &self,
         key: &RecordKey,
@@ -81,7 +82,7 @@ impl Access {
                     RecordState::Free => Generation::random(&*self.rng),
                     _ => latest.generation,
                 };
-                // Passwords that nodes remember belong to a version: none comes twice.
+                // Nodes cache passwords by version, so a version must never be reused.
                 let current = latest.user().unwrap_or(before);
                 let user = User {
                     password_version: current.password_version.max(before.password_version) + 1,
@@ -90,15 +91,15 @@ impl Access {
                 };
                 Ok(Step::Write(user_draft(generation, user)))
             }
-            // Another request has changed the user since: its version stays.
+            // Another request has changed the user since, so keep its version.
             Some(latest) => Ok(Step::Keep(Arc::clone(latest))),
             None => Err(BrokerError::UserNotFound),
         };
         self.records.update(key, rule).await.map(drop)
     }
 
-    /// Replaces a user's record by what `next_draft` makes of it, if another administrator is left then. Returns the
-    /// user as it was and its new record.
+    /// Replaces a user's record with the result of `next_draft`, provided that another
+    /// administrator remains. Returns the previous user and the new record.
     pub(crate) async fn retire_user(
         &self,
         key: &RecordKey,

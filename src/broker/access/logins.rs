@@ -1,5 +1,5 @@
-//! Limits on guessing passwords. Nodes tell each other of every guess, so a cluster allows no more guesses
-//! than a node alone; nothing of it is written to a disk.
+//! Limits password guessing. Nodes broadcast each attempt, so a cluster allows no more guesses than
+//! a single node. The counts are held in memory only.
 
 use super::rate_limits::RateLimiter;
 use super::users::HASHERS_BUSY;
@@ -15,7 +15,7 @@ use tertulia_base::shares::network_of;
 use tertulia_metadata::Registers;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// What a node tells the others of a password that it has checked. Sent as postcard.
+/// The result of a password check, broadcast to the other nodes. Encoded with postcard.
 #[derive(Serialize, Deserialize)]
 struct LoginAttempt {
     name: String,
@@ -23,17 +23,18 @@ struct LoginAttempt {
     is_success: bool,
 }
 
-/// Logins at all nodes, as far as this node has heard of them. Names count whether or not a user has them.
+/// Cluster-wide login counts, as far as this node has received them. A name is counted whether or
+/// not the user exists.
 struct LoginCounts {
     clock: Arc<dyn Clock>,
     failed_by_network: RateLimiter<(UserName, IpAddr)>,
     failed_by_name: RateLimiter<UserName>,
-    /// A name and a network have used up their one try here if the name has logged in from the network.
+    /// Has a limit of 1, so a key is exhausted exactly if the user has logged in from that network.
     succeeded: RateLimiter<(UserName, IpAddr)>,
 }
 
 impl LoginCounts {
-    /// Counts a login, and returns whether it has changed anything.
+    /// Counts a login attempt, and returns whether any count changed.
     fn add(&self, name: &UserName, network: IpAddr, is_success: bool) -> bool {
         let (key, now_ms) = ((name.clone(), network), self.clock.boottime_ms());
         if is_success {
@@ -47,14 +48,14 @@ impl LoginCounts {
     }
 }
 
-/// Decides whether a password may be tried.
+/// Decides whether a login attempt is allowed.
 pub(super) struct LoginLimiter {
     counts: Arc<LoginCounts>,
     registers: Arc<Registers>,
 }
 
 impl LoginLimiter {
-    /// Counts from now on, also what other nodes tell.
+    /// Creates a limiter that also counts the attempts that other nodes report.
     pub(super) fn new(registers: &Arc<Registers>, clock: Arc<dyn Clock>) -> Self {
         let counts = Arc::new(LoginCounts {
             clock,
@@ -73,8 +74,9 @@ impl LoginLimiter {
         Self { counts, registers: registers.clone() }
     }
 
-    /// Refuses a name that has had its failures from this address, or from all together. The second limit
-    /// does not hold for an address from which the user has logged in: a stranger must not lock the user out.
+    /// Rejects a name that has reached its failure limit, either for this address or across all
+    /// addresses. The second limit does not apply to an address from which the user has logged in
+    /// before, so an attacker cannot lock the user out.
     ///
     /// # Errors
     /// `RateLimited`.
@@ -88,7 +90,8 @@ impl LoginLimiter {
         })
     }
 
-    /// Whether a session of the user began in that network. Unlike the counts, sessions outlast a restart.
+    /// Returns whether the user has a session that was started from this network. Unlike the
+    /// counts, sessions survive a restart.
     fn has_session(&self, (name, network): &(UserName, IpAddr)) -> bool {
         let catalog = self.registers.catalog();
         let Some(id) = catalog.user(name).and_then(|it| Some(it.user()?.id)) else { return false };
@@ -98,7 +101,7 @@ impl LoginLimiter {
         addresses.any(|address| network_of(address) == *network)
     }
 
-    /// Counts a password that was checked, here and at the other nodes.
+    /// Counts a password check locally and reports it to the other nodes.
     pub(super) fn record(&self, name: &UserName, address: IpAddr, is_success: bool) {
         let network = network_of(address);
         if self.counts.add(name, network, is_success) {
@@ -110,15 +113,15 @@ impl LoginLimiter {
     }
 }
 
-/// Lets each address have only a few passwords hashed at a time, so that other addresses get their turn.
+/// Limits concurrent password hashes per address, so that one address cannot starve the rest.
 #[derive(Default)]
 pub(super) struct HashLimiter(Mutex<BTreeMap<IpAddr, Weak<Semaphore>>>);
 
 impl HashLimiter {
-    /// Waits for a turn of an address, which lasts until the permit is dropped.
+    /// Waits for a permit to hash a password for this address.
     ///
     /// # Errors
-    /// `Overloaded` after [`limits::PASSWORD_PERMIT_TIMEOUT`].
+    /// Returns `Overloaded` after [`limits::PASSWORD_PERMIT_TIMEOUT`].
     pub(super) async fn acquire(&self, address: IpAddr) -> BrokerResult<OwnedSemaphorePermit> {
         let acquire = self.semaphore_for(network_of(address)).acquire_owned();
         let permit = tokio::time::timeout(limits::PASSWORD_PERMIT_TIMEOUT, acquire).await;
@@ -171,7 +174,7 @@ mod tests {
             "the limit is 100 failures across all addresses"
         );
         broker.access.log_in("ana", PASSWORD, 60, CLIENT_IP).await.unwrap();
-        // A node that has started since knows the addresses of sessions.
+        // A restarted node still knows the addresses of existing sessions.
         let restarted = LoginLimiter::new(&broker.access.registers, broker.access.clock.clone());
         let ana = UserName::parse("ana").unwrap();
         (0..100).for_each(|last_octet| restarted.record(&ana, attacker_ip(last_octet), false));
@@ -180,7 +183,8 @@ mod tests {
         );
     }
 
-    /// On one thread: a notice has arrived before the query that follows it is answered.
+    /// The runtime is single-threaded, so each broadcast arrives before the query that follows it
+    /// returns.
     #[tokio::test]
     async fn failed_logins_are_counted_across_nodes() {
         let nodes = TestCluster::default();

@@ -1,4 +1,4 @@
-//! Authentication and authorization: users, sessions, API keys, rights, and rate limits.
+//! Authentication and authorization: users, sessions, API keys, permissions and rate limits.
 
 pub mod api_keys;
 pub(super) mod deleted_users;
@@ -24,7 +24,7 @@ use tertulia_base::limits;
 use tertulia_metadata::{Catalog, Layouts, Registers};
 use tertulia_security::{Keys, Passwords};
 
-/// Knows the users and their credentials, and what each caller may do.
+/// Manages users and their credentials, and authorizes callers.
 pub struct Access {
     records: Arc<Records>,
     catalog: Arc<Catalog>,
@@ -33,7 +33,7 @@ pub struct Access {
     passwords: Arc<Passwords>,
     layouts: Arc<Layouts>,
     clock: Arc<dyn Clock>,
-    /// Read once: the system reads it from a file.
+    /// Cached because the system clock reads it from a file.
     kernel_boot_id: u64,
     rng: Arc<dyn Rng>,
     settings: BrokerSettings,
@@ -41,17 +41,17 @@ pub struct Access {
     over_limit: sessions::OverLimitUsers,
     login_limiter: logins::LoginLimiter,
     hash_limiter: logins::HashLimiter,
-    /// Requests of the users that have a quota of them.
+    /// Counts the requests of users that have a request quota.
     request_rate: RateLimiter<UserId>,
-    /// Passwords checked, by address.
+    /// Counts password checks per address.
     login_rate: RateLimiter<IpAddr>,
-    /// Registrations, by address.
+    /// Counts registrations per address.
     registration_rate: RateLimiter<IpAddr>,
-    /// Held during changes that may remove the last administrator or make the first one: two administrators
-    /// that remove each other at once must not both succeed.
+    /// Held during changes that may remove the last administrator or appoint the first, so that two
+    /// administrators cannot both succeed in removing each other concurrently.
     pub(super) admin_lock: tokio::sync::Mutex<()>,
     missing_users: deleted_users::MissingUsers,
-    /// Since when this node has found no administrator in the cluster, on the boot-time clock, in ms.
+    /// The time since which this node has seen no administrator, in ms on the boot-time clock.
     no_admin_since_ms: Mutex<Option<u64>>,
 }
 

@@ -1,8 +1,8 @@
-//! A cache of correct passwords, so that HTTP Basic does not cost a scrypt per request [F21].
+//! Caches verified passwords, so that HTTP Basic does not cost one scrypt hash per request [F21].
 //!
-//! An entry is a keyed hash of the user's id, the password's version, the client's address and the password.
-//! Every use looks up the user's current record. The address is part of it because a hit does not check the
-//! limits of failed logins: it must not answer guesses that these limits refuse.
+//! An entry is a keyed hash of the user id, password version, client address and password. Every
+//! lookup reads the user's current record. The address is included because a cache hit bypasses the
+//! failed-login limits, and must not confirm a guess that those limits would reject.
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
@@ -15,16 +15,16 @@ use tertulia_base::limits::BASIC_CACHE_ENTRIES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use zeroize::Zeroizing;
 
-/// A keyed hash of all that an entry says.
+/// A keyed hash of the user id, password version, client address and password.
 pub(crate) type CacheEntry = [u8; 32];
 
 pub(crate) struct PasswordCache {
-    /// Random per process: the entries are worth nothing outside it.
+    /// The key is random per process, so entries are useless outside this process.
     key: Zeroizing<[u8; 32]>,
     entries: Mutex<Entries>,
 }
 
-/// Each entry is in both collections: one for lookups, one in the order of insertion.
+/// Each entry is in both collections: `set` for lookups and `by_age` for insertion order.
 #[derive(Default)]
 struct Entries {
     set: BTreeSet<CacheEntry>,
@@ -61,7 +61,7 @@ impl PasswordCache {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).set.contains(entry)
     }
 
-    /// Adds an entry, and drops the oldest one when the cache is full.
+    /// Adds an entry, evicting the oldest one if the cache is full.
     pub(crate) fn insert(&self, entry: CacheEntry) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         if !entries.set.insert(entry) {

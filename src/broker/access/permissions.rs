@@ -1,4 +1,4 @@
-//! What a caller may do: everything is denied unless a rule here allows it.
+//! Authorization. Everything is denied unless a rule in this module allows it.
 
 use super::Access;
 use super::users::user_key;
@@ -11,7 +11,7 @@ use tertulia_base::names::QueueName;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::record::{Grantee, Kind, Permission, RecordKey, Session, User};
 
-/// A right as the API writes it.
+/// Returns a permission's name in the API.
 #[must_use]
 pub fn permission_name(permission: Permission) -> &'static str {
     match permission {
@@ -24,12 +24,12 @@ pub fn permission_name(permission: Permission) -> &'static str {
     }
 }
 
-/// Rights as the audit writes them.
+/// Formats permissions for the audit log.
 pub(crate) fn format_permissions(permissions: &BTreeSet<Permission>) -> String {
     permissions.iter().map(|permission| permission_name(*permission)).collect::<Vec<_>>().join(",")
 }
 
-/// The rights of an enabled user on a queue or a topic; a right may come twice.
+/// Returns an enabled user's permissions on a queue or topic, possibly with duplicates.
 fn granted_permissions<T: Object>(
     user: UserId,
     is_admin: bool,
@@ -42,9 +42,9 @@ fn granted_permissions<T: Object>(
 }
 
 impl Access {
-    /// The caller's rights on a queue or a topic: all for its owner and administrators, for others those
-    /// that grants give; with an API key only those in its scopes. Uses the user's current record, so that a
-    /// long wait can check again [R45].
+    /// Returns the caller's permissions on a queue or topic. The owner and administrators have all
+    /// permissions, and other users have those granted to them. An API key's scopes restrict the
+    /// result. The user's current record is used, so a long poll can check again [R45].
     #[must_use]
     pub fn permissions_on<T: Object>(&self, caller: &Caller, object: &T) -> BTreeSet<Permission> {
         let mut permissions = self.permissions_of(caller.user, object);
@@ -54,7 +54,8 @@ impl Access {
         permissions
     }
 
-    /// The rights of a user on a queue or a topic, for what the broker does on the user's behalf.
+    /// Returns a user's permissions on a queue or topic, for operations that the broker performs on
+    /// the user's behalf.
     pub(crate) fn permissions_of<T: Object>(
         &self,
         user: UserId,
@@ -66,8 +67,8 @@ impl Access {
             .unwrap_or_default()
     }
 
-    /// Tells whether the caller has any right on a queue or a topic. The user's record is read once, here, so the
-    /// result serves a walk over the catalog.
+    /// Returns a predicate for whether the caller has any permission on a queue or topic. The
+    /// user's record is read only once, which makes the predicate suitable for a catalog scan.
     pub(crate) fn access_filter<T: Object>(&self, caller: &Caller) -> impl Fn(&T) -> bool {
         let is_admin = self.with_caller(caller, |user| user.admin);
         let is_in_scope =
@@ -79,7 +80,8 @@ impl Access {
         }
     }
 
-    /// Whether the caller's credential is still valid: for waits that may outlast it [R45].
+    /// Returns whether the caller's credential is still valid. A long poll may outlast the
+    /// credential [R45].
     #[must_use]
     pub fn is_credential_valid(&self, caller: &Caller) -> bool {
         if !rule_on(Rule::LongPollsAreReauthorized) {
@@ -111,10 +113,11 @@ impl Access {
         is_valid && self.with_caller(caller, |_| ()).is_some()
     }
 
-    /// Whether a session's time is over at a wall time.
+    /// Returns whether a session has expired at the wall-clock time `now_ms`.
     ///
-    /// A cluster outvotes a wrong wall clock. A node that is alone cannot, so it goes by the boottime, which never
-    /// steps, as long as the kernel runs in which the session began.
+    /// In a cluster, the other members outvote a wrong wall clock. A single node has no such
+    /// protection, so it uses the monotonic boot-time clock, provided that the OS has not rebooted
+    /// since the session started.
     pub(super) fn has_expired(&self, session: &Session, now_ms: u64) -> bool {
         let is_wall_expired = session.expires_ms <= now_ms;
         let is_boottime_expired = session.expires_boottime_ms <= self.clock.boottime_ms();
@@ -127,8 +130,9 @@ impl Access {
         }
     }
 
-    /// Refuses a caller whose credential has ended since it was authenticated: for waits and connections
-    /// [R45]. Unlike [`Self::is_credential_valid`] it asks the homes if this node may have missed that [R42].
+    /// Rejects a caller whose credential has expired or been revoked since authentication. Long
+    /// polls and connections use this [R45]. Unlike [`Self::is_credential_valid`], it queries the
+    /// acceptors if this node may have missed a revocation [R42].
     ///
     /// # Errors
     /// `Unauthenticated`, `NotEnoughReplicas`.
@@ -137,7 +141,7 @@ impl Access {
         self.is_credential_valid(caller).then_some(()).ok_or(BrokerError::Unauthenticated)
     }
 
-    /// Asks for the records of a caller's credential and user, if this node may have missed a revocation.
+    /// Fetches the caller's credential and user records if this node may have missed a revocation.
     pub(crate) async fn refresh_credential(&self, caller: &Caller) -> BrokerResult<()> {
         match &caller.credential {
             Credential::Session { key, .. } => self.records.refresh(from_ref(key)).await?,
@@ -162,7 +166,7 @@ impl Access {
         record.user().filter(|user| !user.disabled).map(read)
     }
 
-    /// Refuses when the caller has no right at all on a queue or a topic.
+    /// Fails if the caller has no permission at all on a queue or topic.
     pub(crate) fn require_any<T: Object>(&self, caller: &Caller, object: &T) -> BrokerResult<()> {
         match self.access_filter(caller)(object) {
             true => Ok(()),
@@ -170,7 +174,7 @@ impl Access {
         }
     }
 
-    /// Refuses when the caller lacks the right.
+    /// Fails if the caller lacks the permission.
     pub(crate) fn require<T: Object>(
         &self,
         caller: &Caller,
@@ -184,8 +188,8 @@ impl Access {
         Err(BrokerError::Forbidden { required: permission_name(permission) })
     }
 
-    /// Refuses when the caller is neither the owner nor an administrator, or its API key lacks the scope
-    /// `no_scope`.
+    /// Fails if the caller is neither the owner nor an administrator, or uses an API key without
+    /// the `manage` scope.
     pub(crate) fn require_owner<T: Object>(&self, caller: &Caller, object: &T) -> BrokerResult<()> {
         require_scope(caller, Permission::Manage)?;
         if self.may_act_for(caller, object.owner()) {
@@ -194,13 +198,14 @@ impl Access {
         Err(BrokerError::NotOwner { kind: T::KIND_NAME })
     }
 
-    /// Whether the caller is that user or an administrator, and not disabled. Does not check scopes.
+    /// Returns whether the caller is enabled and is either `owner` or an administrator. Does not
+    /// check scopes.
     pub(crate) fn may_act_for(&self, caller: &Caller, owner: UserId) -> bool {
         self.with_caller(caller, |user| user.admin)
             .is_some_and(|is_admin| is_admin || owner == caller.user)
     }
 
-    /// Refuses when the caller is no administrator (any more).
+    /// Fails unless the caller is currently an administrator.
     pub(crate) fn require_admin(&self, caller: &Caller) -> BrokerResult<()> {
         if self.is_admin(caller) {
             Ok(())
@@ -209,18 +214,20 @@ impl Access {
         }
     }
 
-    /// Whether the caller is an administrator now. With an API key that has scopes it never is.
+    /// Returns whether the caller is currently an administrator. A caller with a scoped API key
+    /// never is.
     pub(crate) fn is_admin(&self, caller: &Caller) -> bool {
         caller.scopes().is_none() && self.with_caller(caller, |user| user.admin).unwrap_or(false)
     }
 
-    /// Refuses a caller that is no administrator according to the homes of its record [R41].
+    /// Fails if the caller is not an administrator, after confirming its record with the
+    /// acceptors [R41].
     pub(crate) async fn confirm_admin(&self, caller: &Caller) -> BrokerResult<()> {
         self.records.look_up(&[user_key(&caller.name)], || self.require_admin(caller)).await
     }
 }
 
-/// Refuses when the caller uses an API key whose scopes lack the right.
+/// Fails if the caller uses an API key whose scopes lack the permission.
 pub(crate) fn require_scope(caller: &Caller, permission: Permission) -> BrokerResult<()> {
     match caller.scopes() {
         Some(scopes) if !scopes.contains(&permission) => {
@@ -230,7 +237,7 @@ pub(crate) fn require_scope(caller: &Caller, permission: Permission) -> BrokerRe
     }
 }
 
-/// A queue's name from the path.
+/// Parses a queue name from the request path.
 pub(crate) fn parse_queue_name(name: &str) -> BrokerResult<QueueName> {
     QueueName::parse(name).map_err(|e| BrokerError::invalid("path.queue", "name", e.to_string()))
 }
@@ -318,7 +325,7 @@ mod tests {
         assert!(!broker.access.is_credential_valid(&second_admin));
     }
 
-    /// The user of an API key with these scopes.
+    /// Returns a caller authenticated by a new API key with these scopes.
     async fn scoped_caller(broker: &Broker, caller: &Caller, scopes: &[Permission]) -> Caller {
         let created =
             broker.access.create_api_key(caller, "scoped", None, Some(set(scopes))).await.unwrap();

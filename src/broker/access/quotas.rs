@@ -10,19 +10,18 @@ use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey};
 pub enum Quota {
     /// Messages in all queues and topics that the user owns.
     Messages,
-    /// Bytes of these messages.
+    /// The total size of those messages.
     Bytes,
     /// Queues and topics that the user owns.
     Queues,
-    /// Requests in a second, at each node.
+    /// Requests per second, counted per node.
     RequestsPerSecond,
 }
 
 impl Quota {
-    /// All of them.
     pub const ALL: [Self; 4] = [Self::Messages, Self::Bytes, Self::Queues, Self::RequestsPerSecond];
 
-    /// Its name in the API.
+    /// Returns the quota's name in the API.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -33,7 +32,7 @@ impl Quota {
         }
     }
 
-    /// Its value; `None`: the user has no such quota.
+    /// Returns the limit, or `None` if this quota is not set.
     #[must_use]
     pub fn limit_in(self, quotas: &Quotas) -> Option<u64> {
         let value = match self {
@@ -46,12 +45,13 @@ impl Quota {
     }
 }
 
-/// New values of quotas, in the order of [`Quota::ALL`]. An absent one stays, and 0 removes one.
+/// New quota values, in the order of [`Quota::ALL`]. `None` leaves a quota unchanged, and 0 removes
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QuotaChange(pub [Option<u64>; 4]);
 
 impl QuotaChange {
-    /// The quotas after the change.
+    /// Returns `quotas` with this change applied.
     pub(super) fn apply_to(self, quotas: Quotas) -> Quotas {
         let [messages, bytes, queues, requests_per_second] = self.0;
         Quotas {
@@ -62,7 +62,7 @@ impl QuotaChange {
         }
     }
 
-    /// The change as the audit writes it.
+    /// Formats the change for the audit log.
     pub(super) fn audit_detail(self) -> String {
         let format_quota = |(quota, value): (Quota, Option<u64>)| {
             Some(format!("quotas.{}={}", quota.name(), value?))
@@ -71,19 +71,16 @@ impl QuotaChange {
     }
 }
 
-/// A user that has quotas.
+/// A user who has at least one quota set.
 #[derive(Clone, Debug)]
 pub struct UserQuotas {
-    /// The user's id.
     pub id: UserId,
-    /// The user's name.
     pub name: String,
-    /// At least one of them is set.
     pub quotas: Quotas,
 }
 
 impl UserQuotas {
-    /// Refuses an amount that exceeds a quota.
+    /// Fails if `amount` exceeds the quota.
     pub(crate) fn check(&self, quota: Quota, amount: u64) -> BrokerResult<()> {
         match quota.limit_in(&self.quotas) {
             Some(limit) if amount > limit => Err(self.exceeded_error(quota, limit)),
@@ -97,14 +94,14 @@ impl UserQuotas {
 }
 
 impl Access {
-    /// A user's quotas; `None`: it has none.
+    /// Returns a user's quotas, or `None` if none are set.
     pub(crate) fn user_quotas(&self, id: UserId) -> Option<UserQuotas> {
         let (name, record) = self.catalog.user_by_id(id)?;
         let quotas = record.user()?.quotas;
         (quotas != Quotas::default()).then(|| UserQuotas { id, name: name.to_string(), quotas })
     }
 
-    /// All users that have quotas; none unless the caller is an administrator.
+    /// Lists all users that have quotas. The list is empty unless the caller is an administrator.
     #[must_use]
     pub fn list_user_quotas(&self, caller: &Caller) -> Vec<UserQuotas> {
         if !self.is_admin(caller) {
@@ -117,7 +114,7 @@ impl Access {
         users.iter().filter_map(|(_, record)| self.user_quotas(record.user()?.id)).collect()
     }
 
-    /// Counts a request against its caller's quota of requests per second.
+    /// Counts a request against the caller's requests-per-second quota.
     ///
     /// # Errors
     /// `UserQuotaExceeded`.
@@ -130,12 +127,12 @@ impl Access {
         result.map_err(|_| user.exceeded_error(Quota::RequestsPerSecond, limit))
     }
 
-    /// How many queues and topics a user owns.
+    /// Returns the number of queues and topics that a user owns.
     pub(crate) fn count_owned(&self, user: UserId) -> u64 {
         (self.catalog.count_queues_of(user) + self.catalog.count_topics_of(user)) as u64
     }
 
-    /// Refuses one more queue or topic to a user that has its quota of them.
+    /// Fails if one more queue or topic would exceed the user's quota.
     pub(crate) fn check_queue_quota(&self, user: UserId) -> BrokerResult<()> {
         self.user_quotas(user)
             .map_or(Ok(()), |it| it.check(Quota::Queues, self.count_owned(user) + 1))

@@ -1,4 +1,4 @@
-//! Rate limits: how often something may be tried in a window of time.
+//! Fixed-window rate limiting.
 
 use crate::{BrokerError, BrokerResult};
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,29 +7,29 @@ use tertulia_base::limits::RATE_LIMIT_ENTRIES_MAX;
 
 const MINUTE_MS: u64 = 60_000;
 
-/// Counts tries by key. A key's window begins with its first try; times are of a clock that never
-/// steps, in ms.
+/// Counts attempts per key. A key's window starts with its first attempt. Times are in ms on a
+/// monotonic clock.
 pub(crate) struct RateLimiter<K> {
     limit: u32,
     windows: Mutex<Windows<K>>,
 }
 
-/// At most `RATE_LIMIT_ENTRIES_MAX` keys: a new one replaces the oldest.
+/// Tracks at most `RATE_LIMIT_ENTRIES_MAX` keys. Beyond that, a new key evicts the oldest.
 struct Windows<K> {
     window_ms: u64,
-    /// When the key's window began, and the tries in it.
+    /// The start of each key's window and the number of attempts in it.
     by_key: BTreeMap<K, (u64, u32)>,
-    /// The keys, ordered by when their window began.
+    /// The keys, ordered by the start of their window.
     by_age: BTreeSet<(u64, K)>,
 }
 
 impl<K: Ord + Clone> RateLimiter<K> {
-    /// So many tries in a minute.
+    /// Creates a limiter that allows `limit` attempts per minute.
     pub(crate) fn per_minute(limit: u32) -> Self {
         Self::new(MINUTE_MS, limit)
     }
 
-    /// So many tries in that time.
+    /// Creates a limiter that allows `limit` attempts per `window_ms`.
     pub(crate) fn new(window_ms: u64, limit: u32) -> Self {
         let windows = Windows { window_ms, by_key: BTreeMap::new(), by_age: BTreeSet::new() };
         Self { limit, windows: Mutex::new(windows) }
@@ -39,17 +39,17 @@ impl<K: Ord + Clone> RateLimiter<K> {
         self.windows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Refuses when the key has used up its tries.
+    /// Fails if the key has reached its limit.
     pub(crate) fn check(&self, key: &K, now_ms: u64) -> BrokerResult<()> {
         self.lock().check(key, now_ms, self.limit)
     }
 
-    /// Counts a try, or refuses it and does not count it.
+    /// Counts an attempt, or rejects it without counting it.
     pub(crate) fn acquire(&self, key: &K, now_ms: u64) -> BrokerResult<()> {
         self.acquire_with_limit(key, self.limit, now_ms)
     }
 
-    /// [`Self::acquire`] for a key that has a limit of its own.
+    /// Works like [`Self::acquire`], for a key that has its own limit.
     pub(crate) fn acquire_with_limit(&self, key: &K, limit: u32, now_ms: u64) -> BrokerResult<()> {
         let mut windows = self.lock();
         windows.check(key, now_ms, limit)?;

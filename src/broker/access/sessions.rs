@@ -1,4 +1,4 @@
-//! Authentication by user name and password, by session or by API key; and the sessions themselves.
+//! Sessions, and authentication by password, session token or API key.
 
 use super::Access;
 use super::users::{HASHERS_BUSY, user_key};
@@ -19,26 +19,26 @@ use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Session, U
 use tertulia_security::{Token, TokenKind};
 use tokio::sync::Notify;
 
-/// The shortest lifetime of a session, in seconds.
+/// The minimum lifetime of a session.
 const SESSION_SECONDS_MIN: i32 = 60;
 
-/// The properties of a new session.
+/// Options for a new session.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionOptions {
-    /// Seconds until it ends by itself: 60 s to 30 d.
+    /// The session's lifetime, from 60 s to 30 days.
     pub ttl_seconds: i32,
-    /// Whether it is valid only from the address that logged in.
+    /// Whether the session is valid only from the address that logged in.
     pub is_address_bound: bool,
 }
 
 impl From<i32> for SessionOptions {
-    /// A session of that many seconds, valid from any address.
+    /// Creates options for a session with this lifetime that is valid from any address.
     fn from(ttl_seconds: i32) -> Self {
         Self { ttl_seconds, is_address_bound: false }
     }
 }
 
-/// Users with more sessions than allowed, and the signal that wakes the worker which ends them.
+/// Users with too many sessions, and the signal that wakes the task that revokes the excess.
 #[derive(Default)]
 pub(crate) struct OverLimitUsers {
     users: Mutex<BTreeSet<UserId>>,
@@ -56,21 +56,19 @@ impl OverLimitUsers {
     }
 }
 
-/// A session that has begun.
+/// The result of a successful login.
 pub struct NewSession {
-    /// Its token, which is shown only once.
+    /// The session token, which is shown only once.
     pub token: Token,
-    /// The session.
     pub session: Session,
-    /// The name of its user.
     pub user_name: String,
 }
 
 impl Access {
-    /// The caller that a session's token or an API key authenticates.
+    /// Authenticates a session token or an API key.
     ///
     /// # Errors
-    /// `Unauthenticated`, whatever is wrong with the token; `NotEnoughReplicas` when this node cannot tell.
+    /// `Unauthenticated` for any invalid token, or `NotEnoughReplicas` if it cannot be verified.
     pub async fn authenticate_bearer(
         &self,
         token: &str,
@@ -115,12 +113,12 @@ impl Access {
             AuditEntry { event, actor: name.as_str(), object, outcome, detail: "" }.log(&origin);
             return Err(BrokerError::Unauthenticated);
         }
-        // An API key with scopes does not administer.
+        // A scoped API key never has administrator privileges.
         let is_scoped = matches!(&credential, Credential::ApiKey { scopes: Some(_), .. });
         Ok(Caller { user, name, is_admin: is_admin && !is_scoped, credential, origin })
     }
 
-    /// The caller that a user name and a password authenticate, as HTTP Basic sends them with every request.
+    /// Authenticates a username and password, which HTTP Basic sends with every request.
     ///
     /// # Errors
     /// `BadCredentials`, `RateLimited`, `Overloaded`.
@@ -132,8 +130,8 @@ impl Access {
     ) -> BrokerResult<Caller> {
         let origin = origin.into();
         let address = origin.address;
-        // The rate limit is checked before the cache: otherwise guesses from the address of a cached client
-        // would not be limited.
+        // Check the rate limit before the cache. Otherwise guesses from a cached client's address
+        // would be unlimited.
         let limit_check = self.login_rate.check(&network_of(address), self.clock.boottime_ms());
         limit_check.inspect_err(|error| log_failed_login("login", name, error, &origin))?;
         if let Ok(name) = UserName::parse(name) {
@@ -141,7 +139,7 @@ impl Access {
             if let Some(caller) = self.cached_caller(&name, password, &origin) {
                 return Ok(caller);
             }
-            // A client that begins with many requests at once has its password hashed for the first ones.
+            // In an initial burst of requests, only the first few need to hash the password.
             drop(self.hash_limiter.acquire(address).await?);
             if let Some(caller) = self.cached_caller(&name, password, &origin) {
                 return Ok(caller);
@@ -151,7 +149,7 @@ impl Access {
         let entry = self.password_cache.entry(user.id, user.password_version, password, address);
         self.password_cache.insert(entry);
         let caller = password_caller(name, &user, &origin);
-        // Logged only when the password was not cached: a line per request would flood the log.
+        // Log only on a cache miss, because one line per request would flood the log.
         caller.audit("login", ("user", caller.name.as_str()), "basic");
         Ok(caller)
     }
@@ -163,18 +161,18 @@ impl Access {
         origin: &RequestOrigin,
     ) -> Option<Caller> {
         let record = self.catalog.user(name)?;
-        // The current record of the user [F21]; a disabled user takes as long as an unknown one.
+        // Use the user's current record [F21]. A disabled user takes as long as an unknown one.
         let user = record.user().filter(|user| !user.disabled)?;
         let entry =
             self.password_cache.entry(user.id, user.password_version, password, origin.address);
         self.password_cache.contains(&entry).then(|| password_caller(name.clone(), user, origin))
     }
 
-    /// Begins a session. If the user then has more than 100, the oldest ends soon after.
+    /// Starts a session. If the user then has more than 100, the oldest is soon revoked.
     ///
     /// # Errors
-    /// `Invalid` for a lifetime outside 60 s to 30 d, `BadCredentials`, `RateLimited`, `Overloaded`,
-    /// `NotEnoughReplicas`.
+    /// `Invalid` (for a lifetime outside 60 s to 30 days), `BadCredentials`, `RateLimited`,
+    /// `Overloaded`, `NotEnoughReplicas`.
     pub async fn log_in(
         &self,
         name: &str,
@@ -201,7 +199,7 @@ impl Access {
         };
         let key = RecordKey::new(Kind::Session, hash);
         self.add_credential(&key, Value::Session(session.clone())).await?;
-        // A new password or `disabled` that was set in the meantime has ended this session, too.
+        // A concurrent password change or disabling of the user also revokes this session.
         if !self.is_user_unchanged(&name, &user) {
             self.records.free(&key).await?;
             return Err(BrokerError::BadCredentials);
@@ -214,7 +212,7 @@ impl Access {
         Ok(NewSession { token, session, user_name: name.to_string() })
     }
 
-    /// The caller's own sessions, the oldest first.
+    /// Lists the caller's sessions, oldest first.
     ///
     /// # Errors
     /// `Invalid`.
@@ -237,10 +235,10 @@ impl Access {
         self.paginate_owned(b"sessions", caller, cursor, limit, active.collect(), sort_key)
     }
 
-    /// Ends the session that the caller uses; no node accepts it once this returns.
+    /// Revokes the caller's current session. Once this returns, no node accepts it.
     ///
     /// # Errors
-    /// `SessionNotFound` when the caller uses no session, `Overloaded`, `NotEnoughReplicas`.
+    /// `SessionNotFound` (if the caller is not using a session), `Overloaded`, `NotEnoughReplicas`.
     pub async fn log_out_current(&self, caller: &Caller) -> BrokerResult<()> {
         let Credential::Session { key, id } = &caller.credential else {
             return Err(BrokerError::SessionNotFound);
@@ -250,10 +248,10 @@ impl Access {
         Ok(())
     }
 
-    /// Ends one of the caller's own sessions; an administrator may end any session.
+    /// Revokes one of the caller's sessions. An administrator may revoke any session.
     ///
     /// # Errors
-    /// `SessionNotFound` also for sessions of other users; `Overloaded`, `NotEnoughReplicas`.
+    /// `SessionNotFound` (also for another user's session), `Overloaded`, `NotEnoughReplicas`.
     pub async fn delete_session(&self, caller: &Caller, id: &str) -> BrokerResult<()> {
         let id = SessionId::parse(id).ok_or(BrokerError::SessionNotFound)?;
         let key = RecordKey::new(Kind::Session, id.0);
@@ -267,8 +265,8 @@ impl Access {
         Ok(())
     }
 
-    /// Frees up to 500 sessions and API keys that expired or whose user is gone, and makes the first
-    /// administrator if a crash prevented that. Answers how many records it freed. For a worker.
+    /// Frees up to 500 sessions and API keys that expired or whose user was deleted, and returns
+    /// how many. Also appoints the first administrator if a crash prevented that.
     ///
     /// # Errors
     /// `Overloaded`, `NotEnoughReplicas`.
@@ -276,14 +274,14 @@ impl Access {
         self.appoint_first_admin().await?;
         let now_ms = self.clock.wall_ms();
         self.registers.collect_expired_credentials(now_ms).await;
-        // Expired credentials are refused anyway. Their records are freed late: this clock may be wrong.
+        // Expired credentials are rejected anyway, so free them late in case this clock is wrong.
         let cutoff_ms = now_ms.saturating_sub(limits::CREDENTIAL_GC_DELAY_MS);
         let mut keys = self.catalog.expired_credentials(cutoff_ms);
         keys.retain(|key| self.registers.is_cleanup_owner(key) && self.is_obsolete(key, cutoff_ms));
         self.records.free_all(keys).await
     }
 
-    /// Whether a session or an API key has expired, or its user is gone [R40].
+    /// Returns whether a session or API key has expired or its user was deleted [R40].
     fn is_obsolete(&self, key: &RecordKey, now_ms: u64) -> bool {
         self.catalog.live(key).is_some_and(|record| match &record.value {
             Value::Session(it) => self.has_expired(it, now_ms) || self.is_deleted(it.user),
@@ -294,8 +292,8 @@ impl Access {
         })
     }
 
-    /// Checks a user name and a password, within the rate limits of the address and the name. Takes one
-    /// scrypt even if there is no such user. Answers the user as checked. Refusals are logged as `event`.
+    /// Verifies a username and password, subject to the rate limits, and returns the user. Costs
+    /// one scrypt hash even if the user does not exist. Failures are audited as `event`.
     pub(crate) async fn check_password(
         &self,
         name: &str,
@@ -330,10 +328,10 @@ impl Access {
         let mut is_match = self.password_matches(password, record.as_deref(), address).await?;
         let Some(name) = name else { return Err(BrokerError::BadCredentials) };
         if !is_match {
-            // Counted before anything is awaited: parallel guesses get no more tries than serial ones.
+            // Count before awaiting, so parallel guesses get no more attempts than serial ones.
             self.login_limiter.check(&name, address)?;
             self.login_limiter.record(&name, address, false);
-            // The user or its password may be new [R41]. Known and unknown names both take this one query.
+            // The user or password may be new [R41]. Unknown names cost this same query.
             self.records.confirm_all(key.as_slice()).await?;
             if latest() != record {
                 record = latest();
@@ -342,7 +340,7 @@ impl Access {
         }
         match record.as_deref().and_then(Record::user) {
             Some(user) if is_match && self.is_user_unchanged(&name, user) => {
-                // Other attempts may have failed meanwhile.
+                // Concurrent attempts may have reached the limit during the hash.
                 self.login_limiter.check(&name, address)?;
                 self.login_limiter.record(&name, address, true);
                 Ok((name, user.clone()))
@@ -351,7 +349,7 @@ impl Access {
         }
     }
 
-    /// Whether a record is of an enabled user with this password. Takes one scrypt even without a record.
+    /// Returns whether the record is an enabled user with this password. Always costs one hash.
     async fn password_matches(
         &self,
         password: &str,
@@ -365,7 +363,7 @@ impl Access {
         Ok(verified.map_err(|_| HASHERS_BUSY)? && user.is_some_and(|user| !user.disabled))
     }
 
-    /// Whether the name still has the same user and password, and the user was not disabled since.
+    /// Returns whether the name has the same user and password, and has not been disabled since.
     fn is_user_unchanged(&self, name: &UserName, checked: &User) -> bool {
         self.catalog.user(name).is_some_and(|record| {
             record.user().is_some_and(|current| {
@@ -377,13 +375,13 @@ impl Access {
         })
     }
 
-    /// Waits until a user has more sessions than allowed.
+    /// Waits until some user has too many sessions.
     pub async fn wait_for_excess_sessions(&self) {
         self.over_limit.notify.notified().await;
     }
 
-    /// Ends the oldest sessions of users that have too many. Answers how many it ended. For a worker, and
-    /// not part of the login, as ending a session takes long while nodes are away [R42].
+    /// Revokes the oldest sessions of users that have too many, and returns how many. Runs in the
+    /// background, not at login, because revocation is slow while nodes are offline [R42].
     ///
     /// # Errors
     /// `Overloaded`, `NotEnoughReplicas`.
@@ -391,8 +389,8 @@ impl Access {
         let (mut excess, now_ms) = (Vec::new(), self.clock.wall_ms());
         for user in self.over_limit.take() {
             let mut sessions = self.catalog.sessions_of(user);
-            // Sessions that are over go first, and those dated in the future: a clock that was ahead made
-            // them, and they would outlive every new one.
+            // Invalid sessions go first, along with future-dated ones. Those come from a clock that
+            // was ahead, and would outlive every new session.
             let owner = self.catalog.user_by_id(user);
             let is_valid = |session: &Session| {
                 owner
@@ -411,7 +409,7 @@ impl Access {
         self.records.free_all(excess).await
     }
 
-    /// Creates the record of a credential. Its key is random, so no record can exist yet.
+    /// Creates a credential's record. The key is random, so the record cannot exist yet.
     pub(crate) async fn add_credential(&self, key: &RecordKey, value: Value) -> BrokerResult<()> {
         let rng = &*self.rng;
         let rule = |latest: Option<&Arc<Record>>| match latest {
@@ -425,7 +423,7 @@ impl Access {
         self.records.update(key, rule).await.map(|_| ())
     }
 
-    /// A page of a short list that belongs to the caller, sorted by `sort_key`.
+    /// Returns one page of a short list that belongs to the caller, ordered by `sort_key`.
     pub(crate) fn paginate_owned<T>(
         &self,
         kind: &[u8],
@@ -447,7 +445,7 @@ impl Access {
     }
 }
 
-/// The sort key of a user's credentials: the time of creation, then the public id.
+/// Returns a credential's sort key: its creation time, followed by its public id.
 pub(crate) fn credential_sort_key(created_ms: u64, id: &[u8; 16]) -> Vec<u8> {
     [&created_ms.to_be_bytes()[..], id].concat()
 }
@@ -471,7 +469,7 @@ fn password_caller(name: UserName, user: &User, origin: &RequestOrigin) -> Calle
     Caller { user: user.id, name, is_admin: user.admin, credential, origin: origin.clone() }
 }
 
-/// An address as a session's record holds it.
+/// Formats an address the way session records store it.
 fn format_address(address: IpAddr) -> String {
     address.to_canonical().to_string()
 }

@@ -1,4 +1,4 @@
-//! Users: their records, their passwords, and which of them are administrators.
+//! User records, passwords and the administrator role.
 
 use super::Access;
 use super::quotas::QuotaChange;
@@ -21,53 +21,50 @@ use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey, RecordState, User, Value};
 use tokio::time::timeout;
 
-/// Characters of a password: `PASSWORD_CHARS.0` to `PASSWORD_CHARS.1`.
+/// The minimum and maximum length of a password.
 const PASSWORD_CHARS: (usize, usize) = (8, 128);
-/// How long a request waits for the records of ended credentials to be freed.
+/// How long a request waits for the records of revoked credentials to be freed.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The refusal when too many passwords wait to be hashed.
+/// The error returned when too many passwords are waiting to be hashed.
 pub(super) const HASHERS_BUSY: BrokerError =
     BrokerError::Overloaded { reason: "too many password checks are in progress; retry shortly" };
 
-/// What is to change of a user; what is absent stays.
+/// A partial update of a user. Fields that are `None` stay unchanged.
 #[derive(Clone, Default)]
 pub struct UserPatch {
-    /// A new password.
+    /// The new password.
     pub password: Option<String>,
-    /// The current password: required when users change their own.
+    /// Required when users change their own password.
     pub current_password: Option<String>,
-    /// Whether the user is an administrator.
     pub admin: Option<bool>,
-    /// Whether no credential of the user is accepted.
+    /// Whether all of the user's credentials are rejected.
     pub disabled: Option<bool>,
-    /// A new password leaves the user's API keys valid.
+    /// Whether the user's API keys stay valid after a password change.
     pub keep_api_keys: bool,
-    /// New quotas.
     pub quotas: Option<QuotaChange>,
 }
 
-/// What a new user is from its first moment on.
+/// The role that a user is created with.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InitialRole {
-    /// A user, and nothing else.
     Regular,
-    /// It becomes the first administrator, if the cluster has none.
+    /// A regular user who becomes the first administrator if the cluster has none.
     Trusted,
     Admin,
 }
 
 impl Access {
-    /// A live user's name.
+    /// Returns the name of a user, or `None` if the user does not exist.
     #[must_use]
     pub fn user_name(&self, id: UserId) -> Option<String> {
         self.catalog.user_by_id(id).map(|(name, _)| name.to_string())
     }
 
-    /// Makes a user. The first one that registers on the machine of a node administers the cluster, unless
-    /// an administrator is configured.
+    /// Creates a user. Unless an administrator is configured, the first user to register locally on
+    /// a node becomes the administrator.
     ///
     /// # Errors
-    /// `RegistrationClosed`, `RateLimited` by address, `Invalid`, `AlreadyExists`, `Overloaded`,
+    /// `RegistrationClosed`, `RateLimited` (per address), `Invalid`, `AlreadyExists`, `Overloaded`,
     /// `NotEnoughReplicas`.
     pub async fn register(
         &self,
@@ -79,10 +76,11 @@ impl Access {
         self.register_with(None, caller, origin.into(), name, password).await
     }
 
-    /// [`Self::register`]; with the setup token, the first administrator registers from anywhere.
+    /// Works like [`Self::register`]. With the setup token, the first administrator can register
+    /// from any address.
     ///
     /// # Errors
-    /// As [`Self::register`], and `SetupTokenRejected`.
+    /// The errors of [`Self::register`], and `SetupTokenRejected`.
     pub async fn register_with(
         &self,
         setup_token: Option<&str>,
@@ -136,16 +134,17 @@ impl Access {
         user_entry(&name, record)
     }
 
-    /// A user, for itself or an administrator; `me` is the caller.
+    /// Returns a user. Only administrators may read other users. The name `me` refers to the
+    /// caller.
     ///
     /// # Errors
-    /// `Forbidden` for others, whether or not the user exists; `Invalid`, `UserNotFound`.
+    /// `Forbidden` (whether or not the other user exists), `Invalid`, `UserNotFound`.
     pub async fn get_user(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<User>> {
         let (name, record) = self.resolve_user(caller, name, None).await?;
         user_entry(&name, record)
     }
 
-    /// All users whose names begin with `prefix`, in the order of names, for administrators.
+    /// Lists the users whose names start with `prefix`, ordered by name. Requires an administrator.
     ///
     /// # Errors
     /// `Forbidden`, `Invalid`.
@@ -173,13 +172,14 @@ impl Access {
         Ok(paginator.page(&self.keys, entries.collect(), limit, name))
     }
 
-    /// Changes a user. A user may change its own password, knowing the old one; an administrator
-    /// may change all. A new password and `disabled` end the user's sessions, but not the one that
-    /// a user changes its own password from. A new password also ends the API keys, unless they are kept.
+    /// Updates a user. Users may change their own password if they supply the current one, and
+    /// administrators may change anything. Changing the password or disabling the user revokes the
+    /// user's sessions, except the one from which users change their own password. A password
+    /// change also revokes API keys, unless `keep_api_keys` is set.
     ///
     /// # Errors
-    /// `Forbidden` (also for the last administrator, who stays one), `UserNotFound`, `Invalid`,
-    /// `PreconditionFailed`, `RateLimited`, `Overloaded`, `NotEnoughReplicas`.
+    /// `Forbidden` (also for demoting or disabling the last administrator), `UserNotFound`,
+    /// `Invalid`, `PreconditionFailed`, `RateLimited`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn update_user(
         &self,
         caller: &Caller,
@@ -197,7 +197,7 @@ impl Access {
             Some(password) => Some(self.hash_password(password, caller.origin.address).await?),
             None => None,
         };
-        // Only these changes can remove an administrator: a mere change of the password needs no lock.
+        // Only these fields can remove an administrator, so a password change needs no lock.
         let _guard = match patch.admin.is_some() || patch.disabled.is_some() {
             true => Some(self.admin_lock.lock().await),
             false => None,
@@ -206,7 +206,7 @@ impl Access {
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, user) = live_user(latest)?;
             check_if_match(if_match, latest)?;
-            // Hashing took a while: the name may be another user's by now, and the caller no administrator.
+            // During the slow hash, the name may have been reused or the caller demoted.
             if user.id != id {
                 return Err(BrokerError::UserNotFound);
             }
@@ -243,7 +243,7 @@ impl Access {
         user_entry(&name, record)
     }
 
-    /// Frees the records of the sessions and API keys that a change of their user has ended.
+    /// Frees the records of the sessions and API keys that an update of their user has revoked.
     async fn free_revoked_credentials(&self, user: &User) {
         let is_revoked = |record: &Record| {
             record.session().is_some_and(|session| !user.is_session_valid(session))
@@ -264,16 +264,17 @@ impl Access {
         self.free_best_effort(credentials.map(|(key, _)| key).collect()).await;
     }
 
-    /// Frees the records of credentials that are no longer accepted. That takes long while a node is away
-    /// [R42]: what is not done in time is swept later, or freed when the user has too many sessions.
+    /// Frees the records of credentials that are no longer accepted. This is slow while a node is
+    /// offline [R42], so records left after the timeout are swept later, or freed when the user has
+    /// too many sessions.
     async fn free_best_effort(&self, keys: Vec<RecordKey>) {
         if !matches!(timeout(CLEANUP_TIMEOUT, self.records.free_all(keys)).await, Ok(Ok(_))) {
             tracing::debug!("deferred the cleanup of revoked credentials to the sweep");
         }
     }
 
-    /// The user named in the path, if it has the version `if_match` and the caller may see and change it:
-    /// itself, or any user for an administrator.
+    /// Looks up the user named in the request path and checks `if_match`. Only administrators may
+    /// access a user other than themselves.
     pub(crate) async fn resolve_user(
         &self,
         caller: &Caller,
@@ -285,7 +286,8 @@ impl Access {
             self.confirm_admin(caller).await?;
         }
         let check = || {
-            // The caller may have been deleted since it was authenticated, and its name taken by another user.
+            // The caller may have been deleted since authentication, and its name reused by another
+            // user.
             self.catalog.user_by_id(caller.user).ok_or(BrokerError::Unauthenticated)?;
             let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
             check_if_match(if_match, &record).map(|()| record)
@@ -308,7 +310,7 @@ impl Access {
             }
             _ => Ok(()),
         };
-        // Checked before the expensive hash.
+        // Check the name before the expensive hash.
         self.records
             .look_up(from_ref(&key), || require_free(self.catalog.get(&key).as_ref()))
             .await?;
@@ -336,8 +338,8 @@ impl Access {
         self.records.update(&key, rule).await.map(|_| ())
     }
 
-    /// Checks the new password in the patch, and the current one if users change their own. Answers the
-    /// version of the password that the current one matched.
+    /// Validates the patch's new password. If users change their own password, also verifies the
+    /// current one and returns the password version that it matched.
     async fn check_password_change(
         &self,
         caller: &Caller,
@@ -381,7 +383,7 @@ impl Access {
         if let Some(hash) = hash {
             hash.clone_into(&mut next.password);
             next.password_version += 1;
-            // Whoever knew the old password may have made a key.
+            // Anyone who knew the old password could have created an API key.
             next.keys_epoch += u64::from(!patch.keep_api_keys);
         }
         next.quotas = patch.quotas.map_or(user.quotas, |change| change.apply_to(user.quotas));
@@ -391,7 +393,7 @@ impl Access {
         Ok(next)
     }
 
-    /// The session from which a user changes its own password, if it is still valid.
+    /// Returns the session from which users change their own password, if it is still valid.
     fn session_to_keep(&self, caller: &Caller, user: &User) -> Option<SessionId> {
         let Credential::Session { key, .. } = &caller.credential else { return None };
         let record = self.catalog.live(key)?;
@@ -399,12 +401,12 @@ impl Access {
     }
 }
 
-/// The key of a user's record.
+/// Returns the key of a user's record.
 pub(crate) fn user_key(name: &UserName) -> RecordKey {
     RecordKey::new(Kind::User, name.as_str())
 }
 
-/// A user's name from the path.
+/// Parses a username from the request path.
 pub(crate) fn parse_user_name(name: &str) -> BrokerResult<UserName> {
     UserName::parse(name).map_err(|e| BrokerError::invalid("path.username", "name", e.to_string()))
 }
@@ -423,7 +425,7 @@ fn user_entry(name: &UserName, record: Arc<Record>) -> BrokerResult<Entry<User>>
     Ok(Entry { name: name.to_string(), record, value })
 }
 
-/// Notes what an update changed, each kind of change by its own name.
+/// Writes the audit entries for an update: one for the password and one for the other fields.
 fn audit_update(caller: &Caller, name: &UserName, patch: &UserPatch) {
     let object = ("user", name.as_str());
     if patch.password.is_some() {

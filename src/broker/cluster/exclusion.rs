@@ -1,7 +1,7 @@
-//! Changes of the layout that members order by themselves. A member that is away for long is put to rest:
-//! the others take over its copies, and need not remember what it may have missed. When it is back, it
-//! wakes itself and copies what it has missed. A member whose machine is in another zone by now corrects
-//! the layout.
+//! Layout changes that members request automatically. A member that stays offline for too long is
+//! excluded: other members take over its replicas and no longer track what it has missed. When it
+//! returns, it rejoins and catches up. A member whose configured zone has changed updates the
+//! layout.
 
 use super::ClusterControl;
 use super::layout::ChangeRequest;
@@ -15,12 +15,13 @@ use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_protocol::layout::changes::LayoutCommand;
 use tokio::time::Instant;
 
-/// Since when each absent member is away.
+/// Tracks when each offline member went offline.
 #[derive(Debug, Default)]
 struct OfflineTracker(BTreeMap<NodeId, Instant>);
 
 impl OfflineTracker {
-    /// Notes which members are away now. Returns those that have been for [`EXCLUDE_AFTER`].
+    /// Records which members are offline now, and returns those that have been offline for at least
+    /// [`EXCLUDE_AFTER`].
     fn update(&mut self, offline: Vec<NodeId>, now: Instant) -> Vec<NodeId> {
         self.0.retain(|node, _| offline.contains(node));
         offline
@@ -31,7 +32,7 @@ impl OfflineTracker {
 }
 
 impl ClusterControl {
-    /// Worker: puts members to rest that are away for long. Runs for ever.
+    /// Runs the task that excludes members that have been offline for too long. Never returns.
     pub async fn run_exclusion(self: Arc<Self>, task: Task) {
         let mut tracker = OfflineTracker::default();
         loop {
@@ -41,7 +42,8 @@ impl ClusterControl {
             task.start_run();
             let active = self.coordinator.layouts().current();
             let layout = &active.layout;
-            // The goal of a change counts, as a member that was about to wake may be away again.
+            // Check the target layout, because a member that was rejoining may have gone offline
+            // again.
             let is_excluded = |node| {
                 layout
                     .target_members()
@@ -64,13 +66,13 @@ impl ClusterControl {
         }
     }
 
-    /// Whether neither calls nor gossip reach a member.
+    /// Returns whether neither RPC nor gossip reaches a member.
     pub(crate) fn is_offline(&self, node: NodeId) -> bool {
         let is_gossip_up = self.cluster.members.borrow().get(&node).is_some_and(|it| it.is_alive);
         !is_gossip_up && !self.coordinator.is_up(node)
     }
 
-    /// Wakes this node if it rests, or cancels its rest if that is under way.
+    /// Rejoins if this node is excluded, or cancels its exclusion if that is in progress.
     pub(crate) async fn rejoin(&self, active: &ActiveLayout) -> Result<(), String> {
         let node = self.cluster.node;
         if active.layout.may_rejoin(node) {
@@ -80,14 +82,14 @@ impl ClusterControl {
         }
     }
 
-    /// Corrects this node's zone in the layout if its settings name another one.
+    /// Updates this node's zone in the layout if it differs from the configured zone.
     pub(crate) async fn update_zone(&self, active: &ActiveLayout) -> Result<(), String> {
         let (node, zone) = (self.cluster.node, self.cluster.zone);
         let is_moved = active.layout.member(node).is_some_and(|member| member.zone != zone);
         if !is_moved {
             return Ok(());
         }
-        // This change moves copies of other nodes too, and would wait for one that is away.
+        // This change also moves other nodes' replicas, so it would block on an offline member.
         if !active.layout.member_ids().all(|node| self.coordinator.is_up(node)) {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! The layout: which node replicates what, and how an operator changes it.
+//! Reads the layout, which assigns replicas to nodes, and validates and submits changes to it.
 
 use super::ClusterControl;
 use super::layout_changes::UPDATE_ATTEMPTS_MAX;
@@ -20,58 +20,56 @@ use tertulia_protocol::layout::view::View;
 use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::record::{Kind as RecordKind, RecordKey, RecordState, Value};
 
-/// How long it may take until this node hears of one that was just started.
+/// How long this node may take to discover a newly started node through gossip.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Queues and topics at risk that an answer names.
+/// The maximum number of at-risk queues and topics that a response lists by name.
 pub const AT_RISK_NAMES_MAX: usize = 100;
 
-/// The generation of the layout's record, which is created only once.
+/// The generation of the layout record. It is fixed because the record is created only once.
 pub(crate) const LAYOUT_GENERATION: Generation = Generation([0; 16]);
 
-/// An order, and how it is meant.
+/// A layout command and its options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangeRequest {
-    /// What is to be done.
     pub command: LayoutCommand,
-    /// Data that only the leaving node has may be given up.
+    /// Whether data that only the leaving node has may be lost.
     pub accept_loss: bool,
-    /// Only report what would happen.
+    /// Whether to report the effect without applying the change.
     pub is_dry_run: bool,
 }
 
-/// A change of the layout.
+/// The progress of a layout change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeState {
-    /// The version that it begins with, or ended with.
+    /// The layout version at which the change starts, or at which it finished.
     pub version: u64,
-    /// What it is for.
     pub kind: ChangeKind,
-    /// The node that it is about; of a replacement, the node that leaves.
+    /// The affected node. For a replacement, this is the node that leaves.
     pub node: NodeId,
-    /// The node that takes its place, of a replacement.
+    /// For a replacement, the node that takes over.
     pub new_node: Option<NodeId>,
-    /// All nodes that come by this change.
+    /// All nodes that join in this change.
     pub joining: Vec<NodeId>,
-    /// All members that leave by it.
+    /// All members that leave in this change.
     pub leaving: Vec<NodeId>,
-    /// How far it has come; `None`: nothing is left to do.
+    /// The current phase, or `None` if the change is complete.
     pub phase: Option<ChangePhase>,
-    /// Placement slots whose replicas change: those with everything copied, and all.
+    /// The number of fully copied placement slots, and the total number of slots whose replicas
+    /// change.
     pub slots: (usize, usize),
-    /// What it waits for, in words.
+    /// Human-readable descriptions of what the change is waiting for.
     pub waiting_for: Vec<String>,
-    /// Queues and topics whose latest data may be only on nodes that leave or rest.
+    /// Queues and topics whose latest data may exist only on leaving or excluded nodes.
     pub at_risk: AtRisk,
 }
 
-/// Queues and topics of which so many replicas are gone, or will be, that the others may lack the latest
-/// messages or settlements.
+/// Queues and topics that have lost, or will lose, so many replicas that the remaining ones may
+/// lack the latest messages or settlements.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AtRisk {
-    /// How many.
     pub count: u64,
-    /// The first of them by name, like `queues/orders`: at most [`AT_RISK_NAMES_MAX`].
+    /// The first [`AT_RISK_NAMES_MAX`] names in sorted order, such as `queues/orders`.
     pub names: Vec<String>,
 }
 
@@ -84,17 +82,17 @@ impl AtRisk {
     }
 }
 
-/// The layout as a node knows it.
+/// The layout as seen from one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayoutState {
-    /// The version in force.
+    /// The active version.
     pub layout: Layout,
-    /// The change under way.
+    /// The change in progress, if any.
     pub change: Option<ChangeState>,
 }
 
 impl ClusterControl {
-    /// The layout in force, for administrators.
+    /// Returns the active layout. Requires an administrator.
     ///
     /// # Errors
     /// `Forbidden`.
@@ -107,8 +105,9 @@ impl ClusterControl {
         Ok(LayoutState { layout: active.layout.clone(), change })
     }
 
-    /// Orders a change of the layout, for administrators. Nodes that have to keep more than before copy it
-    /// by themselves; once all have, the layout is as ordered. Doing it again changes nothing.
+    /// Requests a layout change. Requires an administrator. Nodes that gain replicas copy them in
+    /// the background, and the change completes once all have finished. Repeating a request has no
+    /// effect.
     ///
     /// # Errors
     /// `Forbidden`, `Invalid`, `LayoutChangeInProgress`, `WouldLoseData`, `NotEnoughReplicas`.
@@ -133,7 +132,8 @@ impl ClusterControl {
         Ok(state)
     }
 
-    /// Orders a change of the layout without checking rights. Returns also whether something has changed.
+    /// Submits a layout change without checking permissions. Also returns whether the layout was
+    /// modified.
     pub(crate) async fn submit_change(
         &self,
         request: ChangeRequest,
@@ -146,8 +146,9 @@ impl ClusterControl {
         Err(BrokerError::LayoutChangeInProgress)
     }
 
-    /// `None`: the layout changed meanwhile, for example because a member has finished copying. The order
-    /// has to be checked again by the new layout.
+    /// Makes one attempt to submit a change. Returns `None` if the layout changed concurrently, for
+    /// example because a member finished copying. The command must then be validated against the
+    /// new layout.
     async fn try_submit_change(
         &self,
         request: ChangeRequest,
@@ -155,12 +156,14 @@ impl ClusterControl {
         let ChangeRequest { command, accept_loss, is_dry_run } = request;
         let key = RecordKey::layout();
         self.registers.confirm(&key).await.map_err(|error| map_layout_error(&error))?;
-        // Read before the layout, so that any later change of the layout makes this order a conflict.
+        // Read the record version before the layout, so that any later layout change causes a
+        // conflict.
         let version = self.catalog.get(&key).map_or(0, |record| record.version);
         let active = self.coordinator.layouts().current();
         let command = self.with_zone(command);
-        // With `accept_loss`, data that the node had only together with other leaving members that do not
-        // answer is given up. Data that one of those had alone needs an order about that member.
+        // `accept_loss` also gives up data that the node shared only with other unreachable leaving
+        // members. Data that only one of those members had requires a separate command for that
+        // member.
         let is_redundant = |node| self.at_risk(&active.placement, &[node].into()).is_empty();
         let is_expendable = |node| !self.coordinator.is_up(node) && is_redundant(node);
         let is_lost = |node| accept_loss && (node == command.node() || is_expendable(node));
@@ -178,7 +181,7 @@ impl ClusterControl {
         }
         self.check_nodes(&active.layout, command).await?;
         if self.with_zone(command) != command {
-            // The newcomer's zone became known only now.
+            // The new node's zone has only just become known.
             return Ok(None);
         }
         self.check_loss(&active, (&next, &placement), command)?;
@@ -197,7 +200,7 @@ impl ClusterControl {
         }
     }
 
-    /// The order with the zone of the newcomer, if that has announced one.
+    /// Returns the command with the new node's zone filled in, if that node has announced one.
     fn with_zone(&self, command: LayoutCommand) -> LayoutCommand {
         let members = self.cluster.members.borrow();
         let zone_of = |node: NodeId| members.get(&node).and_then(|member| member.zone);
@@ -212,7 +215,7 @@ impl ClusterControl {
         }
     }
 
-    /// Refuses an order that would lose data, unless the loss is accepted.
+    /// Rejects a command that would lose data, unless the loss is accepted.
     fn check_loss(
         &self,
         active: &ActiveLayout,
@@ -223,7 +226,7 @@ impl ClusterControl {
         let is_offline = |node: &NodeId| !self.coordinator.is_up(*node);
         let at_risk_without = |lost_nodes: BTreeSet<NodeId>| self.at_risk(placement, &lost_nodes);
         let mut at_risk = at_risk_without(next.leaving_nodes().filter(is_offline).collect());
-        // What earlier orders put at risk does not count here, nor what is given up already.
+        // Ignore data that earlier commands put at risk, and data whose loss was already accepted.
         let already_at_risk =
             at_risk_without(active.layout.leaving_nodes().filter(is_offline).collect());
         let accepted = at_risk_without(change.lost.clone());
@@ -241,8 +244,8 @@ impl ClusterControl {
         Ok(())
     }
 
-    /// The queues and topics of which some majority is entirely among these nodes: only they may have the
-    /// latest data.
+    /// Returns the queues and topics that have a majority entirely within `lost_nodes`. Only those
+    /// nodes may have the latest data.
     fn at_risk(&self, placement: &Placement, lost_nodes: &BTreeSet<NodeId>) -> BTreeSet<String> {
         if lost_nodes.is_empty() {
             return BTreeSet::new();
@@ -275,8 +278,8 @@ impl ClusterControl {
         at_risk
     }
 
-    /// Refuses a newcomer that this node does not hear of within [`DISCOVERY_TIMEOUT`], as its id is probably
-    /// wrong. Refuses to drain a node that does not answer, and to put one to rest that does.
+    /// Rejects a new node that is not discovered within [`DISCOVERY_TIMEOUT`], because its id is
+    /// probably wrong. Also rejects draining an unreachable node and excluding a reachable one.
     async fn check_nodes(&self, layout: &Layout, command: LayoutCommand) -> BrokerResult<()> {
         if let LayoutCommand::Drain(node) = command
             && layout.is_member(node)
@@ -318,7 +321,7 @@ impl ClusterControl {
         }
     }
 
-    /// How many streams a node still has to copy, as it last reported.
+    /// Returns how many streams a node still has to copy, according to its last report.
     fn replicas_pending(&self, node: NodeId) -> u64 {
         if node == self.cluster.node {
             return self.coordinator.health().replicas_pending;
@@ -326,8 +329,9 @@ impl ClusterControl {
         self.cluster.members.borrow().get(&node).map_or(0, |it| it.health.replicas_pending)
     }
 
-    /// The leaving members that hold a change up: they do not answer, the others may lack their data, and that
-    /// loss was not accepted. They may have seemed alive when they were ordered to leave.
+    /// Returns the leaving members that block a change: they are unreachable, other replicas may
+    /// lack their data, and that loss has not been accepted. They may have appeared alive when
+    /// their removal was requested.
     fn blocking_leavers(&self, layout: &Layout, placement: &Placement) -> Vec<NodeId> {
         let Some(change) = &layout.change else { return Vec::new() };
         let offline: BTreeSet<NodeId> =
@@ -337,7 +341,8 @@ impl ClusterControl {
         offline.difference(&change.lost).copied().filter(|_| !is_accepted).collect()
     }
 
-    /// The state of a change. It may combine several orders; `command` is the one that was asked for.
+    /// Builds the state of a change. A change may combine several commands, and `command` is the
+    /// one to report.
     fn change_state(
         &self,
         (layout, placement): (&Layout, &Placement),
@@ -394,7 +399,7 @@ impl ClusterControl {
     }
 }
 
-/// The state of an order of which nothing is left to do.
+/// Returns the state of a command that has completed.
 fn completed_state(layout: &Layout, command: LayoutCommand) -> ChangeState {
     ChangeState {
         version: layout.version,

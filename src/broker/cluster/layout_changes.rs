@@ -1,5 +1,5 @@
-//! What a node does by itself when the layout changes: it removes copies that it no longer has to keep,
-//! makes new ones, and reports this in the layout.
+//! Applies layout changes on this node: drops replicas that are no longer assigned to it, copies
+//! new ones, and records its progress in the layout.
 
 use super::ClusterControl;
 use super::layout::LAYOUT_GENERATION;
@@ -22,11 +22,11 @@ use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::repair::PeerCopy;
 use tokio::time::Instant;
 
-/// Attempts to change the layout when others change it at the same time.
+/// The maximum number of attempts to update the layout when it is changed concurrently.
 pub(crate) const UPDATE_ATTEMPTS_MAX: usize = 16;
 
 impl ClusterControl {
-    /// Worker: follows each version of the layout. Runs for ever.
+    /// Runs the task that applies each new layout version. Never returns.
     pub async fn run_layout_changes(self: Arc<Self>, task: Task) {
         let layouts = self.coordinator.layouts().clone();
         loop {
@@ -48,12 +48,14 @@ impl ClusterControl {
         }
     }
 
-    /// Does what one version of the layout asks of this node. The error is for people.
+    /// Performs the work that one layout version requires of this node. The error is a
+    /// human-readable reason.
     async fn reconcile(&self, active: &ActiveLayout) -> Result<(), String> {
         let (layouts, version) = (self.coordinator.layouts(), active.layout.version);
         let Some(change) = &active.layout.change else {
             if active.layout.may_rejoin(self.cluster.node) {
-                // Back from a rest: most of the data here will be needed again, so none is removed.
+                // The node is returning from exclusion. Most of its data will be needed again, so
+                // drop nothing.
                 return self.rejoin(active).await;
             }
             self.drop_unassigned(active).await?;
@@ -65,7 +67,8 @@ impl ClusterControl {
             self.drop_unassigned(active).await?;
             let marked = self.registers.mark_rejoin_cleanup_done(layouts, rejoin_version).await;
             marked.map_err(|error| error.to_string())?;
-            // From here on this node votes there: what it has now must stay.
+            // From now on this node votes on the replicas it regains, so its current data must be
+            // retained.
             let active = layouts.current();
             return match active.layout.version == version {
                 true => Box::pin(self.reconcile(&active)).await,
@@ -73,7 +76,7 @@ impl ClusterControl {
             };
         }
         if active.layout.may_rejoin(self.cluster.node) {
-            // Another member took this node for gone, but it still has everything.
+            // Another member considered this node offline, but it still has all its data.
             return self.rejoin(active).await;
         }
         if !active.placement.copiers().contains(&self.cluster.node) {
@@ -93,9 +96,10 @@ impl ClusterControl {
         self.report_copied(version).await
     }
 
-    /// Removes data that other nodes keep, once no operation is under way that still needs it.
+    /// Drops data that is assigned to other nodes, once no in-flight operation needs it.
     async fn drop_unassigned(&self, active: &ActiveLayout) -> Result<(), String> {
-        // A queue whose record is damaged here may have to go too, so its record is fetched first.
+        // A queue whose local record is corrupt may also have to be dropped, so fetch the record
+        // first.
         let is_single_node = self.coordinator.layouts().is_single_node();
         let is_missing = |key: &&RecordKey| !is_single_node && self.catalog.get(key).is_none();
         for key in self.catalog.corrupt_keys().iter().filter(is_missing) {
@@ -116,20 +120,20 @@ impl ClusterControl {
         Ok(())
     }
 
-    /// Copies all that this node has to keep, from so many members that nothing decided is missing.
+    /// Copies everything assigned to this node, from enough members that no decided data is missed.
     async fn copy_replicas(&self, active: &ActiveLayout, phase: ChangePhase) -> Result<(), String> {
         let local = self.cluster.node;
         let mut responding = BTreeSet::new();
         for node in active.layout.member_ids() {
-            // This node need not ask itself.
+            // This node already has its own votes.
             if node == local || self.registers.copy_votes_from(node, active.id).await.is_ok() {
                 responding.insert(node);
             }
         }
         let started_at = Instant::now();
-        // A queue whose record this node does not know would be left out. A member may have accepted a
-        // record without learning that it was decided, so it also asks the replicas: those with messages of
-        // a queue know its record.
+        // A queue whose record is unknown to this node would be skipped. A member may have accepted
+        // a record without learning that it was decided, so the replicas must respond too: any
+        // replica that has a queue's messages knows its record.
         let is_joining = active.layout.is_joining(local);
         let queues =
             active.placement.views(ACCEPTORS).filter(|view| !is_joining && view.must_copy(local));
@@ -144,7 +148,7 @@ impl ClusterControl {
                     .to_owned(),
             );
         }
-        // Reading a stream back does not reach the pages that are in the cache [R2].
+        // Reading a stream back does not verify pages that are in the cache [R2].
         if !is_joining && !self.repairer.verify_cached(None).await {
             return Err("this node's tables are corrupt; check its log and its disk".to_owned());
         }
@@ -156,15 +160,16 @@ impl ClusterControl {
             );
         }
         if phase == ChangePhase::Joint {
-            // The new replicas may soon decide without the old ones. A node that still uses an older layout
-            // has then heard nothing for so long that it no longer believes its records.
+            // The new replicas may soon decide without the old ones. Wait until any node that still
+            // uses an older layout has been out of contact for so long that it no longer trusts its
+            // records.
             tokio::time::sleep_until(started_at + REVOCATION_TIMEOUT).await;
         }
         Ok(())
     }
 
-    /// Copies all streams that this node has to keep, and reports how many are left. Returns whether
-    /// nothing can be missing.
+    /// Copies all streams assigned to this node, and reports the remaining count. Returns whether
+    /// the copy is complete.
     async fn copy_all(&self, responding: &BTreeSet<NodeId>) -> bool {
         let has_to_copy = |stream: &Generation| {
             let stream = self.coordinator.find_stream(*stream);
@@ -183,8 +188,9 @@ impl ClusterControl {
         true
     }
 
-    /// Copies those of some streams that this node has to keep. Returns whether nothing can be missing.
-    /// Most queues are empty most of the time, so a replica answers for many of them at once.
+    /// Copies those of `streams` that are assigned to this node, and returns whether the copy is
+    /// complete. Most queues are empty most of the time, so each replica is first queried for many
+    /// streams in one request.
     async fn copy_streams(&self, streams: &[Generation], responding: &BTreeSet<NodeId>) -> bool {
         let local = self.cluster.node;
         let streams = streams.iter().filter_map(|stream| self.coordinator.find_stream(*stream));
@@ -194,9 +200,9 @@ impl ClusterControl {
             let shared = streams.iter().filter(|stream| stream.view.old_set_only().contains(node));
             let shared: Vec<Generation> = shared.map(|stream| stream.generation).collect();
             let copied = match node == local {
-                // This node need not ask itself.
+                // This node already has its own data.
                 true => shared,
-                // A replica that does not answer is asked again for each stream.
+                // If this request fails, the replica is queried again for each stream.
                 false => self.repairer.take_over_idle(shared, node).await.unwrap_or_default(),
             };
             for stream in copied {
@@ -212,8 +218,8 @@ impl ClusterControl {
         copied.all(std::future::ready).await
     }
 
-    /// Copies a stream from those of its replicas that are in `responding` and not yet `copies`. Returns whether
-    /// nothing can be missing.
+    /// Copies a stream from each replica that is in `responding` but not yet in `copies`. Returns
+    /// whether the copy is complete.
     async fn copy_stream(
         &self,
         stream: StreamRef,
@@ -224,7 +230,8 @@ impl ClusterControl {
         let pending: Vec<NodeId> =
             stream.view.old_set_only().replicas().into_iter().filter(pending).collect();
         let is_idle = pending.is_empty();
-        // A replica that stays while others leave: the copy below fills the holes that this finds [R2].
+        // A replica that stays while others leave verifies its data first. The copy below repairs
+        // any corrupt messages that this finds [R2].
         if !is_idle
             && stream.view.old_set_only().contains(self.cluster.node)
             && let Err(error) = self.repairer.verify_stream(stream.generation).await
@@ -244,11 +251,12 @@ impl ClusterControl {
         let is_copied = self.repairer.is_fully_copied(&stream, &copies)
             && !self.needs_repair(&stream, &copies)
             && (is_idle || self.are_peers_intact(&stream, responding).await);
-        // A stream that was deleted meanwhile needs no copies.
+        // A stream that was deleted concurrently does not need to be copied.
         is_copied || self.coordinator.find_stream(stream.generation).is_none()
     }
 
-    /// Whether this node's copy is damaged, and can be repaired before its set of replicas shrinks [R2].
+    /// Returns whether this node's replica is corrupt and can be repaired before the replica set
+    /// shrinks [R2].
     fn needs_repair(&self, stream: &StreamRef, copies: &BTreeMap<NodeId, PeerCopy>) -> bool {
         let [old, new] = stream.view.sets() else { return false };
         new.len() < old.len()
@@ -256,8 +264,8 @@ impl ClusterControl {
             && self.coordinator.replica().corruption().contains(stream.generation)
     }
 
-    /// Before a new replica takes over from one that still responds, the replicas that stay read their copies back
-    /// [R2]. Returns whether those that respond are intact.
+    /// Has the remaining replicas verify their data before a new replica takes over from one that
+    /// still responds [R2]. Returns whether all that respond are intact.
     async fn are_peers_intact(&self, stream: &StreamRef, responding: &BTreeSet<NodeId>) -> bool {
         let view = &stream.view;
         let [old, new] = view.sets() else { return true };
@@ -275,8 +283,8 @@ impl ClusterControl {
         join_all(checks).await.into_iter().all(|is_intact| is_intact == Ok(true))
     }
 
-    /// Reports in the layout that this node has copied all it had to. The last node to do so ends the
-    /// phase.
+    /// Records in the layout that this node has finished copying. The last node to do so completes
+    /// the phase.
     async fn report_copied(&self, version: u64) -> Result<(), String> {
         let local = self.cluster.node;
         let mark_copied = |layout: &Layout| {
@@ -287,11 +295,11 @@ impl ClusterControl {
         self.update_layout(version, mark_copied).await
     }
 
-    /// Replaces that version of the layout by what `update` returns; `None`: there is nothing to change.
-    /// Does nothing if the layout has another version by now.
+    /// Replaces the given layout version with the result of `update`. Does nothing if `update`
+    /// returns `None` or the layout has moved to another version.
     ///
     /// # Errors
-    /// Why it could not be decided, for people.
+    /// Returns a human-readable reason if the update could not be decided.
     pub(crate) async fn update_layout(
         &self,
         version: u64,

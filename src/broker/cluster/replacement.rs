@@ -1,5 +1,6 @@
-//! A member whose whole store is damaged starts again as a new node, and announces which member it was. The other
-//! members then replace the old node with it, as an operator would after the loss of a disk [R59].
+//! Replaces members whose entire store is corrupt. Such a member restarts as a new node and
+//! announces its former id. The other members then replace the old node with the new one, as an
+//! operator would after a disk failure [R59].
 
 use super::ClusterControl;
 use std::sync::Arc;
@@ -10,15 +11,16 @@ use tertulia_base::tasks::Task;
 use tertulia_protocol::layout::changes::LayoutCommand;
 
 impl ClusterControl {
-    /// Worker: orders the replacement of members that have set a damaged store aside. Runs for ever.
+    /// Runs the task that requests the replacement of members that have set aside a corrupt store.
+    /// Never returns.
     pub async fn run_replacements(self: Arc<Self>, task: Task) {
         loop {
-            // With jitter, as it is enough that one member gives the order.
+            // Add jitter, because only one member needs to request the change.
             tokio::time::sleep(HANDOFF_BACKOFF + Duration::from_millis(self.rng.below(500))).await;
             task.start_run();
             let (pending, mut error) = (self.pending_replacements(), None);
             for (old, new) in pending.iter().copied() {
-                // Never with `accept_loss`: giving up data is an operator's decision.
+                // Never set `accept_loss` here. Only an operator may decide to give up data.
                 match self.request_change(LayoutCommand::Replace { old, new, zone: None }).await {
                     Ok(()) => {
                         tracing::warn!(%old, %new, "started replacing member with corrupt store")
@@ -33,7 +35,8 @@ impl ClusterControl {
         }
     }
 
-    /// The members that are gone, each with the node that has announced to replace it.
+    /// Returns each offline member together with the node that has announced itself as its
+    /// replacement.
     fn pending_replacements(&self) -> Vec<(NodeId, NodeId)> {
         let active = self.coordinator.layouts().current();
         let (layout, initial_id) = (&active.layout, self.cluster.initial_layout.id());
@@ -45,7 +48,7 @@ impl ClusterControl {
             .into_iter()
             .filter(|(_, member)| member.is_alive && member.layout == Some(initial_id));
         let is_pending = |(old, new): &(NodeId, NodeId)| {
-            // An operator may have removed the member, or chosen another node for its place.
+            // An operator may have removed the member or chosen a different replacement.
             let placement_id = layout
                 .members
                 .iter()
@@ -55,7 +58,8 @@ impl ClusterControl {
                 placement_id.and_then(|placement_id| layout.target_members().get(placement_id));
             !layout.is_participant(*new)
                 && !layout.former_members.contains(new)
-                // If the member still runs, the new node was started from a copy of its data directory.
+                // If the member is still running, the new node was started from a copy of its data
+                // directory.
                 && self.is_offline(*old)
                 && successor.is_some_and(|member| self.is_offline(member.node))
         };

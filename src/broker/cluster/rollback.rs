@@ -1,6 +1,6 @@
-//! While the replicas before and after a change of the layout decide together, a node that goes away may
-//! cost a stream or record its quorum. Then the old replicas decide alone again, until that node is back
-//! and has copied.
+//! Rolls back a layout change that blocks requests. In the joint phase, the old and new replicas
+//! decide together, so one node going offline can cost a stream or record its quorum. After the
+//! rollback, the old replicas decide alone until that node has returned and copied its data.
 
 use super::ClusterControl;
 use std::collections::BTreeSet;
@@ -15,8 +15,8 @@ use tertulia_protocol::layout::view::View;
 use tertulia_protocol::quorum::is_quorum;
 
 impl ClusterControl {
-    /// Worker: takes a change of the layout back to its first phase if it costs a stream or record its
-    /// quorum. Runs for ever.
+    /// Runs the task that rolls a layout change back to the copy phase if the change costs a stream
+    /// or record its quorum. Never returns.
     pub async fn run_rollback(self: Arc<Self>, task: Task) {
         let layouts = self.coordinator.layouts().clone();
         loop {
@@ -29,7 +29,7 @@ impl ClusterControl {
                 continue;
             }
             let was_blocked = self.is_blocked(&active);
-            // A random delay, as it is enough that one member steps back.
+            // Add jitter, because only one member needs to roll back.
             let jitter = Duration::from_millis(self.rng.below(500));
             let newer =
                 tokio::time::timeout(ROLLBACK_AFTER + jitter, layouts.wait_for_newer(version));
@@ -48,7 +48,7 @@ impl ClusterControl {
         }
     }
 
-    /// Whether some quorum is out of reach only because of the change.
+    /// Returns whether some quorum is unreachable only because of the change.
     fn is_blocked(&self, active: &ActiveLayout) -> bool {
         let is_up = |node: &NodeId| *node == self.cluster.node || self.coordinator.is_up(*node);
         let up_nodes: BTreeSet<NodeId> =

@@ -1,4 +1,4 @@
-//! Browsing messages without changing them, and manual interventions: delete one, purge.
+//! Read-only browsing, and the manual operations that delete one message or purge a source.
 
 use super::Messaging;
 use super::sources::{Source, SourceInfo};
@@ -12,51 +12,46 @@ use tertulia_protocol::stream::{MessageId, MessageState, Position};
 use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
 use tertulia_replication::operations::settle::SettleOutcome;
 
-/// The state of a message, as users see it.
+/// The state of a message as reported to users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageStatus {
-    /// Waiting to be received, or for an older one of its group.
+    /// Available for delivery, or blocked by an older message in its group.
     Ready,
-    /// Under a running lease.
     Leased,
-    /// Not due yet.
+    /// Not yet due.
     Delayed,
-    /// A dead letter.
+    /// Dead-lettered.
     Dead,
 }
 
-/// A browsed message.
 #[derive(Clone, Debug)]
 pub struct BrowsedMessage {
-    /// Its id.
     pub id: String,
-    /// What its sender sent; and where and why it died, if it did.
+    /// The content as sent, plus dead-letter details if the message was dead-lettered.
     pub content: Content,
-    /// The name of its sender.
+    /// The sender's user name.
     pub sender: String,
-    /// When, wall time in ms.
+    /// The send time (wall clock, ms).
     pub sent_ms: u64,
-    /// Leases so far.
+    /// The number of times the message has been leased.
     pub receive_count: i32,
-    /// Failures so far.
+    /// The number of failed deliveries.
     pub failure_count: i32,
-    /// Its state.
     pub state: MessageStatus,
-    /// When it is due, wall time in ms; only while it is delayed.
+    /// When the message is due (wall clock, ms). Set only while it is delayed.
     pub ready_ms: Option<u64>,
-    /// The name of the user who has it; only while it is leased.
+    /// The lease holder's user name. Set only while the message is leased.
     pub leased_by: Option<String>,
-    /// The lease's end, wall time in ms; only while it is leased.
+    /// When the lease expires (wall clock, ms). Set only while the message is leased.
     pub lease_expires_ms: Option<u64>,
-    /// Why it is or is not handed out, for people.
+    /// A human-readable explanation of why the message can or cannot be delivered.
     pub explanation: String,
-    /// The memory of the messages that were read together, if they are large. To be held until this one is
-    /// encoded.
+    /// The memory reservation shared by a large batch. Hold it until this message is encoded.
     pub memory: Option<Arc<Reservation>>,
 }
 
 impl Messaging {
-    /// Looks at messages in dispatch order, of one state if given. Nothing changes.
+    /// Lists messages in dispatch order without changing them, optionally filtered by state.
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `Overloaded`.
@@ -74,7 +69,7 @@ impl Messaging {
         let parts: [&[u8]; 4] =
             [b"messages", &info.stream.generation.0, &info.reader.0, state_name];
         let list = Paginator::new(&parts);
-        // A cursor holds a place. One that does not was made by another version, and is ignored.
+        // A cursor that does not decode to a position comes from another version and is ignored.
         let position = |encode: Vec<u8>| postcard::from_bytes::<Position>(&encode).ok();
         let options = BrowseOptions {
             state: state.map(to_message_state),
@@ -98,7 +93,7 @@ impl Messaging {
         Ok(Page { items: items.collect(), next })
     }
 
-    /// Looks at one message.
+    /// Returns one message without changing it.
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`.
@@ -118,8 +113,9 @@ impl Messaging {
             .ok_or(BrokerError::MessageNotFound)
     }
 
-    /// A reader, and the message that an id names. An id of another stream may belong to a newer creation
-    /// of the source, so the homes are asked for the present one [R41].
+    /// Resolves a source and parses a message id. An id from another stream may belong to a newer
+    /// generation of the source, so the current generation is then confirmed with the
+    /// acceptors [R41].
     pub(super) async fn resolve_message(
         &self,
         caller: &Caller,
@@ -137,11 +133,12 @@ impl Messaging {
         parsed_id.map(|id| (info, id)).ok_or(BrokerError::MessageNotFound)
     }
 
-    /// Deletes one message, even if it is leased. Succeeds also if it is gone already.
+    /// Deletes one message, even if it is leased. Deleting a message that no longer exists
+    /// succeeds.
     ///
     /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` for what is no id of its messages, `Overloaded`,
-    /// `NotEnoughReplicas`.
+    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
+    /// `Overloaded`, `NotEnoughReplicas`.
     pub async fn delete_message(
         &self,
         caller: &Caller,
@@ -168,13 +165,14 @@ impl Messaging {
         Ok(())
     }
 
-    /// Deletes every message that was acknowledged to its sender before, and none that is sent after.
-    /// Returns how many there were.
+    /// Deletes every message whose send was confirmed before this call, and none that is sent after
+    /// it. Returns the number of deleted messages.
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn purge(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<i64> {
-        // First, so that no message survives the purge under a key that is forgotten [R34].
+        // Count the purge first, so that no message survives it under a discarded deduplication
+        // key [R34].
         if let Source::Queue(name) = source {
             self.objects.record_purge(caller, name).await?;
         }
@@ -194,7 +192,8 @@ impl Messaging {
         Ok(saturating_i64(count))
     }
 
-    /// A message as users see it; `None` if it is settled or expired.
+    /// Converts a snapshot to its user-facing form. Returns `None` if the message is settled or
+    /// expired.
     fn to_browsed_message(
         &self,
         info: &SourceInfo,
@@ -252,7 +251,7 @@ fn status_name(state: MessageStatus) -> &'static str {
     }
 }
 
-/// Why a message is or is not handed out.
+/// Explains why a message can or cannot be delivered.
 fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
     let failures = match snapshot.failure_count {
         1 => "1 failure".to_owned(),
@@ -294,7 +293,7 @@ fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
     }
 }
 
-/// A span of time in words, rounded up.
+/// Formats a duration for display, rounded up.
 fn format_duration(ms: u64) -> String {
     let seconds = ms.div_ceil(1_000);
     let pluralize = |count: u64, unit: &str| match count {
@@ -309,7 +308,7 @@ fn format_duration(ms: u64) -> String {
     }
 }
 
-/// A count in the integer type of API answers.
+/// Converts a count to the integer type of API responses, saturating on overflow.
 pub(crate) fn saturating_i64(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }

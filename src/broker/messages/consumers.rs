@@ -1,16 +1,18 @@
-//! Consumers: messages are pushed to a client as they come.
+//! Push consumers, which deliver messages to a client as they arrive.
 //!
-//! A consumer pulls messages from its source while it has room, and hands them out one by one. It remembers
-//! which of them are unsettled; when it ends they are given back at once, counted as failures or not.
-//! Messages that it leased in advance and did not hand out go back as if never leased. The caller's rights
-//! and its connection are checked at each delivery [R45].
+//! A consumer prefetches messages from its source while it has capacity, and delivers them one at a
+//! time. When it closes, its unsettled messages are released immediately, as failures or not
+//! depending on the [`CloseMode`]. Prefetched messages that were never delivered are withdrawn as
+//! if they had never been leased. The caller's permissions and connection are checked on every
+//! delivery [R45].
 //!
-//! While a consumer lives, the leases of its unsettled messages are renewed: see `renewal`.
+//! The leases of unsettled messages are renewed while the consumer is open; see `renewal`.
 //!
-//! A settlement through this node makes room at once. Settlements through other nodes are read from this
-//! node's replica, while there is no room and before a lease counts as over. A node without a replica makes
-//! room when the lease, as last known here, ends; giving such a message back then does nothing, because the
-//! replicas know that the lease is over.
+//! A settlement through this node frees capacity immediately. Settlements through other nodes are
+//! read from the local replica, while the consumer is at capacity and before a lease is treated as
+//! expired. A node without a replica frees the capacity at the lease's last known expiry time.
+//! Releasing such a message later has no effect, because the replicas know that the lease is no
+//! longer active.
 
 use super::Messaging;
 use super::receipts::Receipt;
@@ -35,24 +37,25 @@ mod renewal;
 
 pub use options::{CloseMode, ConsumerOptions, FlowControl, SourceName, StopReason};
 
-/// The first pause after the source could not be asked; each next one is twice as long, up to
-/// [`BACKOFF_MAX`].
+/// The initial backoff after a transient error. It doubles on each retry, up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The first pause between two checks of the leases while there is no room for more messages; each next one
-/// is twice as long, up to a second.
+/// The initial interval between lease checks while the consumer is at capacity. It doubles after
+/// each check, up to one second.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// Attempts to give leases back, with pauses that grow from [`BACKOFF_MIN`] to [`BACKOFF_MAX`].
+/// The maximum number of attempts to release leases, with backoff from [`BACKOFF_MIN`] to
+/// [`BACKOFF_MAX`].
 const RELEASE_ATTEMPTS: u32 = 8;
 
-/// Identifies a lease. Leases of one batch differ in the message, leases of one message in the requester.
+/// Identifies a lease. Leases in one batch share the requester, and leases on one message share the
+/// dot.
 type LeaseKey = (RequesterId, Dot);
 
 fn lease_key(receipt: &Receipt) -> LeaseKey {
     (receipt.requester, receipt.position.1)
 }
 
-/// The consumers of this node by the leases they hold, to inform them of settlements.
+/// Indexes this node's consumers by lease, so that they can be notified of settlements.
 #[derive(Default)]
 pub(crate) struct LeaseHolders(Mutex<BTreeMap<LeaseKey, Weak<ConsumerState>>>);
 
@@ -62,7 +65,8 @@ impl LeaseHolders {
     }
 }
 
-/// A consumer. Dropped without [`Consumer::close`], its messages count as failed.
+/// A push consumer. If it is dropped without [`Consumer::close`], its unsettled messages count as
+/// failed.
 pub struct Consumer(Arc<ConsumerState>);
 
 /// A handle to a consumer, for tasks that do not own it.
@@ -76,47 +80,48 @@ struct ConsumerState {
     lease_seconds: Option<i32>,
     flow_control: FlowControl,
     state: Mutex<DeliveryState>,
-    /// Notified when there may be room.
+    /// Notified when capacity may have become available.
     capacity_freed: Notify,
-    /// Notified when a message is handed out, and when the consumer is gone.
+    /// Notified when a message is delivered and when the consumer is dropped.
     wake_renewal: Arc<Notify>,
-    /// Cancelled when nothing more comes; `State::ended` says why.
+    /// Cancelled when delivery stops. `DeliveryState::stop_reason` holds the reason.
     stop_token: CancellationToken,
     _memory: Reservation,
 }
 
 struct DeliveryState {
-    /// Messages that may still be handed out, with [`FlowControl::Credit`].
+    /// The number of messages that may still be delivered under [`FlowControl::Credit`].
     credit: usize,
-    /// Leased in advance and not handed out yet.
+    /// Messages that are leased but not yet delivered.
     prefetched: VecDeque<PrefetchedMessage>,
-    /// Handed out, by lease.
+    /// The leases of delivered messages.
     unsettled: BTreeMap<LeaseKey, PushedLease>,
     stop_reason: Option<StopReason>,
 }
 
-/// A lease of a message that was handed out.
+/// The lease on a delivered message.
 #[derive(Clone, Copy)]
 struct PushedLease {
     receipt: Receipt,
-    /// Its duration when it began or was last extended, in ms.
+    /// The duration of the lease when it was granted or last extended.
     lease_ms: u64,
-    /// Its end as last known (boottime, ms).
+    /// The last known expiry time (boottime).
     expires_at_ms: u64,
-    /// When the message was handed out (boottime, ms).
+    /// When the message was delivered (boottime).
     pushed_at_ms: u64,
 }
 
 struct PrefetchedMessage {
     message: ReceivedMessage,
     receipt: Receipt,
-    /// Boottime, in ms.
+    /// When the message was prefetched (boottime).
     leased_at_ms: u64,
     expires_at_ms: u64,
 }
 
 impl PrefetchedMessage {
-    /// Whether it has waited for so long that another consumer should get it.
+    /// Returns whether the message has been buffered for so long that another consumer should get
+    /// it.
     fn is_stale(&self, now_ms: u64) -> bool {
         let half_lease_ms = (self.expires_at_ms - self.leased_at_ms) / 2;
         now_ms >= self.leased_at_ms + half_lease_ms.min(limits::PREFETCH_AGE_MS_MAX)
@@ -124,10 +129,11 @@ impl PrefetchedMessage {
 }
 
 impl Messaging {
-    /// Begins a consumer.
+    /// Starts a consumer.
     ///
     /// # Errors
-    /// [`BrokerError`], when the source is unknown, or the caller may not receive from it or has no memory left.
+    /// Fails if the source does not exist, or if the caller may not receive from it or has reached
+    /// its memory limit.
     pub async fn consume(
         self: &Arc<Self>,
         caller: Caller,
@@ -159,12 +165,13 @@ impl Messaging {
         Ok(Consumer(shared))
     }
 
-    /// Returns when the broker is stopping.
+    /// Waits until the broker starts shutting down.
     pub async fn stopping(&self) {
         self.stopping.cancelled().await;
     }
 
-    /// Informs the consumer that holds a lease, if it is at this node, of what became of the lease.
+    /// Reports the outcome of a settlement to the consumer that holds the lease, if it runs on this
+    /// node.
     pub(crate) fn notify_consumer(
         &self,
         receipt: &Receipt,
@@ -184,8 +191,8 @@ impl Messaging {
         }
     }
 
-    /// Gives leases of a reader back, and tries again for a while if that is refused: the messages
-    /// would stay hidden until their leases end.
+    /// Releases leases of one reader. Failures are retried for a while, because the messages would
+    /// otherwise stay invisible until their leases expire.
     async fn release_with_retry(
         &self,
         target: (Generation, SubscriptionId),
@@ -194,8 +201,8 @@ impl Messaging {
         let (generation, reader) = target;
         let mut backoff = BACKOFF_MIN;
         for _ in 0..RELEASE_ATTEMPTS {
-            // Rights are not checked: a caller that lost them gives back too. A deleted stream has no
-            // leases.
+            // Permissions are not checked: leases are released even if the caller lost access. A
+            // deleted stream has no leases.
             let Some((_, record)) = self.catalog.stream_by_generation(generation) else { return };
             if record.state != Stage::Live {
                 return;
@@ -221,7 +228,7 @@ impl Messaging {
     }
 }
 
-/// Checks a consumer from time to time until it ends.
+/// Runs periodic maintenance on a consumer until it stops.
 async fn monitor(consumer: Weak<ConsumerState>) {
     loop {
         tokio::time::sleep(limits::CONSUMER_CHECK_INTERVAL).await;
@@ -257,7 +264,7 @@ impl ConsumerState {
         self.lock().stop_reason.clone()
     }
 
-    /// How many messages may be leased now.
+    /// Returns how many more messages may be leased now.
     fn capacity(&self) -> usize {
         let state = self.lock();
         let lease_count = state.unsettled.len() + state.prefetched.len();
@@ -270,9 +277,9 @@ impl ConsumerState {
         }
     }
 
-    /// Leases messages, waiting for one.
+    /// Long-polls for messages and adds them to the prefetch buffer.
     async fn prefetch(&self, max: usize, lease_seconds: i32) -> BrokerResult<()> {
-        // Short leases are taken one at a time: others would run out before their messages are handed out.
+        // Short leases are taken one at a time, because they could expire in the buffer.
         let max = if lease_seconds < 5 { 1 } else { max.min(limits::PREFETCH_MESSAGES_MAX) };
         let request = ReceiveRequest {
             max_messages: saturating_i32(max as u64),
@@ -299,13 +306,13 @@ impl ConsumerState {
         Ok(())
     }
 
-    /// Hands the next message out. From here on it is unsettled.
+    /// Takes the next prefetched message and tracks it as unsettled.
     fn deliver(self: &Arc<Self>) -> Option<ReceivedMessage> {
         let now_ms = self.now_ms();
         let mut state = self.lock();
         while let Some(entry) = state.prefetched.pop_front() {
             let PrefetchedMessage { mut message, receipt, leased_at_ms, expires_at_ms } = entry;
-            // A message whose lease ran out may be another consumer's by now.
+            // The lease expired, so another consumer may have the message by now.
             if expires_at_ms <= now_ms {
                 continue;
             }
@@ -327,10 +334,11 @@ impl ConsumerState {
 }
 
 impl Consumer {
-    /// The next message, waiting for it as long as it takes. Cancelling the wait loses no message.
+    /// Waits for the next message, without a timeout. Cancelling the future does not lose a
+    /// message.
     ///
     /// # Errors
-    /// [`End`]: nothing more comes.
+    /// Returns the [`StopReason`] once delivery has stopped.
     pub async fn next(&mut self) -> Result<ReceivedMessage, StopReason> {
         let shared = &self.0;
         let (mut backoff, mut poll_interval) = (BACKOFF_MIN, POLL_INTERVAL_MIN);
@@ -341,11 +349,12 @@ impl Consumer {
             }
             let (caller, source) = (&shared.caller, shared.source.as_source());
             let info = match shared.messaging.authorize_consumer(caller, source).await {
-                // No majority can confirm the caller's rights now: nothing is handed out until one does.
+                // Delivery pauses until a majority can confirm the caller's permissions.
                 Err(error) if is_transient(&error) => None,
                 result => Some(result.map_err(StopReason::Rejected)?),
             };
-            // Paused or suspended: what is leased ahead goes back when it is stale.
+            // While the source is paused or suspended, prefetched messages are released once they
+            // are stale.
             if info.as_ref().is_some_and(|info| !info.is_paused)
                 && let Some(message) = shared.deliver()
             {
@@ -387,13 +396,13 @@ impl Consumer {
         }
     }
 
-    /// A handle to this consumer.
     #[must_use]
     pub fn handle(&self) -> Handle {
         Handle(self.0.clone())
     }
 
-    /// Takes back a message that was handed out but did not reach the client: it counts as never leased.
+    /// Withdraws a message that was delivered but never reached the client, as if it had never been
+    /// leased.
     pub fn withdraw(&self, message: &ReceivedMessage) {
         let receipt =
             message.receipt.as_deref().and_then(|it| self.0.messaging.decrypt_receipt(it));
@@ -403,7 +412,7 @@ impl Consumer {
         }
     }
 
-    /// Ends it, and returns when its messages are given back.
+    /// Closes the consumer and waits until its messages are released.
     pub async fn close(self, mode: CloseMode) {
         let _ = self.0.close(mode).await;
     }
@@ -416,10 +425,10 @@ impl Drop for Consumer {
 }
 
 impl Handle {
-    /// Lets that many more messages come.
+    /// Allows `amount` more messages to be delivered.
     ///
     /// # Errors
-    /// `Invalid`, when that is more than a consumer may have.
+    /// `Invalid` if the total credit would exceed the limit.
     pub fn add_credit(&self, amount: usize) -> BrokerResult<()> {
         let max = usize::try_from(limits::CREDIT_MAX).unwrap_or(0);
         {
@@ -438,7 +447,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Lets nothing more come. Messages that were handed out stay leased until the consumer ends.
+    /// Stops delivery. Messages that were already delivered stay leased until the consumer closes.
     pub fn cancel(&self) {
         self.0.stop(StopReason::Cancelled);
         let prefetched = std::mem::take(&mut self.0.lock().prefetched);
@@ -447,14 +456,14 @@ impl Handle {
         drop(self.0.release(prefetched.collect()));
     }
 
-    /// How many messages are unsettled, as far as this node knows.
+    /// Returns the number of unsettled messages known to this node.
     #[must_use]
     pub fn unsettled(&self) -> usize {
         self.0.lock().unsettled.len()
     }
 }
 
-/// Whether a retry may succeed.
+/// Returns whether a retry may succeed.
 fn is_transient(error: &BrokerError) -> bool {
     matches!(
         error,

@@ -44,7 +44,7 @@ impl Fixture {
         self.broker.messages.settle(&self.ana, Source::Queue("q"), settlement).await.unwrap();
     }
 
-    /// Settles as another node would: the consumers of this node are not informed.
+    /// Settles a message as another node would, without notifying this node's consumers.
     async fn settle_via_other_node(&self, message: &ReceivedMessage, action: SettleAction) {
         let receipt =
             self.broker.messages.decrypt_receipt(message.receipt.as_deref().unwrap()).unwrap();
@@ -70,7 +70,8 @@ async fn next(consumer: &mut Consumer) -> Result<ReceivedMessage, StopReason> {
         .expect("no message arrived")
 }
 
-/// Whether the consumer waits: one poll is enough where all is decided in memory.
+/// Returns whether the consumer has nothing to deliver. A short timeout suffices, because all state
+/// is in memory.
 async fn is_blocked(consumer: &mut Consumer) -> bool {
     tokio::time::timeout(Duration::from_millis(50), consumer.next()).await.is_err()
 }

@@ -1,7 +1,7 @@
-//! The depths of all queues and subscriptions, for the metrics.
+//! Queue and subscription depths for metrics.
 //!
-//! They come from this node's own copies in memory, so a scrape asks neither the disk nor another node, and is answered
-//! while the cluster is sick. `expiry` loads the streams that have messages.
+//! Depths are read from this node's in-memory replicas. A scrape therefore needs no disk or network
+//! access, and works while the cluster is unhealthy. `expiry` loads the streams that have messages.
 
 use super::Messaging;
 use crate::Caller;
@@ -10,27 +10,27 @@ use tertulia_base::limits::METRICS_QUEUES_MAX;
 use tertulia_protocol::record::{Record, Value};
 use tertulia_replication::operations::cluster_stats::ReaderStats;
 
-/// The states in which messages are counted, in the order of [`Depth::messages`].
+/// The message states, in the order of [`Depth::messages`].
 pub const STATES: [&str; 4] = ["ready", "leased", "delayed", "dead"];
 
-/// What a queue or subscription holds, as this node's replica has it.
+/// The depth of a queue or subscription according to the local replica.
 #[derive(Clone, Debug)]
 pub struct Depth {
     /// The name of the queue, or `topic/subscription`.
     pub name: String,
-    /// Messages by their [`STATES`].
+    /// Message counts, indexed like [`STATES`].
     pub messages: [u64; 4],
-    /// Bytes of all of them, as kept.
+    /// The stored size of all messages.
     pub bytes: u64,
-    /// Since the oldest was sent that is ready or leased; 0: there is none.
+    /// The age of the oldest ready or leased message, or 0 if there is none.
     pub oldest_age_seconds: u64,
-    /// Replicas that are away or behind.
+    /// The number of replicas that are offline or lagging.
     pub replicas_behind: u64,
 }
 
 impl Messaging {
-    /// Sets the metrics of all messages together, which name no queue. One node dispatches a stream, so totals over
-    /// all nodes count each message once.
+    /// Updates the aggregate gauges, which have no queue label. Only a stream's dispatcher counts
+    /// it, so a sum over all nodes counts each message once.
     pub fn update_total_metrics(&self) {
         let readers = self.operations.count_loaded();
         let dispatched_here = || readers.iter().filter(|stats| stats.is_dispatcher);
@@ -45,7 +45,8 @@ impl Messaging {
         metrics::gauge!("tertulia_queues_under_replicated").set(under_replicated as f64);
     }
 
-    /// The [`METRICS_QUEUES_MAX`] deepest queues and subscriptions that the caller may see, and how many more there are.
+    /// Returns the [`METRICS_QUEUES_MAX`] deepest queues and subscriptions visible to the caller,
+    /// and the number omitted.
     #[must_use]
     pub fn visible_depths(&self, caller: &Caller) -> (Vec<Depth>, usize) {
         let is_visible = |record: &Record| match &record.value {

@@ -1,5 +1,5 @@
-//! Worker: drops expired messages, makes dead letters of those that failed too often, and removes the rows
-//! of purges.
+//! The maintenance task: drops expired messages, dead-letters messages that failed too often, and
+//! deletes purged rows.
 
 use super::Messaging;
 use crate::{BrokerError, BrokerResult};
@@ -12,15 +12,16 @@ use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
-/// How often the worker runs without being notified.
+/// The interval at which the task runs when it is not notified.
 const PERIOD: Duration = Duration::from_secs(5);
-/// How long the worker pauses when it could not lease the messages that it has to end, plus up to as much
-/// again at random: what it gives back notifies it at once.
+/// The backoff after the task failed to lease messages that it must process, plus random jitter of
+/// up to the same length. Without it the task would spin, because releasing its leases notifies it
+/// again.
 const BACKOFF_MS: u64 = 100;
-/// Streams whose first message is checked in one run.
+/// The maximum number of streams whose first message is checked in one run.
 const STREAMS_PER_SCAN: usize = 1_000;
 
-/// Streams that are to be tried again after a while.
+/// Streams with a scheduled retry.
 type RetrySet = Arc<Mutex<BTreeSet<Generation>>>;
 
 fn lock_retries(retries: &RetrySet) -> MutexGuard<'_, BTreeSet<Generation>> {
@@ -28,10 +29,10 @@ fn lock_retries(retries: &RetrySet) -> MutexGuard<'_, BTreeSet<Generation>> {
 }
 
 impl Messaging {
-    /// Runs until the node stops.
+    /// Runs the maintenance task until the node stops.
     pub async fn run_maintenance(self: Arc<Self>, task: Task) {
         let queue = self.coordinator.replica().maintenance_queue().clone();
-        // Messages that a crash left between two streams come first.
+        // Start with messages whose move between two streams was interrupted by a crash.
         self.schedule_linked_topics();
         let mut after = None;
         let retries = RetrySet::default();
@@ -68,7 +69,7 @@ impl Messaging {
         }
     }
 
-    /// Has a stream tried again after a while: once, however often this is called meanwhile.
+    /// Schedules a maintenance retry for a stream, unless one is already scheduled.
     fn retry_later(&self, retries: &RetrySet, generation: Generation) {
         if !lock_retries(retries).insert(generation) {
             return;
@@ -82,7 +83,7 @@ impl Messaging {
         }));
     }
 
-    /// Does the upkeep that is left to do in a stream; none if it is gone. Returns whether something could
+    /// Runs pending maintenance on a stream, if it still exists. Returns whether any message could
     /// not be leased or moved.
     pub(crate) async fn maintain_stream(&self, generation: Generation) -> BrokerResult<bool> {
         let Some((key, record)) = self.catalog.stream_by_generation(generation) else {
@@ -120,8 +121,8 @@ impl Messaging {
         Ok(has_remaining)
     }
 
-    /// Drops expired messages at the head of some streams, beginning after a name. Returns where to go on:
-    /// queues first, then topics.
+    /// Drops expired messages at the head of one page of streams, starting after the cursor
+    /// `after`. Scans queues first, then topics. Returns the next cursor, or `None` at the end.
     pub(crate) async fn scan_heads(
         &self,
         after: Option<(Kind, Vec<u8>)>,

@@ -1,7 +1,8 @@
-//! A manager ends a consumer's lease, for example one of twelve hours whose consumer has died.
+//! Force release: a user with the manage permission revokes a lease, such as a 12-hour lease whose
+//! consumer crashed.
 //!
-//! The broker makes the receipt that the consumer has, and releases the message with it. So the replicas judge and
-//! record this like any release [R57].
+//! The broker reconstructs the consumer's receipt and releases the message with it, so the replicas
+//! validate and record this like any other release [R57].
 
 use super::Messaging;
 use super::receipts::{Receipt, fingerprint};
@@ -12,11 +13,12 @@ use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::record::Permission;
 
 impl Messaging {
-    /// Releases a message whoever holds it. `release` says how; its receipt is not looked at.
+    /// Releases a message regardless of who holds the lease. `release` supplies the outcome; its
+    /// receipt is ignored.
     ///
     /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` for a text that is no id of its messages, `NotLeased`, `Invalid`
-    /// as of [`Self::settle`], `Overloaded`, `NotEnoughReplicas`.
+    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
+    /// `NotLeased`, `Invalid` as for [`Self::settle`], `Overloaded`, `NotEnoughReplicas`.
     pub async fn force_release(
         &self,
         caller: &Caller,
@@ -47,7 +49,7 @@ impl Messaging {
                 counter,
                 receive_count,
                 failure_count,
-                // As for a lease that seems over, a majority is asked before anything is written [F4].
+                // Treat the lease as expired, so that a majority is queried before any write [F4].
                 expires_ms: 0,
             };
             let settlement =

@@ -1,7 +1,8 @@
-//! Links: subscriptions whose consumer is the broker itself [F17].
+//! Links: subscriptions that the broker itself consumes [F17].
 //!
-//! The coordinator of a publish forwards at once, after the durable store; the upkeep worker moves what is
-//! left. The rights of the subscription's creator are checked at each forward.
+//! The coordinator of a publish forwards the messages as soon as they are durable, and the
+//! maintenance task forwards any that remain. The permissions of the subscription's creator are
+//! checked on every forward.
 
 use super::Messaging;
 use crate::object::Object;
@@ -18,13 +19,15 @@ use tertulia_replication::operations::send::StoreOutcome;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
-/// Messages moved in one batch.
+/// The maximum number of messages moved in one batch.
 const BATCH_SIZE: usize = 100;
-/// After this many batches in a row of which nothing could be moved, the rest waits for a later run.
+/// After this many consecutive batches without progress, the remaining messages wait for a later
+/// run.
 const STALLED_BATCHES_MAX: usize = 10;
 
 impl Messaging {
-    /// The link of a subscription that delivers into a queue, if it may deliver now.
+    /// Returns the link of a subscription that delivers into a queue, or `None` if it cannot
+    /// deliver now.
     fn subscription_link(
         &self,
         topic: (&Record, &Topic),
@@ -61,8 +64,8 @@ impl Messaging {
         subscriptions.iter().filter_map(to_link).collect()
     }
 
-    /// Forwards what was just published along all links of its topic. What meets an obstacle is
-    /// left to the worker.
+    /// Forwards newly published messages over all links of their topic. Messages that cannot be
+    /// forwarded now are left to the maintenance task.
     pub(crate) async fn forward_published(
         &self,
         record: &Record,
@@ -85,7 +88,7 @@ impl Messaging {
             (link, self.move_within_quotas(&link.target, future))
         });
         has_remaining |= self.run_moves(forwards.collect()).await.is_err();
-        // A message stays on an ordered link while an older one of its group is there.
+        // On an ordered link, a message waits while an older message in its group is pending.
         has_remaining |= links.iter().any(|link| {
             settings::reader_rules(&self.catalog, record.generation, link.reader).is_grouped
         });
@@ -94,8 +97,8 @@ impl Messaging {
         }
     }
 
-    /// Moves the messages that wait on the links of a topic. An obstacle on one link does not hold up the
-    /// others; the first obstacle is returned.
+    /// Forwards the pending messages on a topic's links. An error on one link does not block the
+    /// others. Returns the first error.
     pub(crate) async fn forward_pending(
         &self,
         record: &Record,
@@ -105,8 +108,8 @@ impl Messaging {
         self.run_moves(links.iter().map(|link| (link, self.move_all(link))).collect()).await
     }
 
-    /// Runs the moves of links, and returns the first obstacle. Those that a quota limits run one after the
-    /// other: at once, each would find the same room.
+    /// Runs the moves of several links and returns the first error. Moves that are subject to a
+    /// quota run sequentially, because concurrent moves would each see the same free capacity.
     async fn run_moves<T>(
         &self,
         moves: Vec<(&Link, impl Future<Output = Result<T, op::ReplicaError>>)>,
@@ -125,11 +128,11 @@ impl Messaging {
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 
-    /// Moves the messages that a link may move now. One that has to stay does not hold up those behind it.
-    /// Returns whether nothing is left.
+    /// Moves all messages that a link can move now. A stuck message does not block later ones.
+    /// Returns whether no messages remain.
     async fn move_all(&self, link: &Link) -> Result<bool, op::ReplicaError> {
-        // Only the dispatcher does this. The other replicas would try again and again to move messages that
-        // it has not finished yet.
+        // Only the dispatcher moves messages. Other replicas would keep trying to move the messages
+        // that it is still working on.
         if !self.coordinator.is_dispatcher(&link.source) {
             return Ok(true);
         }
@@ -142,13 +145,13 @@ impl Messaging {
                 let link = link.with_new_deadline();
                 let future = Box::pin(self.maintenance.forward_leftovers(&link, positions));
                 let moved_count = self.move_within_quotas(&link.target, future).await?;
-                // Messages that met an obstacle are tried once more before those behind them.
+                // Retry a partly moved batch once before continuing with later messages.
                 if 0 < moved_count && moved_count < count && !is_retry {
                     is_retry = true;
                     continue;
                 }
-                // Messages that a majority has settled may still be open at this replica until its next
-                // repair.
+                // Messages that a majority has settled may stay pending on this replica until its
+                // next repair.
                 has_remaining |= moved_count < count;
                 stalled_batches = if moved_count == 0 { stalled_batches + 1 } else { 0 };
             }
@@ -159,7 +162,7 @@ impl Messaging {
         }
     }
 
-    /// The link that moves a reader's dead messages into another queue of the same owner.
+    /// Returns the link that moves a reader's dead letters to another queue with the same owner.
     fn dead_letter_link(
         &self,
         source: StreamRef,
@@ -169,7 +172,7 @@ impl Messaging {
     ) -> Option<Link> {
         let name = QueueName::parse(target).ok()?;
         let record = self.catalog.queue(&name)?;
-        // The name may belong to another owner's queue by now.
+        // The queue may have been recreated by another owner.
         let queue = record.queue().filter(|queue| queue.owner == owner)?;
         let hash = Sha256::new()
             .chain_update(b"tertulia/1 dead")
@@ -182,7 +185,7 @@ impl Messaging {
         Some(Link { id, source, reader, target, provenance: Provenance::DeadLetter(origin) })
     }
 
-    /// The links that move a stream's dead messages to their dead-letter queues.
+    /// Returns the links that move a stream's dead letters to their dead-letter queues.
     fn dead_letter_links(&self, key: &RecordKey, record: &Record, source: &StreamRef) -> Vec<Link> {
         let name = crate::objects::record_name(key);
         match &record.value {
@@ -211,9 +214,9 @@ impl Messaging {
         }
     }
 
-    /// Moves dead messages to their dead-letter queues. Those that cannot be moved stay where they are
-    /// [R33]. Returns whether there are any: the worker then pauses, as the attempt itself notifies it
-    /// again at once.
+    /// Moves dead letters to their dead-letter queues. Those that cannot be moved stay in
+    /// place [R33]. Returns whether any remain, in which case the task backs off, because the
+    /// attempt itself notifies it again.
     pub(crate) async fn move_dead_letters(
         &self,
         key: &RecordKey,
@@ -232,7 +235,7 @@ impl Messaging {
         has_remaining
     }
 
-    /// Notes every topic with links for the worker, which finds what a crash left between two streams.
+    /// Schedules maintenance for every topic with links, to finish moves that a crash interrupted.
     pub(crate) fn schedule_linked_topics(&self) {
         for (_, record) in self.catalog.linked_subscriptions() {
             if let Some(subscription) = record.subscription() {
@@ -241,8 +244,8 @@ impl Messaging {
         }
     }
 
-    /// Whether the broker moves messages of a stream by itself. Such streams are checked from time to time,
-    /// as their messages may have waited for a right or for space.
+    /// Returns whether a stream has links. Such streams are checked periodically, because their
+    /// messages may be blocked by a missing permission or a full target.
     pub(crate) fn has_links(&self, record: &Record) -> bool {
         let has_link = |(_, sub): &(RecordKey, Arc<Record>)| {
             sub.subscription().is_some_and(|subscription| {

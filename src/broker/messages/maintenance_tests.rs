@@ -1,4 +1,4 @@
-//! Background work passes over an idle queue, and comes back to it with each kind of use.
+//! Background maintenance skips an idle queue, and resumes on each kind of activity.
 
 #![allow(clippy::unwrap_used)]
 use crate::testing::{broker, user};

@@ -1,4 +1,4 @@
-//! Messages on their way: send, publish, receive, settle, browse, consumers, links, expiry.
+//! Message operations: send, publish, receive, settle, browse, push consumers, links and expiry.
 
 pub mod browse;
 pub mod consumers;
@@ -39,7 +39,7 @@ use tertulia_security::{Keys, ReceiptCipher};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-/// Takes messages in, hands them out, and moves them along links.
+/// Accepts and delivers messages, and forwards them over links.
 pub struct Messaging {
     records: Arc<Records>,
     access: Arc<Access>,
@@ -54,11 +54,11 @@ pub struct Messaging {
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
     stopping: CancellationToken,
-    /// The leases of pushed messages, whose consumers are notified when one is settled.
+    /// Maps the lease of each pushed message to its consumer, which is notified of the settlement.
     consumers: consumers::LeaseHolders,
-    /// Places for receivers that wait.
+    /// Limits the number of long polls, with a share for each user.
     wait_permits: FairPool<UserId>,
-    /// Places for receivers that put off their first try.
+    /// Limits the number of receives that delay their first attempt.
     delay_permits: Semaphore,
     memory: Memory,
     meters: usage::Meters,
@@ -94,7 +94,7 @@ impl Messaging {
         }
     }
 
-    /// The account to which a caller's messages and consumers are charged.
+    /// Returns the memory account that is charged for the caller's messages and consumers.
     fn account(&self, caller: &Caller) -> Account {
         self.memory.user_account(caller.user, caller.origin.address)
     }

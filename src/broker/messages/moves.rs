@@ -1,7 +1,7 @@
-//! Moving messages from one queue into another of the same owner, by the steps of `requeue`.
+//! Moves messages between two queues with the same owner.
 //!
-//! A message keeps its sender. So it must not cross to another owner, whose consumers would take it for a message that
-//! the sender sent to them.
+//! A moved message keeps its sender. It must therefore not reach another owner, whose consumers
+//! would assume that the sender had addressed it to them.
 
 use super::Messaging;
 use super::browse::saturating_i64;
@@ -16,19 +16,19 @@ use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
 use tertulia_replication::operations::send::NewMessage;
 use tokio::time::Instant;
 
-/// The two queues of a move.
+/// The source and target queue of a move.
 struct Route {
     from: SourceInfo,
     to: SourceInfo,
-    /// Bytes of the largest message that `to` takes.
+    /// The maximum message size of `to`.
     message_bytes_max: usize,
-    /// Groups of which a message stays. Their later messages stay too, or they would overtake it.
+    /// Groups with a skipped message. Their later messages are skipped too, to preserve the order.
     blocked_groups: BTreeSet<String>,
 }
 
 impl Route {
-    /// The message that takes the place of `snapshot`, with what is left of its delay and its time to live. `None`: it
-    /// stays, because the other queue would refuse it.
+    /// Builds the copy for the target queue, with the remaining delay and time to live. Returns
+    /// `None` if the target would reject it.
     fn prepare_copy(&self, snapshot: &MessageSnapshot) -> Option<NewMessage> {
         let delay_ms = snapshot.due_in_ms.unwrap_or(0);
         if snapshot.content.size() > self.message_bytes_max || delay_ms > self.to.retention_ms {
@@ -41,10 +41,11 @@ impl Route {
 }
 
 impl Messaging {
-    /// Moves messages of a queue into another one, where they get new ids and have never failed.
+    /// Moves messages to another queue, where they get new ids and a failure count of 0.
     ///
     /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`, `NotEnoughReplicas`, those of a send.
+    /// `Invalid`, `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`,
+    /// `NotEnoughReplicas`, and the errors of a send.
     pub async fn move_messages(
         &self,
         caller: &Caller,
@@ -75,7 +76,8 @@ impl Messaging {
             )
         };
         self.resolve_source(caller, Source::Queue(from), Permission::Manage).await?;
-        // The caller may be able to read the messages in the other queue.
+        // The move requires the receive permission, because the caller may be able to read the
+        // target queue.
         let from = self.resolve_source(caller, Source::Queue(from), Permission::Receive).await?;
         let to = match self.resolve_source(caller, Source::Queue(to), Permission::Send).await {
             Err(BrokerError::QueueNotFound) => return Err(invalid_target()),
@@ -101,7 +103,7 @@ impl Messaging {
         max: usize,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
-        // Half of the time is left for the last page, and for the answer.
+        // Reserve half of the time for the last page and the response.
         let (from, deadline) = (route.from.clone(), Instant::now() + OPERATION_TIMEOUT / 2);
         let mut after = None;
         while (report.moved as usize) < max && Instant::now() < deadline {

@@ -1,4 +1,4 @@
-//! Publishing, which is sending into a topic.
+//! Publishes messages to topics.
 
 use super::Messaging;
 use super::send::{Durability, OutgoingMessage, SendResult, SendStatus, SendTarget};
@@ -7,22 +7,21 @@ use tertulia_base::names::TopicName;
 use tertulia_protocol::record::{Permission, Record, Topic};
 use tertulia_replication::operations::send::{Sender, StoreOutcome};
 
-/// How the publish of one message ended.
+/// The result of publishing one message.
 #[derive(Clone, Debug)]
 pub struct PublishResult {
-    /// As for a send.
     pub result: SendResult,
-    /// Subscriptions that get it.
+    /// The number of subscriptions that matched the message.
     pub matched: i32,
 }
 
 impl Messaging {
-    /// Publishes messages to a topic: each reaches every subscription that matches, or none. One
-    /// result per message, in order. With `require_route` a message that no subscription wants is
-    /// refused.
+    /// Publishes messages to a topic. Each message reaches either all matching subscriptions or
+    /// none. Returns one result per message, in order. With `require_route`, a message that matches
+    /// no subscription is rejected.
     ///
     /// # Errors
-    /// [`BrokerError`] when the request as a whole is refused; nothing is stored then.
+    /// Returns a [`BrokerError`] if the whole request is rejected, in which case nothing is stored.
     pub async fn publish(
         &self,
         caller: &Caller,
@@ -55,14 +54,14 @@ impl Messaging {
             self.operations.store(&stream, &sender, accepted, wait_for_all).await
         };
         self.forward_published(&record, value, &outcomes).await;
-        // Messages that were refused before the store have no entry in `stored`.
+        // Messages that failed validation have no entry in `outcomes`.
         let mut match_counts = outcomes.iter().map(match_count);
         let matched: Vec<i32> = errors
             .iter()
             .map(|error| if error.is_none() { match_counts.next().unwrap_or(0) } else { 0 })
             .collect();
         let mut results = self.to_results(&target, outcomes, errors).await;
-        // The replicas keep nothing of a message that no subscription wants, not even its key.
+        // The replicas store nothing for an unmatched message, not even its deduplication key.
         for (result, _) in results.iter_mut().zip(&matched).filter(|(_, count)| **count == 0) {
             if require_route && matches!(result.status, SendStatus::Stored { .. }) {
                 result.status = SendStatus::Failed(BrokerError::Unroutable);

@@ -1,5 +1,5 @@
-//! Receipts: the sealed proof that a client holds a message. They name queue, message and lease,
-//! so that any node can use them without looking anything up.
+//! Receipts: encrypted proof that a client holds a lease. A receipt identifies the source, message
+//! and lease, so any node can use it without a lookup.
 
 use super::Messaging;
 use super::consumers::SourceName;
@@ -15,70 +15,72 @@ use tertulia_protocol::stream::Position;
 use tertulia_replication::operations::receive::Lease;
 use tertulia_security::ReceiptCipher;
 
-/// Bytes of a receipt before it is sealed, about.
+/// The approximate size of a receipt before encryption.
 const ENCODED_BYTES_HINT: usize = 160;
 
-/// The sealed content. Fields are only appended: receipts outlive an upgrade.
+/// The plaintext of a receipt. Only append fields, because receipts must stay valid across
+/// upgrades.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// The stream.
+    /// Identifies the stream.
     pub generation: Generation,
-    /// The reader.
     pub reader: SubscriptionId,
-    /// CRC-32C of the source's name: tells a receipt of an earlier source of that name from one of another
-    /// source.
+    /// The CRC-32C of the source's name. Distinguishes a receipt for an earlier source with the
+    /// same name from a receipt for an unrelated source.
     pub address: u32,
-    /// The message.
+    /// Identifies the message.
     pub position: Position,
-    /// The holder.
+    /// Identifies the lease holder.
     pub requester: RequesterId,
-    /// The fence.
+    /// The fencing token.
     pub counter: u64,
-    /// Leases so far.
+    /// The number of times the message has been leased.
     pub receive_count: u32,
-    /// Failures so far.
+    /// The number of failed deliveries.
     pub failure_count: u32,
-    /// When the lease was to end as of its beginning, wall time in ms. Only a hint: the replicas decide.
+    /// The original expiry time of the lease (wall clock, ms). This is only a hint; the replicas
+    /// decide.
     pub expires_ms: u64,
 }
 
 impl Receipt {
-    /// The text that a client gets.
+    /// Returns the opaque string that is sent to the client.
     #[must_use]
     pub fn encrypt(&self, cipher: &ReceiptCipher) -> String {
         cipher.encrypt(&encode(self, ENCODED_BYTES_HINT))
     }
 
-    /// Opens a receipt that any node of this cluster sealed; `None` for any other text.
+    /// Decrypts a receipt issued by any node of this cluster. Returns `None` for any other string.
     #[must_use]
     pub fn decrypt(cipher: &ReceiptCipher, text: &str) -> Option<Self> {
         postcard::from_bytes(&cipher.decrypt(text)?).ok()
     }
 
-    /// The request to the replicas to settle the message.
+    /// Builds the replica request that settles the message.
     pub(crate) fn to_settle_item(&self, action: SettleAction) -> SettleItem {
         let Self { position, requester, counter, receive_count, failure_count, .. } = *self;
         SettleItem { position, requester, counter, receive_count, failure_count, action }
     }
 }
 
-/// The name's fingerprint in a receipt.
+/// Returns the fingerprint of a source's name, as stored in receipts.
 pub fn fingerprint(address: &Address) -> u32 {
     crc32c::crc32c(address.to_string().as_bytes())
 }
 
 impl Messaging {
-    /// Where the message of a receipt comes from.
+    /// Returns the queue or subscription that a receipt belongs to.
     ///
     /// # Errors
-    /// `InvalidReceipt` for a text that is no receipt, `QueueNotFound`, `SubscriptionNotFound`,
+    /// `InvalidReceipt` if the string is not a receipt, `QueueNotFound`, `SubscriptionNotFound`,
     /// `NotEnoughReplicas`.
     pub async fn receipt_source(&self, receipt: &str) -> BrokerResult<SourceName> {
         let receipt = self.decrypt_receipt(receipt).ok_or(BrokerError::InvalidReceipt)?;
         if let Ok(source) = self.find_source_locally(&receipt) {
             return Ok(source);
         }
-        // A receipt has no name to ask the homes by: this node waits for the news of all members [R41].
+        // A receipt contains no name to query the acceptors with, so wait for the changes from all
+        // members [R41].
         if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }

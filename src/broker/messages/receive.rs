@@ -1,5 +1,5 @@
-//! Receiving: try to lease messages, wait for a notification, try again. The caller is judged before each
-//! try, and once more before it gets messages [R45].
+//! The receive loop: try to lease messages, wait for a notification, and retry. The caller is
+//! authorized before each attempt, and again before messages are returned [R45].
 
 use super::Messaging;
 use super::sources::{Source, SourceInfo};
@@ -20,72 +20,72 @@ use tertulia_replication::operations::wait::MessageListener;
 use tertulia_replication::replica::stream_cell::Side;
 use tokio::time::Instant;
 
-/// The refusal of a try that found messages and won none.
+/// Returned when an attempt found messages but other consumers leased all of them.
 const CONTENDED: BrokerError = BrokerError::Overloaded {
     reason: "other consumers leased the available messages of this queue or subscription first; \
           retry the receive",
 };
 
-/// The refusal of a receiver that would have to wait.
+/// Returned when a receive would have to wait and the user has no long-poll permit left.
 const TOO_MANY_WAITERS: BrokerError = BrokerError::Overloaded {
     reason: "your user has too many consumers waiting for messages on this node; \
           run fewer concurrent long polls, or retry later",
 };
 
-/// Receivers that put off their first try at once; others try at once. Each keeps the slot of its request meanwhile.
+/// The maximum number of receives that delay their first attempt concurrently; further receives try
+/// immediately. A delayed receive keeps its request permit.
 pub(super) const DELAYED_RECEIVES_MAX: usize = 64;
 
-/// What a receiver wants.
 #[derive(Clone, Debug, Default)]
 pub struct ReceiveRequest {
-    /// Messages at most, 1–100.
+    /// The maximum number of messages to return, 1–100.
     pub max_messages: i32,
-    /// Seconds to wait for one, 0–30.
+    /// How long to wait for a message, 0–30.
     pub wait_seconds: i32,
-    /// Seconds of the lease; the queue's where absent.
+    /// The lease duration. `None` uses the source's setting.
     pub lease_seconds: Option<i32>,
-    /// Settle before the answer leaves: at most once, no receipt.
+    /// Whether to ack the messages before responding, which gives at-most-once delivery without
+    /// receipts.
     pub auto_ack: bool,
-    /// Dead messages instead of ready ones.
+    /// Whether to receive dead letters instead of ready messages.
     pub from_dead: bool,
-    /// The idempotency key: a repeated request gets the messages that are still leased under it.
+    /// The idempotency key. A retry returns the messages that are still leased under it.
     pub key: Option<String>,
 }
 
-/// A message handed out.
+/// A message delivered to a consumer.
 #[derive(Clone, Debug)]
 pub struct ReceivedMessage {
-    /// Its id.
     pub id: String,
-    /// The proof of the lease; absent with `auto_ack`.
+    /// The proof of the lease. `None` with `auto_ack`.
     pub receipt: Option<String>,
-    /// What its sender sent; and where and why it died, if it did.
+    /// The content as sent, plus dead-letter details if the message was dead-lettered.
     pub content: Content,
-    /// The name of its sender.
+    /// The sender's user name.
     pub sender: String,
-    /// When, wall time in ms.
+    /// The send time (wall clock, ms).
     pub sent_ms: u64,
-    /// Leases so far.
+    /// The number of times the message has been leased.
     pub receive_count: i32,
-    /// Failures so far.
+    /// The number of failed deliveries.
     pub failure_count: i32,
-    /// The fencing token: rises with every lease of the message.
+    /// The fencing token, which increases with every lease on the message.
     pub fence: i64,
-    /// The lease's end, wall time in ms.
+    /// When the lease expires (wall clock, ms).
     pub lease_expires_ms: Option<u64>,
-    /// What is left of the lease, in ms.
     pub lease_remaining_ms: Option<i32>,
-    /// The memory of the messages that were leased together, if they are large. To be held until this one
-    /// is written to the client.
+    /// The memory reservation shared by a large batch. Hold it until this message is written to the
+    /// client.
     pub memory: Option<Arc<Reservation>>,
 }
 
 impl Messaging {
-    /// Leases messages, waiting for one if asked to. Empty: there is none. `idle` is called
-    /// before the receiver waits, so that it gives up what it need not hold meanwhile.
+    /// Leases messages, waiting up to `wait_seconds` for one. Returns an empty list if none is
+    /// available. Calls `on_idle` before waiting, so that the caller can release resources it does
+    /// not need meanwhile.
     ///
     /// # Errors
-    /// [`BrokerError`]; nothing stays leased then.
+    /// After a [`BrokerError`], no message stays leased.
     pub async fn receive(
         &self,
         caller: &Caller,
@@ -97,7 +97,8 @@ impl Messaging {
             .await
     }
 
-    /// [`Self::receive`] with another limit on the bytes of all bodies; one message always fits.
+    /// Like [`Self::receive`], with a custom limit on the total body size. One message is always
+    /// allowed.
     pub(crate) async fn receive_with_limit(
         &self,
         caller: &Caller,
@@ -113,7 +114,7 @@ impl Messaging {
         tokio::pin!(deadline);
         let info = self.authorize_consumer(caller, source).await?;
         if request.auto_ack && request.key.is_some() {
-            // Messages that are settled already cannot be handed out again.
+            // Settled messages cannot be redelivered on a retry.
             let message = "an Idempotency-Key cannot be combined with auto_ack; remove one of them";
             return Err(BrokerError::invalid("header.Idempotency-Key", "conflict", message));
         }
@@ -121,7 +122,7 @@ impl Messaging {
         let mut target = (info.stream.generation, info.reader);
         let listen = self.operations.listen(&info.stream, info.reader, side).await;
         let mut listener = self.translate_result(&info.address, listen).await?;
-        // A pause may end before the receiver listens, so a paused source is read again.
+        // A paused source may have resumed before the listener existed, so resolve it again.
         let mut cached = (!info.is_paused)
             .then(|| SourceInfo { stream: info.stream.with_new_deadline(), ..info });
         if self.delay_first_attempt(&request, &listener).await {
@@ -130,7 +131,7 @@ impl Messaging {
         let mut permit = None;
         loop {
             let mut wakeup = Box::pin(listener.notify().notified());
-            // From here on no notification is missed.
+            // No notification is missed after this point.
             wakeup.as_mut().enable();
             let info = match cached.take() {
                 Some(info) => info,
@@ -138,7 +139,7 @@ impl Messaging {
             };
             let is_recreated = (info.stream.generation, info.reader) != target;
             if is_recreated || listener.is_stale(&info.stream) {
-                // The source was created anew, or its replicas changed: it notifies receivers elsewhere.
+                // The source was recreated or its replicas changed, so the listener is obsolete.
                 target = (info.stream.generation, info.reader);
                 let listen = self.operations.listen(&info.stream, info.reader, side).await;
                 drop(wakeup);
@@ -146,8 +147,8 @@ impl Messaging {
                 continue;
             }
             let batch = match self.try_lease(caller, &info, &request, bytes_max).await {
-                // No notification comes for messages that are there already. The try itself has taken its
-                // time.
+                // Existing messages trigger no notification. The attempt itself served as a
+                // backoff.
                 Err(error) if error == CONTENDED && Instant::now() < until => continue,
                 result => result?,
             };
@@ -169,8 +170,9 @@ impl Messaging {
         }
     }
 
-    /// Waits a moment for a message if this node has none, and returns whether it has waited. A try would only ask
-    /// the other replicas whether the queue is really empty [R26], which is needless if the next message comes soon.
+    /// Waits briefly for a message if this node has none, and returns whether it waited. An attempt
+    /// would only query the other replicas to confirm that the queue is empty [R26], which is
+    /// wasted if a message arrives soon.
     async fn delay_first_attempt(
         &self,
         request: &ReceiveRequest,
@@ -195,8 +197,8 @@ impl Messaging {
         bytes_max: usize,
     ) -> BrokerResult<LeasedBatch> {
         let seconds = request.lease_seconds.unwrap_or(info.delivery.lease_seconds);
-        // A caller that lost its right gets nothing, not even messages that it has under lease. A paused
-        // source still answers repeated requests and hands out dead messages.
+        // A caller that lost its permission gets no messages, not even those it has leased. A
+        // paused source still serves idempotent retries and dead letters.
         let is_forbidden = self.require_visible(caller, info).is_err();
         let key = request.key.as_deref().filter(|_| !is_forbidden);
         let is_blocked = is_forbidden || (info.is_paused && !request.from_dead);
@@ -217,7 +219,7 @@ impl Messaging {
             Ok(batch) => return Ok(batch),
             Err(ReceiveError::InFlightLimit) => BrokerError::InFlightLimit,
             Err(ReceiveError::Rejected(error)) => self.translate_error(&info.address, error).await,
-            // Leases that no majority granted do not count, and run out by themselves.
+            // Leases that no majority granted are not valid and expire on their own.
             Err(ReceiveError::NoQuorum) => {
                 BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }
             }
@@ -233,7 +235,7 @@ impl Messaging {
         mut batch: LeasedBatch,
         auto_ack: bool,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
-        // The replicas may have taken their time since the caller was judged [R45].
+        // Authorize again, because the replicas may have been slow to respond [R45].
         self.require_visible(caller, &self.authorize_consumer(caller, source).await?)?;
         batch.retain_active();
         if batch.deliveries.is_empty() {
@@ -242,14 +244,15 @@ impl Messaging {
                       retry the receive, or increase lease_seconds",
             });
         }
-        // Before anything is settled: a refusal gives the leases back.
+        // Reserve memory before settling, so that an error still releases the leases.
         let memory = self.reserve_memory(caller, batch.deliveries.iter().map(|it| &it.content))?;
         if auto_ack {
             let ack = |delivery: &Delivery| delivery.lease.to_settle_item(SettleAction::Ack);
             let items = batch.deliveries.iter().map(ack).collect();
             let request = self.operations.settle(&info.stream, info.reader, items, false);
             let outcomes = request.await;
-            // A message that no majority settled is left out: another consumer may get it [F12].
+            // Omit messages that no majority settled, because another consumer may receive
+            // them [F12].
             batch.retain_settled(&outcomes);
             if batch.deliveries.is_empty() {
                 return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
@@ -258,8 +261,8 @@ impl Messaging {
                 .recheck_consumer(caller, source)
                 .and_then(|it| self.require_visible(caller, &it));
             self.objects.notify_if_drained(info.stream.generation);
-            // A caller that lost its right meanwhile gets nothing. The messages are settled all the same,
-            // so a plain refusal would be wrong: it says that nothing happened.
+            // A caller that lost its permission meanwhile gets no messages. They are already
+            // settled, so report an unknown outcome: a rejection would imply that nothing changed.
             if access.is_err() {
                 return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
@@ -275,7 +278,8 @@ impl Messaging {
         Ok(deliveries.into_iter().map(to_message).collect())
     }
 
-    /// Charges messages to the caller that gets them. Small ones are covered by what the request is charged.
+    /// Reserves memory for messages on the caller's account. Small batches are covered by the
+    /// request's own reservation.
     pub(super) fn reserve_memory<'a>(
         &self,
         caller: &Caller,
@@ -285,7 +289,7 @@ impl Messaging {
         if bytes <= limits::RESPONSE_OVERHEAD_BYTES {
             return Ok(None);
         }
-        // Once as they are, and once as JSON.
+        // Reserve for both the raw content and its JSON encoding.
         Ok(Some(Arc::new(self.account(caller).reserve(2 * bytes)?)))
     }
 
@@ -319,7 +323,7 @@ impl Messaging {
     }
 }
 
-/// The requester id of a keyed receive, which is the same at every coordinator [F26].
+/// Derives the requester id of an idempotent receive. Every coordinator derives the same id [F26].
 fn keyed_requester(info: &SourceInfo, caller: &Caller, key: &str) -> RequesterId {
     let hash = Sha256::new()
         .chain_update(b"tertulia/1 receive")
@@ -363,7 +367,7 @@ mod tests {
         ReceiveRequest { max_messages, wait_seconds, from_dead, ..ReceiveRequest::default() }
     }
 
-    /// Receives a message and says that it is poison.
+    /// Receives a message and releases it as poison.
     async fn poison(broker: &Broker, caller: &Caller) {
         let q = Source::Queue("q");
         let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
@@ -379,7 +383,7 @@ mod tests {
         assert!(matches!(statuses[0], SettleStatus::Done { .. }));
     }
 
-    /// Starts a receive and returns once it waits.
+    /// Spawns a long poll and returns once it is waiting.
     async fn spawn_receive(
         broker: &Arc<Broker>,
         caller: &Caller,
@@ -542,7 +546,7 @@ mod tests {
         poison(&broker, &ana).await;
         let messages = join_with_timeout(first).await.unwrap();
         assert_eq!((messages.len(), messages[0].content.dead_letter.is_some()), (1, true));
-        // Given back, the message is dead again, which wakes the second receiver.
+        // A requeued dead letter is available again, which wakes the second consumer.
         let receipt = messages[0].receipt.clone().unwrap();
         let outcome = ReleaseOutcome::Requeue;
         let action = Action::Release { outcome, delay_seconds: None };

@@ -1,5 +1,5 @@
-//! Redrive: dead letters go back to where they died. Those that are still there become ready again; those that
-//! a link has moved into a dead-letter queue are moved back.
+//! Redrive returns dead letters to their original queue or subscription. Dead letters that are
+//! still there become ready again, and those in a dead-letter queue are moved back.
 
 use super::Messaging;
 use super::browse::saturating_i64;
@@ -16,39 +16,39 @@ use tertulia_replication::operations::send::NewMessage;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::time::Instant;
 
-/// Messages of a dead-letter queue that are read and moved at once.
+/// The number of messages read and moved per batch.
 pub(super) const PAGE_SIZE: usize = 100;
 
-/// Which dead letters go back.
+/// Selects the messages to redrive or move.
 #[derive(Clone, Debug)]
 pub enum Selection {
-    /// The oldest, so many at most.
+    /// Up to this many of the oldest messages.
     Oldest(i32),
-    /// Those with these ids.
+    /// The messages with these ids.
     Ids(Vec<String>),
 }
 
-/// What a redrive did.
+/// The result of a redrive or move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RedriveReport {
-    /// Messages that are ready again.
+    /// The number of messages that were redriven or moved.
     pub moved: i64,
-    /// Dead letters that a further redrive may bring back.
+    /// The number of messages that another call may redrive or move.
     pub remaining: i64,
-    /// Messages that were looked at and stay: named ones that never died, leased letters, and those whose
-    /// origin takes none.
+    /// The number of messages examined but left in place: those selected by id that are not dead
+    /// letters, leased ones, and those that their target does not accept.
     pub skipped: i64,
 }
 
 impl RedriveReport {
-    /// Decides whether a call that ended so is a success.
+    /// Decides whether the call succeeded, given its result and the progress made.
     pub(super) fn finalize(&mut self, result: BrokerResult<()>) -> BrokerResult<()> {
         match result {
             Err(error) if self.moved == 0 => return Err(error),
-            // The next call meets the obstacle first, and tells of it.
+            // Report partial success. The next call hits the error first and returns it.
             Err(_) => self.remaining = self.remaining.max(1),
-            // No majority confirmed any of them. An error stops clients that repeat the call until none
-            // remains.
+            // No move was confirmed by a majority. Return an error to stop clients that loop until
+            // `remaining` is 0.
             Ok(()) if self.moved == 0 && self.remaining > 0 => {
                 return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
@@ -59,10 +59,11 @@ impl RedriveReport {
 }
 
 impl Messaging {
-    /// Brings dead letters back to the queue or subscription in which they died.
+    /// Returns dead letters to the queue or subscription in which they were dead-lettered.
     ///
     /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`, `NotEnoughReplicas`, those of a send.
+    /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`, `NotEnoughReplicas`, and the
+    /// errors of a send.
     pub async fn redrive(
         &self,
         caller: &Caller,
@@ -91,7 +92,8 @@ impl Messaging {
         max: usize,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
-        // Letters first: one that has died here once more is on its way only once.
+        // Handle dead letters from other sources first, so that one that was dead-lettered again
+        // here is redriven only once.
         let scan_result = self.move_oldest_to_origin(caller, from, max, report).await;
         let capacity = max.saturating_sub(report.moved as usize);
         if capacity > 0 && scan_result.is_ok() {
@@ -111,7 +113,8 @@ impl Messaging {
         scan_result.map(drop)
     }
 
-    /// Moves up to `max` letters out of a dead-letter queue. Returns whether all of its letters were looked at.
+    /// Moves up to `max` messages out of a dead-letter queue. Returns whether all its dead letters
+    /// were examined.
     async fn move_oldest_to_origin(
         &self,
         caller: &Caller,
@@ -119,7 +122,7 @@ impl Messaging {
         max: usize,
         report: &mut RedriveReport,
     ) -> BrokerResult<bool> {
-        // Half of the time is left for the last page, and for the answer.
+        // Reserve half of the time for the last page and the response.
         let deadline = Instant::now() + OPERATION_TIMEOUT / 2;
         let mut options = BrowseOptions {
             state: None,
@@ -149,7 +152,8 @@ impl Messaging {
         Ok(true)
     }
 
-    /// Sorts message ids into the order of their queue, so that moving them keeps the order of each group.
+    /// Sorts message ids into queue order, so that moving them preserves the order within each
+    /// group.
     pub(super) async fn sort_oldest_first<'a>(
         &self,
         caller: &Caller,
@@ -161,7 +165,8 @@ impl Messaging {
             let (from, id) = self.resolve_message(caller, source, Permission::Manage, text).await?;
             let position = match id {
                 MessageId::At(position) => Some(position),
-                // Only these ids do not contain their place. The payload is not kept: all of them may not fit.
+                // Keyed ids do not contain the position. The payloads are dropped, because together
+                // they may not fit in memory.
                 MessageId::Keyed(_) => {
                     let lookup =
                         self.operations.find(&from.stream, from.reader, id, from.retention_ms);
@@ -224,8 +229,8 @@ impl Messaging {
         Ok(())
     }
 
-    /// Moves messages of a dead-letter queue back to where they died, until `report` counts `max` moved ones. Returns
-    /// whether all of them were looked at.
+    /// Moves messages from a dead-letter queue back to their origins until `report.moved` reaches
+    /// `max`. Returns whether all messages were examined.
     async fn move_to_origin(
         &self,
         caller: &Caller,
@@ -248,7 +253,8 @@ impl Messaging {
         let origin_for = |snapshot: &MessageSnapshot| {
             origins[snapshot.content.dead_letter.as_ref()?.source.as_str()].as_ref()
         };
-        // In batches: a letter that turns out to stay, as when another redrive has it, leaves room for the next one.
+        // Loop, because a skipped message (such as one leased by another redrive) frees capacity
+        // for the next one.
         loop {
             let is_movable = |index: &usize| {
                 messages[*index].state != MessageState::Leased
@@ -263,7 +269,8 @@ impl Messaging {
             let (batch, rest) = messages.split_at(end);
             let mut moves = Vec::new();
             for snapshot in batch {
-                // A letter without a way back would hold up its group forever, so it holds up nothing.
+                // A dead letter without a usable origin does not block its group, because it would
+                // do so forever.
                 let Some(to) = origin_for(snapshot) else {
                     report.skipped += 1;
                     continue;
@@ -280,8 +287,9 @@ impl Messaging {
         }
     }
 
-    /// The queue or subscription in which a message of the dead-letter queue `from` died; `None`: it is gone,
-    /// drains, has another owner by now, or the caller may not send there.
+    /// Resolves the origin of a message in the dead-letter queue `from`. Returns `None` if the
+    /// origin was deleted, is draining or suspended, has a different owner, or the caller may not
+    /// send to it.
     async fn resolve_origin(
         &self,
         caller: &Caller,

@@ -1,4 +1,4 @@
-//! What the refusals of replicas mean to a client.
+//! Translates replica errors into client errors.
 
 use super::Messaging;
 use crate::error::CHANGED_CONCURRENTLY;
@@ -9,7 +9,7 @@ use tertulia_protocol::op;
 use tertulia_protocol::record::{DeletionState, Kind, RecordKey};
 
 impl Messaging {
-    /// What a replica's refusal means to a client.
+    /// Translates one replica error into a client error.
     pub(crate) async fn translate_error(
         &self,
         address: &Address,
@@ -18,10 +18,10 @@ impl Messaging {
         self.error_translator(address, error == op::ReplicaError::Sealed).await(error)
     }
 
-    /// The result of asking replicas, with a refusal translated for the client.
+    /// Translates the error in the result of a replica request.
     ///
     /// # Errors
-    /// What their refusal means.
+    /// Returns the client error that corresponds to the replica error.
     pub(crate) async fn translate_result<T>(
         &self,
         address: &Address,
@@ -33,8 +33,8 @@ impl Messaging {
         }
     }
 
-    /// What refusals of one request mean to its client; `has_sealed`: one of them is that the stream is
-    /// sealed.
+    /// Returns a function that translates the replica errors of one request. Set `has_sealed` if
+    /// any of them is `Sealed`.
     pub(crate) async fn error_translator<'a>(
         &'a self,
         address: &'a Address,
@@ -79,7 +79,7 @@ impl Messaging {
             op::ReplicaError::StaleSet => BrokerError::Overloaded {
                 reason: "the topic's subscriptions kept changing during the request; retry it",
             },
-            // A replica that was down may not have the subscription yet.
+            // A replica that was offline may not have the subscription yet.
             op::ReplicaError::NoReader if self.has_subscription(address) => CHANGED_CONCURRENTLY,
             op::ReplicaError::NoReader => BrokerError::SubscriptionNotFound,
             op::ReplicaError::Behind => BrokerError::Overloaded {
@@ -125,9 +125,9 @@ impl Messaging {
         bytes.unwrap_or(0)
     }
 
-    /// The name is gone, or stands for a new queue, topic or subscription. This node may know of the
-    /// deletion and not yet of the new creation, so the homes are asked before the answer is "not found"
-    /// [R41].
+    /// Translates `Sealed`, which means that the object was deleted and possibly recreated. This
+    /// node may know of the deletion but not yet of the new object, so it queries the acceptors
+    /// before returning "not found" [R41].
     async fn translate_sealed(&self, address: &Address) -> BrokerError {
         let exists = match address {
             Address::Queue(name) => {

@@ -1,4 +1,4 @@
-//! Rescheduling, and the steps that a move and a redrive from a dead-letter queue share.
+//! Rescheduling, and the steps shared by a move and a redrive from a dead-letter queue.
 
 use super::Messaging;
 use super::redrive::RedriveReport;
@@ -16,24 +16,26 @@ use tertulia_replication::operations::moves::{self, Move, MoveOutcome};
 use tertulia_replication::operations::send::{Dedup, NewMessage, Sender};
 
 const UNKNOWN_OUTCOME: BrokerError = BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };
-/// How often rescheduling tries to lease a message that another request has, and the longest pause in ms.
+/// The maximum number of attempts to lease a message that another request has leased.
 const RESCHEDULE_ATTEMPTS: u32 = 20;
 const RESCHEDULE_BACKOFF_MS_MAX: u64 = 100;
 
-/// A delayed message with its new time.
+/// A delayed message with its new delivery time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RescheduledMessage {
-    /// Its id, which has not changed.
+    /// The message id, which does not change.
     pub id: String,
-    /// When it is due, wall time in ms.
+    /// When the message is due (wall clock, ms).
     pub ready_ms: u64,
 }
 
 impl Messaging {
-    /// Gives another time to a delayed message that was never received. It keeps its id and its place in its group.
+    /// Changes the delivery time of a delayed message that was never received. The message keeps
+    /// its id and its position in its group.
     ///
     /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `NotDelayed`, `Invalid`, `Overloaded`, `NotEnoughReplicas`.
+    /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `NotDelayed`, `Invalid`, `Overloaded`,
+    /// `NotEnoughReplicas`.
     pub async fn reschedule(
         &self,
         caller: &Caller,
@@ -48,7 +50,7 @@ impl Messaging {
             let lookup = self.operations.find(stream, *reader, parsed_id, *retention_ms);
             let snapshot = self.translate_result(address, lookup.await).await?;
             let snapshot = snapshot.ok_or(BrokerError::MessageNotFound)?;
-            // A leased message that was never received is being rescheduled or moved by another request.
+            // If a never-received message is leased, another request is rescheduling or moving it.
             if !matches!(snapshot.state, MessageState::Delayed | MessageState::Leased)
                 || snapshot.receive_count > 0
             {
@@ -77,9 +79,9 @@ impl Messaging {
         })
     }
 
-    /// Moves messages out of `from`, each into its target, and counts them in `report`. A message stays if it has no
-    /// copy, is leased, or its group is in `blocked_groups`. The groups of those that stay are added there, so that
-    /// later messages do not overtake them.
+    /// Moves messages from `from` to their targets and counts them in `report`. A message is
+    /// skipped if it has no copy, is leased, or belongs to one of `blocked_groups`. The groups of
+    /// skipped messages are added to that set, so that later messages do not overtake them.
     pub(super) async fn move_batch(
         &self,
         from: &SourceInfo,
@@ -159,8 +161,8 @@ fn new_delay_ms(
     Ok(delay_ms)
 }
 
-/// The copy of `snapshot` in `to`, without a delay or a time to live. Its name follows from the original's, so a move that
-/// is repeated after a failure stores nothing twice.
+/// Builds the copy of `snapshot` for `to`, without a delay or time to live. Its id is derived from
+/// the original's, so retrying a failed move stores no duplicate.
 pub(super) fn copy_for_move(
     from: &SourceInfo,
     snapshot: &MessageSnapshot,
@@ -170,7 +172,7 @@ pub(super) fn copy_for_move(
     let original = Arc::new(Original { stream, reader: from.reader, dot, is_dead_letter: false });
     let dedup = Some(Dedup::Copy(dot.moved_id(stream, to.purges), original));
     let mut copy = NewMessage { dedup, ..NewMessage::new(snapshot.content.clone()) };
-    // Otherwise a redrive of the other queue would take it for a dead letter, and send it away.
+    // Otherwise a redrive of the target queue would treat the copy as a dead letter and move it.
     copy.content.dead_letter = None;
     copy
 }

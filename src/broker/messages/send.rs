@@ -1,4 +1,5 @@
-//! Sending: rights and sizes from the catalog, then one store for the whole batch.
+//! Sends messages: checks permissions and limits against the catalog, then stores the batch in one
+//! operation.
 
 use super::Messaging;
 use crate::access::permissions::parse_queue_name;
@@ -16,74 +17,71 @@ const UNKNOWN_OUTCOME: &str = "a majority of replicas did not confirm the messag
     so it may or may not be delivered; send it again, which may create a duplicate unless both \
     sends use the same Idempotency-Key or dedup_id";
 
-/// A message on its way in.
+/// A message to send or publish.
 #[derive(Clone, Debug)]
 pub struct OutgoingMessage {
-    /// What is stored and delivered.
     pub content: Content,
-    /// The sender's own name for it: a message that is sent again under this name is stored once.
+    /// The sender's deduplication id. A message that is resent with the same id is stored only
+    /// once.
     pub dedup_id: Option<String>,
-    /// When it is due.
     pub due: Due,
-    /// Seconds after which it is dropped; none: by the queue's retention only.
+    /// The time to live. With `None`, only the queue's retention applies.
     pub ttl_seconds: Option<i32>,
 }
 
-/// When a message is due.
+/// When a message becomes available for delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Due {
-    /// As the queue says.
+    /// After the queue's default delay.
     #[default]
     Default,
-    /// So many seconds after it was stored.
+    /// This many seconds after the message is stored.
     After(i32),
-    /// At that wall time, in ms.
+    /// At this wall-clock time, in ms.
     At(u64),
 }
 
 impl OutgoingMessage {
-    /// A message that is a body and nothing else.
+    /// Creates a message with only a body.
     #[must_use]
     pub fn from_body(body: Body) -> Self {
         Self { content: Content::new(body), dedup_id: None, due: Due::Default, ttl_seconds: None }
     }
 }
 
-/// How long a send waits.
+/// How many replicas a send waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// Until a majority has it on disk.
+    /// Waits until a majority has the message on disk.
     Quorum,
-    /// Up to 5 s longer, for the others.
+    /// Waits up to 5 s longer for the remaining replicas.
     All,
 }
 
-/// How the send of one message ended.
+/// The result of sending one message.
 #[derive(Clone, Debug)]
 pub struct SendResult {
-    /// The outcome.
     pub status: SendStatus,
 }
 
-/// The outcome of one message's send.
+/// The outcome of sending one message.
 #[derive(Clone, Debug)]
 pub enum SendStatus {
-    /// It is safe.
+    /// The message is durable.
     Stored {
-        /// Its id.
         id: String,
-        /// Copies on disk when answered.
+        /// The number of replicas that had the message on disk at response time.
         replicas: i32,
-        /// An earlier send under the same key had stored it.
+        /// Whether an earlier send with the same key had already stored the message.
         is_duplicate: bool,
     },
-    /// It will never be delivered.
+    /// The message will never be delivered.
     Failed(BrokerError),
-    /// It may or may not be delivered, once.
+    /// The message may or may not have been stored, but it was not duplicated.
     Unknown(String),
 }
 
-/// The settings of a stream that apply to messages sent into it.
+/// The queue or topic of a send, with the settings that apply to incoming messages.
 pub(crate) struct SendTarget {
     pub(crate) address: Address,
     pub(crate) generation: Generation,
@@ -109,11 +107,11 @@ impl SendTarget {
 }
 
 impl Messaging {
-    /// Sends messages into a queue. One result per message, in order. With a `key`, message `i` of this
-    /// caller is known as (key, `i`) during the queue's deduplication window.
+    /// Sends messages to a queue and returns one result per message, in order. With a `key`, the
+    /// caller's message `i` is deduplicated by (key, `i`) during the queue's deduplication window.
     ///
     /// # Errors
-    /// [`BrokerError`] when the request as a whole is refused; nothing is stored then.
+    /// Returns a [`BrokerError`] if the whole request is rejected, in which case nothing is stored.
     pub async fn send(
         &self,
         caller: &Caller,
@@ -146,7 +144,8 @@ impl Messaging {
         Ok(results)
     }
 
-    /// The messages that fit the stream, and for each message the reason why it does not.
+    /// Validates a batch. Returns the accepted messages, and an optional error for each input
+    /// message.
     pub(crate) fn prepare_batch(
         &self,
         caller: &Caller,
@@ -273,7 +272,8 @@ fn check_batch(count: usize) -> BrokerResult<()> {
     }]))
 }
 
-/// A stream without a deduplication window refuses keys, so that no client believes a repeat to be safe.
+/// Rejects keys if the stream has no deduplication window, so that clients do not assume that
+/// retries are safe.
 fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerResult<()> {
     let field = match (key, messages.iter().position(|m| m.dedup_id.is_some())) {
         (Some(_), _) => "header.Idempotency-Key".to_owned(),
@@ -286,7 +286,7 @@ fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerResul
     Err(BrokerError::Invalid(vec![FieldViolation { field, message, code: "no-dedup" }]))
 }
 
-/// Refuses times beyond the stream's retention, and messages that expire before they are due.
+/// Rejects times beyond the stream's retention, and messages that would expire before they are due.
 fn check_times(messages: &[OutgoingMessage], target: &SendTarget, now_ms: u64) -> BrokerResult<()> {
     let retention_seconds = target.retention.retention_seconds;
     let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
@@ -333,7 +333,7 @@ fn check_times(messages: &[OutgoingMessage], target: &SendTarget, now_ms: u64) -
     if violations.is_empty() { Ok(()) } else { Err(BrokerError::Invalid(violations)) }
 }
 
-/// Refuses two messages of one request under one `dedup_id`, as they contradict each other.
+/// Rejects a request in which two messages have the same `dedup_id`.
 fn check_unique_dedup_ids(messages: &[OutgoingMessage]) -> BrokerResult<()> {
     let mut dedup_ids = std::collections::BTreeSet::new();
     for (index, message) in messages.iter().enumerate() {

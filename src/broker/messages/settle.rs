@@ -1,4 +1,4 @@
-//! Settling: receipts are opened without a look-up, and settled in batches.
+//! Settlement: decrypts receipts without a lookup and settles them in batches.
 
 use super::Messaging;
 use super::receipts::{Receipt, fingerprint};
@@ -12,79 +12,72 @@ use tertulia_protocol::record::Permission;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_replication::replica::settings;
 
-/// What to do with one receipt.
+/// A request to ack, extend or release one lease.
 #[derive(Clone, Debug)]
 pub struct Settlement {
-    /// The proof of the lease.
     pub receipt: String,
-    /// What to do.
     pub action: Action,
-    /// Why the message failed, for a release: the detail of its dead letter, if it dies. Not kept for a
-    /// hand-back, which is no failure.
+    /// The failure reason of a release, which becomes the dead-letter detail if the message is
+    /// dead-lettered. Ignored for a requeue, which is not a failure.
     pub reason: Option<Reason>,
 }
 
 impl Settlement {
-    /// What to do with a receipt, without a reason.
+    /// Creates a settlement without a reason.
     #[must_use]
     pub fn new(receipt: String, action: Action) -> Self {
         Self { receipt, action, reason: None }
     }
 }
 
-/// What to do with one leased message.
+/// The action to apply to a leased message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Done with it, for ever.
+    /// Removes the message permanently.
     Ack,
-    /// The lease ends this long from now.
-    Extend {
-        /// In seconds.
-        lease_seconds: i32,
-    },
-    /// Give it back.
+    /// Sets the lease to expire `lease_seconds` from now.
+    Extend { lease_seconds: i32 },
+    /// Gives up the lease.
     Release {
-        /// What became of it.
         outcome: ReleaseOutcome,
-        /// Seconds for which it is not due; none: at once, or the back-off after a failure.
+        /// The delay before redelivery. `None` means no delay, or the backoff after a failure.
         delay_seconds: Option<i32>,
     },
 }
 
-/// An extended lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExtendedLease {
-    /// Its end, wall time in ms.
+    /// The new expiry time (wall clock, ms).
     pub expires_ms: u64,
-    /// What is left, in ms.
     pub remaining_ms: i32,
     /// The fencing token, which an extension does not change.
     pub fence: i64,
 }
 
-/// How the settlement of one receipt ended.
+/// The outcome of settling one receipt.
 #[derive(Clone, Debug)]
 pub enum SettleStatus {
-    /// Durable on a majority.
+    /// The settlement is durable on a majority.
     Done {
-        /// The new end of an extended lease.
+        /// The updated lease, if the action was an extension.
         lease: Option<ExtendedLease>,
     },
-    /// The message is leased to another consumer by now, or was given back. Nothing was recorded.
+    /// The message was released or is now leased to another consumer. Nothing was recorded.
     Lost,
-    /// No receipt of this queue or subscription.
+    /// The receipt does not belong to this queue or subscription.
     Invalid,
-    /// It may or may not be recorded; repeating it is safe.
+    /// The settlement may or may not have been recorded. Retrying is safe.
     Unknown,
-    /// Refused before any write.
+    /// The settlement was rejected before any write.
     Rejected(BrokerError),
 }
 
 impl Messaging {
-    /// Settles receipts of a queue. One verdict per receipt, in order.
+    /// Settles receipts of one source. Returns one status per receipt, in order.
     ///
     /// # Errors
-    /// [`BrokerError`] when the request as a whole is refused; nothing is recorded then.
+    /// Returns a [`BrokerError`] if the whole request is rejected, in which case nothing is
+    /// recorded.
     pub async fn settle(
         &self,
         caller: &Caller,
@@ -94,7 +87,7 @@ impl Messaging {
         self.settle_with_permission(Permission::Receive, caller, source, settlements).await
     }
 
-    /// [`Self::settle`] for a caller who needs this right.
+    /// Like [`Self::settle`], but requires `permission` from the caller.
     pub(super) async fn settle_with_permission(
         &self,
         permission: Permission,
@@ -112,7 +105,7 @@ impl Messaging {
                     info = self.resolve_source(caller, source, permission).await?;
                     receipts = self.check_receipts(&info, &settlements);
                 }
-                // Without the homes these stay unknown. The other receipts are settled all the same.
+                // Without the acceptors, stale receipts are unknown. The rest are still settled.
                 Err(_) => receipts.iter_mut().filter(|it| is_stale(it)).for_each(|it| {
                     *it = Err(SettleStatus::Unknown);
                 }),
@@ -163,7 +156,7 @@ impl Messaging {
         Ok(receipts.into_iter().enumerate().map(to_status).collect())
     }
 
-    /// Seals the reasons of failures, which the replicas need not read.
+    /// Encrypts the failure reasons, which the replicas do not need to read.
     fn encrypt_reasons(
         &self,
         info: &SourceInfo,
@@ -195,8 +188,8 @@ impl Messaging {
         if receipt.generation == info.stream.generation && receipt.reader == info.reader {
             return Ok(receipt);
         }
-        // A receipt of an earlier queue or subscription of this name is lost with its messages. Any other
-        // is invalid.
+        // A receipt for an earlier source with the same name is lost, along with that source's
+        // messages. Any other receipt is invalid.
         let is_same_name = receipt.address == fingerprint(&info.address);
         Err(if is_same_name { SettleStatus::Lost } else { SettleStatus::Invalid })
     }
@@ -222,7 +215,7 @@ impl Messaging {
         SettleStatus::Done { lease }
     }
 
-    /// Whether a release makes its message a dead letter, for the metrics.
+    /// Returns whether a release dead-letters its message. Used for metrics.
     fn causes_dead_letter(&self, receipt: &Receipt, outcome: ReleaseOutcome) -> bool {
         let rules = || settings::reader_rules(&self.catalog, receipt.generation, receipt.reader);
         outcome == ReleaseOutcome::Poison
@@ -245,7 +238,8 @@ fn to_settle_item(receipt: &Receipt, action: Action) -> SettleItem {
     receipt.to_settle_item(action)
 }
 
-/// Checks the size of a batch. A receipt may be in it twice: replicas judge the items in their order.
+/// Checks the batch size. Duplicate receipts are allowed, because replicas process the items in
+/// order.
 fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
     let max = limits::SETTLEMENT_BATCH_MAX;
     if (1..=max).contains(&settlements.len()) {
@@ -261,8 +255,8 @@ fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
     ))
 }
 
-/// Refuses delays that exceed the retention. A fault names `settlements[i]`, which the caller maps to its
-/// own field.
+/// Rejects delays that exceed the retention. Violations refer to `settlements[i]`, which the caller
+/// maps to its own field name.
 fn check_delays(settlements: &[Settlement], retention_ms: u64) -> BrokerResult<()> {
     let seconds = i32::try_from(retention_ms / 1_000).unwrap_or(i32::MAX);
     let is_too_long = |s: &Settlement| matches!(s.action, Action::Release { delay_seconds: Some(delay), .. } if delay > seconds);

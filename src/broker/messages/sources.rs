@@ -1,4 +1,4 @@
-//! The queues and subscriptions that messages are received from, and the settings that apply there.
+//! Resolves a message source (a queue or a subscription) to its stream and delivery settings.
 
 use super::Messaging;
 use crate::access::permissions::{parse_queue_name, permission_name};
@@ -14,22 +14,15 @@ use tertulia_protocol::settings::SubscriptionConfig;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
-/// What a client names to receive from.
+/// The queue or subscription to receive from, as named by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source<'a> {
-    /// A queue.
     Queue(&'a str),
-    /// A subscription.
-    Subscription {
-        /// Its topic.
-        topic: &'a str,
-        /// Its name there.
-        name: &'a str,
-    },
+    Subscription { topic: &'a str, name: &'a str },
 }
 
 impl Source<'_> {
-    /// The keys of the records that describe it.
+    /// Returns the keys of the source's metadata records.
     pub(super) fn keys(self) -> BrokerResult<Vec<RecordKey>> {
         match self {
             Self::Queue(name) => Ok(vec![Queue::key(name)?]),
@@ -38,19 +31,17 @@ impl Source<'_> {
     }
 }
 
-/// What a request was addressed to, by its parsed name.
+/// The parsed name of the object that a request targets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
-    /// A queue.
     Queue(QueueName),
-    /// A topic, to publish to.
     Topic(TopicName),
-    /// A subscription, by its topic's name, a slash and its own.
+    /// A subscription, as `topic/subscription`.
     Subscription(String),
 }
 
 impl Address {
-    /// The kind of what it names, as the audit log writes it.
+    /// Returns the object kind used in the audit log.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -71,36 +62,32 @@ impl std::fmt::Display for Address {
     }
 }
 
-/// A reader with its present settings. The caller's rights are checked.
+/// A source's reader and current settings, resolved for an authorized caller.
 #[derive(Clone)]
 pub struct SourceInfo {
-    /// Its name.
     pub address: Address,
     /// The owner of the queue, or the creator of the subscription.
     pub owner: UserId,
-    /// Its stream.
     pub stream: StreamRef,
-    /// Which reader of the stream it is.
+    /// The source's reader within the stream.
     pub reader: SubscriptionId,
     /// The delivery settings of the queue or subscription.
     pub delivery: SubscriptionConfig,
-    /// How long messages are kept, in ms.
     pub retention_ms: u64,
-    /// Receives find nothing.
+    /// Whether delivery is paused, so that receives return no ready messages.
     pub is_paused: bool,
-    /// Its creator lost the right to subscribe: its messages cannot be browsed either.
+    /// Whether the subscription's creator lost the subscribe permission. This also blocks browsing.
     pub is_suspended: bool,
-    /// How often the queue was purged [R34]; 0 for a subscription.
+    /// The number of times the queue was purged [R34]. Always 0 for a subscription.
     pub purges: u64,
 }
 
 impl SourceInfo {
-    /// Whether it is a queue, and no subscription.
     pub(super) fn is_queue(&self) -> bool {
         self.reader == SubscriptionId::QUEUE
     }
 
-    /// Where and why a message died that is dead for this reader.
+    /// Builds the dead-letter details of a message that was dead-lettered in this source.
     pub(crate) fn dead_letter_info(
         &self,
         record: DeadLetterRecord,
@@ -112,8 +99,8 @@ impl SourceInfo {
 }
 
 impl Messaging {
-    /// The reader that a client names, if the caller has the right. Browsing is refused to a creator that lost
-    /// the right to subscribe.
+    /// Resolves a source and checks that the caller has `permission` on it. A creator who lost the
+    /// subscribe permission cannot browse the subscription.
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
@@ -128,19 +115,20 @@ impl Messaging {
             .await
     }
 
-    /// The reader for a receive, if the caller's credential and right still hold [R45].
+    /// Resolves a source for a receive, if the caller's credential and permission are still
+    /// valid [R45].
     pub(super) async fn authorize_consumer(
         &self,
         caller: &Caller,
         source: Source<'_>,
     ) -> BrokerResult<SourceInfo> {
         self.access.refresh_credential(caller).await?;
-        // Credential and right are judged together, after the last wait.
+        // The credential and the permission are checked together, after the last await.
         self.records.look_up(&source.keys()?, || self.recheck_consumer(caller, source)).await
     }
 
-    /// [`Self::authorize_consumer`] by this node's copies alone, for a caller that has passed it before: a refusal
-    /// then comes from a later record, and needs no confirmation.
+    /// Repeats [`Self::authorize_consumer`] using only this node's records. The caller has passed
+    /// that check before, so a rejection comes from a newer record and needs no confirmation.
     pub(super) fn recheck_consumer(
         &self,
         caller: &Caller,
@@ -170,8 +158,8 @@ impl Messaging {
         Ok(info)
     }
 
-    /// Refuses when the messages are hidden from the caller, as the creator lost the right to subscribe.
-    /// Administrators see them.
+    /// Fails if the subscription is suspended because its creator lost the subscribe permission.
+    /// Administrators are exempt.
     pub(super) fn require_visible(&self, caller: &Caller, info: &SourceInfo) -> BrokerResult<()> {
         match info.is_suspended && !self.access.is_admin(caller) {
             true => {
@@ -196,7 +184,8 @@ impl Messaging {
         }
         let record = &entry.topic;
         let topic = record.topic().ok_or(BrokerError::TopicNotFound)?;
-        // Suspended, or not yet in the set: nothing is delivered.
+        // A subscription delivers nothing while it is suspended or not yet in the topic's
+        // subscription set.
         let is_active = subscription.phase == Phase::Active;
         let is_suspended = self.objects.suspension_reason(topic, subscription).is_some();
         let config = &subscription.config;

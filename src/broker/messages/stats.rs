@@ -1,4 +1,4 @@
-//! How many messages there are: of a queue, of a subscription, of a topic.
+//! Message statistics of queues, subscriptions and topics.
 
 use super::Messaging;
 use super::browse::saturating_i64;
@@ -12,45 +12,43 @@ use tertulia_replication::operations::stats::QuorumStats;
 pub use tertulia_replication::operations::stats::SyncState;
 use tertulia_replication::quorum::coordinator::StreamRef;
 
-/// Queues of one page that are counted at once.
+/// The maximum number of queues whose stats are queried concurrently.
 const STATS_CONCURRENCY: usize = 32;
 
-/// How many messages of a queue, or of a subscription, are in which state.
+/// The message counts of a queue or subscription, by state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueStats {
-    /// Waiting to be received, or for an older one of their group.
+    /// Messages that are available for delivery, or blocked by an older message in their group.
     pub ready: i64,
-    /// Under a running lease.
     pub leased: i64,
-    /// Not due yet.
+    /// Messages that are not yet due.
     pub delayed: i64,
-    /// Dead letters.
     pub dead: i64,
-    /// Bytes of all of them, as kept.
+    /// The stored size of all messages.
     pub bytes: i64,
-    /// Age of the oldest, in seconds; 0: there is none.
+    /// The age of the oldest message, or 0 if there is none.
     pub oldest_age_seconds: i64,
-    /// Receivers that wait, at any node.
+    /// The number of consumers waiting on all nodes.
     pub consumers_waiting: i32,
-    /// The replicas, and the apparent state of each one's copy.
+    /// The node id and observed sync state of each replica.
     pub replicas: Vec<(String, SyncState)>,
-    /// The replicas do not agree yet, or one did not answer.
+    /// Whether the replicas do not agree yet, or one did not respond.
     pub approximate: bool,
 }
 
-/// What a topic keeps.
+/// The messages stored in a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopicStats {
-    /// Messages that some subscription has not settled.
+    /// The number of messages that at least one subscription has not settled.
     pub messages: i64,
-    /// Bytes of all of them, as kept.
+    /// The stored size of these messages.
     pub bytes: i64,
-    /// A purge is still being carried out: some of these are gone already.
+    /// Whether a purge is in progress, so that the counts include deleted messages.
     pub approximate: bool,
 }
 
 impl Messaging {
-    /// Counts the messages of a queue that the caller was given.
+    /// Returns the stats of a queue. The caller must already be authorized.
     ///
     /// # Errors
     /// `QueueNotFound`, `Overloaded`.
@@ -64,8 +62,8 @@ impl Messaging {
         }
     }
 
-    /// [`Self::queue_stats`] of many queues, in their order. They are counted concurrently, so that
-    /// timeouts of silent replicas do not add up.
+    /// Returns [`Self::queue_stats`] for each queue, in order. The queries run concurrently, so
+    /// that the timeouts of unresponsive replicas do not add up.
     pub async fn queue_stats_batch(
         &self,
         entries: &[Entry<Queue>],
@@ -78,7 +76,7 @@ impl Messaging {
         results
     }
 
-    /// Counts the messages of a subscription that the caller was given.
+    /// Returns the stats of a subscription. The caller must already be authorized.
     ///
     /// # Errors
     /// `TopicNotFound`, `Overloaded`.
@@ -94,7 +92,8 @@ impl Messaging {
         Ok(self.to_queue_stats(stats, &stream))
     }
 
-    /// Counts what a topic that the caller was given keeps, each message once.
+    /// Returns the stats of a topic, counting each message once. The caller must already be
+    /// authorized.
     ///
     /// # Errors
     /// `TopicNotFound`, `Overloaded`.

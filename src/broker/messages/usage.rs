@@ -1,8 +1,8 @@
-//! How many messages and bytes a user's queues and topics hold, for its quotas.
+//! Tracks the messages and bytes in each user's queues and topics, to enforce quotas.
 //!
-//! They are counted at their replicas from time to time, and each node adds what it has accepted since. So a
-//! quota may be exceeded by what other nodes accept between two counts, and by the last batch that a link
-//! has moved.
+//! Usage is counted periodically on the replicas, and each node adds the messages it has accepted
+//! since. A quota can therefore be exceeded by the messages that other nodes accept between two
+//! counts, and by the last batch that a link moved.
 
 use super::Messaging;
 use crate::access::quotas::UserQuotas;
@@ -18,22 +18,22 @@ use tertulia_replication::quorum::coordinator::StreamRef;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Queues and topics that are counted at once.
+/// The maximum number of queues and topics that are counted concurrently.
 const COUNT_CONCURRENCY: usize = 32;
 
-/// What a user's queues and topics hold.
+/// The resources that a user consumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Messages, dead letters included.
+    /// The number of messages, including dead letters.
     pub messages: u64,
-    /// Bytes of these messages.
+    /// The total size of these messages.
     pub bytes: u64,
-    /// Queues and topics.
+    /// The number of queues and topics.
     pub queues: u64,
 }
 
 impl Usage {
-    /// How much of a quota is used; `None`: the quota limits a rate.
+    /// Returns the usage that counts toward `quota`, or `None` for a rate limit.
     #[must_use]
     pub fn for_quota(&self, quota: Quota) -> Option<u64> {
         match quota {
@@ -45,19 +45,20 @@ impl Usage {
     }
 }
 
-/// Messages and their bytes.
+/// A message count and a size in bytes.
 type Amount = (u64, u64);
 
-/// The count of one user at this node.
+/// One user's usage as known to this node.
 #[derive(Default)]
 struct Meter {
-    /// The last count, with all that this node has accepted since it began.
+    /// The last count, plus everything this node has accepted since that count started.
     total: Amount,
-    /// What this node has accepted since the latest count began, which may still run.
+    /// The amount this node has accepted since the start of the latest count, which may still be
+    /// running.
     added_since_count: Amount,
-    /// Until when the last count is used; `None`: none has ended yet.
+    /// When the last count becomes stale. `None` until the first count finishes.
     valid_until: Option<Instant>,
-    /// From when on a count may be made early, because a send would be refused by the last one.
+    /// The earliest time at which a send that would be rejected may trigger an early recount.
     earliest_recount: Option<Instant>,
     is_counting: bool,
 }
@@ -69,7 +70,7 @@ impl Meter {
     }
 }
 
-/// Changes a meter without waking those that wait for the end of a count.
+/// Updates a meter without waking the tasks that wait for a count to finish.
 fn update_silently(meter: &watch::Sender<Meter>, change: impl FnOnce(&mut Meter)) {
     meter.send_if_modified(|meter| {
         change(meter);
@@ -81,7 +82,7 @@ fn check_quotas(owner: &UserQuotas, (messages, bytes): Amount) -> BrokerResult<(
     owner.check(Quota::Messages, messages).and(owner.check(Quota::Bytes, bytes))
 }
 
-/// The counts of the users whose usage was asked for.
+/// The meters of all users whose usage has been requested.
 #[derive(Default)]
 pub(super) struct Meters(Mutex<BTreeMap<UserId, Arc<watch::Sender<Meter>>>>);
 
@@ -90,16 +91,16 @@ fn sum(a: Amount, b: Amount) -> Amount {
 }
 
 impl Messaging {
-    /// What a user's queues and topics hold; the count may be a second old.
+    /// Returns a user's usage. The count may be a second old.
     pub async fn user_usage(&self, user: UserId) -> Usage {
         let (messages, bytes) = self.current_meter(user).await.borrow().total;
         Usage { messages, bytes, queues: self.access.count_owned(user) }
     }
 
-    /// Counts messages against the quotas of the owner of their queue or topic.
+    /// Charges messages to the quotas of the owner of their queue or topic.
     ///
     /// # Errors
-    /// `UserQuotaExceeded`, and none of them is counted.
+    /// `UserQuotaExceeded`, in which case no message is charged.
     pub(super) async fn charge_owner(
         &self,
         owner: UserId,
@@ -109,29 +110,31 @@ impl Messaging {
         let amount =
             (messages.len() as u64, messages.iter().map(|it| it.content.size() as u64).sum());
         let mut result = Ok(());
-        // Boxed: few sends get here, and all would carry the size of this future.
+        // Boxed because few sends get here, but all would pay for the size of this future.
         update_silently(&*Box::pin(self.meter_for_amount(&owner, amount)).await, |meter| {
             result = check_quotas(&owner, sum(meter.total, amount)).map(|()| meter.add(amount));
         });
         result
     }
 
-    /// A user's quotas, if one of them limits messages or bytes.
+    /// Returns a user's quotas if they limit messages or bytes.
     fn storage_quotas(&self, user: UserId) -> Option<UserQuotas> {
         self.access.user_quotas(user).filter(|it| it.quotas.messages > 0 || it.quotas.bytes > 0)
     }
 
-    /// The quotas of a queue's owner, if one of them limits messages or bytes.
+    /// Returns the quotas of a queue's owner if they limit messages or bytes.
     pub(super) fn owner_storage_quotas(&self, queue: &StreamRef) -> Option<UserQuotas> {
         let (_, record) = self.catalog.stream_by_generation(queue.generation)?;
         self.storage_quotas(record.queue()?.owner)
     }
 
-    /// Has a link move messages into a queue, and counts them against the quotas of its owner. An empty queue
-    /// takes them in any case: its owner could otherwise never make room.
+    /// Runs `forward`, which moves messages into `queue`, and charges them to the owner's quotas.
+    /// An empty queue always accepts the messages, because the owner could otherwise never reduce
+    /// its usage.
     ///
     /// # Errors
-    /// `Overloaded` if a quota is used up, and `forward` is not begun; those of `forward`.
+    /// `Overloaded` if a quota is exhausted, in which case `forward` is not started. Otherwise the
+    /// errors of `forward`.
     pub(super) async fn move_within_quotas(
         &self,
         queue: &StreamRef,
@@ -152,7 +155,8 @@ impl Messaging {
         Ok(moved_count)
     }
 
-    /// A user's meter, counted anew if it has no room for `amount`: acknowledgements show only in a count.
+    /// Returns a user's meter, recounting first if `amount` would exceed a quota. Only a recount
+    /// reflects acks.
     async fn meter_for_amount(
         &self,
         owner: &UserQuotas,
@@ -171,8 +175,8 @@ impl Messaging {
         meters.entry(user).or_default().clone()
     }
 
-    /// A user's meter. If its count is too old, this call has it renewed and waits for that a little; other
-    /// calls go by the old count meanwhile, if there is one.
+    /// Returns a user's meter. If the count is stale, this call starts a recount and waits for it
+    /// briefly. Concurrent calls use the previous count, if there is one.
     async fn current_meter(&self, user: UserId) -> Arc<watch::Sender<Meter>> {
         let meter = self.meter(user);
         let is_due = meter.send_if_modified(|meter| {
@@ -192,7 +196,8 @@ impl Messaging {
         meter
     }
 
-    /// Counts in a task of its own. A queue of which no replica answers counts as empty.
+    /// Recounts a user's usage in a background task. A queue with no reachable replica counts as
+    /// empty.
     fn spawn_recount(&self, user: UserId, meter: Arc<watch::Sender<Meter>>) {
         let queues = self.catalog.queues_of(user).into_iter().map(|(_, it)| it.generation);
         let topics = self.catalog.topics_of(user).into_iter().map(|(_, it)| it.generation);

@@ -1,10 +1,14 @@
-//! Deleting queues and topics in three steps. Any node that finds an unfinished deletion completes it [F5].
+//! Deletes queues and topics in three steps. Any node that finds an unfinished deletion completes
+//! it [F5].
 //!
-//! The record goes from live to sealed, and says how the object ends; the data is sealed at a majority of
-//! its replicas; the record goes from sealed to free. Only a record that says so lets the data be dropped
-//! [R40]. Before the name is free, the subscriptions that read the topic, or deliver into the queue, are
-//! ended. The worker below finishes what a crash or a lost quorum left, and ends the subscriptions whose
-//! topic, target queue or creator is gone.
+//! 1. The record changes from live to sealed, and stores the deletion mode.
+//! 2. The data is sealed on a majority of its replicas.
+//! 3. The record changes from sealed to free.
+//!
+//! Data is dropped only when a record confirms the deletion [R40]. Subscriptions that read the
+//! topic or deliver into the queue are deleted before the name is freed. A background task
+//! completes deletions interrupted by a crash or a lost quorum, and deletes subscriptions whose
+//! topic, target queue or creator no longer exists.
 
 use super::Objects;
 use super::{Object, record_name};
@@ -21,31 +25,31 @@ use tertulia_protocol::record::{
 };
 use tertulia_replication::replica::scan;
 
-/// Attempts at a deletion when other requests change the record at the same time.
+/// The maximum number of deletion attempts when other requests change the record concurrently.
 const ATTEMPTS_MAX: usize = 16;
 const CONTENDED: BrokerError = BrokerError::Overloaded {
     reason: "the queue or topic was modified concurrently; retry the deletion",
 };
-/// How often the worker runs without being notified.
+/// How often the deletion task runs when it is not notified.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// What happens to the messages of a deleted queue or topic. Topics do not drain.
+/// How a deletion treats the remaining messages of a queue or topic. Topics cannot be drained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessagePolicy {
-    /// Gone at once and for good.
+    /// Discard the messages immediately and permanently.
     Discard,
-    /// Sends are refused; the queue goes when the last message is settled.
+    /// Reject new messages, and delete the queue once its last message is settled.
     Drain,
-    /// Deleted only if empty, leased messages counted.
+    /// Delete the object only if it has no messages, including leased ones.
     IfEmpty,
 }
 
-/// How a deletion was answered.
+/// The result of a successful delete request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeletionOutcome {
-    /// The queue is gone.
+    /// The queue was deleted.
     Deleted,
-    /// The queue goes when its last message is settled.
+    /// The queue will be deleted once its last message is settled.
     Draining,
 }
 
@@ -53,8 +57,8 @@ impl Objects {
     /// Deletes a queue.
     ///
     /// # Errors
-    /// [`BrokerError`]; `NotEnoughReplicas` with an unknown outcome: the deletion has begun and will
-    /// be completed.
+    /// Returns a [`BrokerError`]. `NotEnoughReplicas` with an unknown outcome means that the
+    /// deletion has started and will be completed.
     pub async fn delete_queue(
         &self,
         caller: &Caller,
@@ -81,8 +85,8 @@ impl Objects {
             let (key, record) = self.find_object(name, authorize).await?;
             let object = T::from_value(&record.value).ok_or(T::NOT_FOUND)?.clone();
             match self.delete_version(&key, &record, object, policy).await {
-                // Another request changed the record meanwhile: try again, unless the caller named a
-                // version.
+                // Another request changed the record concurrently. Retry unless the caller
+                // specified a version.
                 Err(BrokerError::PreconditionFailed) if if_match.is_none() => {}
                 Err(error) => return Err(error),
                 Ok(outcome) => {
@@ -114,8 +118,9 @@ impl Objects {
             MessagePolicy::Drain => return self.drain(key, record, object).await,
             MessagePolicy::Discard => DeletionState::Discard,
             MessagePolicy::IfEmpty => {
-                // The count comes before any write, so that a refusal changes neither the etag nor a drain.
-                // A draining queue is sealed in the same call, or a late send could follow the count.
+                // Count before writing, so that a rejected request affects neither the etag nor a
+                // drain in progress. A draining queue is sealed in the same call, so that no send
+                // can arrive after the count.
                 let is_draining = object.deletion() == DeletionState::Drain;
                 let seal = is_draining.then(|| build_seal(key, record, SealScope::Sends));
                 self.require_empty(record, &object, seal).await?;
@@ -126,7 +131,7 @@ impl Objects {
         Ok(DeletionOutcome::Deleted)
     }
 
-    /// Deletes an object whose owner is deleted.
+    /// Deletes an object whose owner is being deleted or no longer exists.
     pub(crate) async fn delete_owned<T: Object>(
         &self,
         key: &RecordKey,
@@ -144,8 +149,8 @@ impl Objects {
         Err(CONTENDED)
     }
 
-    /// Decides the deletions of a user's objects that go only if they are empty. Such an object may come back,
-    /// and must not be without an owner then.
+    /// Completes or cancels the pending `IfEmpty` deletions of a user's objects. Canceling one
+    /// makes the object live again, so it must still have an owner.
     pub(super) async fn resolve_pending_deletions(&self, user: UserId) -> BrokerResult<()> {
         for (key, record) in self.catalog.sealed_records() {
             let (owner, deletion) = match &record.value {
@@ -160,10 +165,11 @@ impl Objects {
         Ok(())
     }
 
-    /// Completes the deletion of a sealed record, or takes it back if the object is not empty.
+    /// Completes the deletion of a sealed record, or cancels an `IfEmpty` deletion if the object
+    /// has messages.
     async fn finish_deletion(&self, key: &RecordKey) -> BrokerResult<()> {
-        // While this node was away, another may have found a message and lifted the seal: then no
-        // subscription may be ended.
+        // While this node was offline, another node may have found a message and lifted the seal.
+        // In that case no subscription may be deleted.
         self.records.confirm(key).await?;
         let record = self.catalog.get(key).filter(|record| record.state == RecordState::Sealed);
         let Some(record) = record else { return Ok(()) };
@@ -176,7 +182,7 @@ impl Objects {
         if result == Err(BrokerError::NotEmpty) { Ok(()) } else { result }
     }
 
-    /// Step one: the record is sealed and says how the object ends. The other steps follow.
+    /// Seals the record with its deletion mode (step 1), then runs the remaining steps.
     async fn seal_and_delete<T: Object>(
         &self,
         key: &RecordKey,
@@ -205,7 +211,7 @@ impl Objects {
         Ok(DeletionOutcome::Draining)
     }
 
-    /// Steps two and three, from wherever an earlier attempt stopped.
+    /// Runs steps 2 and 3, resuming where an earlier attempt stopped.
     async fn complete_deletion<T: Object>(
         &self,
         key: &RecordKey,
@@ -213,8 +219,8 @@ impl Objects {
     ) -> BrokerResult<()> {
         let Some(object) = T::from_value(&sealed.value) else { return Ok(()) };
         if object.deletion() == DeletionState::IfEmpty {
-            // One call seals and counts, so that each replica of the majority closes the stream before it
-            // counts.
+            // Seal and count in one call, so that each replica in the majority closes the stream
+            // before counting.
             let seal = build_seal(key, sealed, SealScope::All);
             match self.require_empty(sealed, object, Some(seal)).await {
                 Err(BrokerError::NotEmpty) => {
@@ -222,8 +228,9 @@ impl Objects {
                 }
                 other => other?,
             }
-            // Decided before any subscription is ended: another node that counts at the same time may find
-            // a message, and then the object stays with all its subscriptions.
+            // Commit the decision before deleting any subscription. Another node that counts
+            // concurrently may find a message, in which case the object and all its subscriptions
+            // must survive.
             let value = object.clone().with_deletion(DeletionState::Discard).into_value();
             return match self.advance(key, sealed, RecordState::Sealed, value).await {
                 Ok(discarding) => Box::pin(self.complete_deletion::<T>(key, &discarding)).await,
@@ -238,8 +245,8 @@ impl Objects {
         if T::KIND == Kind::Topic {
             self.free_readers(sealed.generation).await?;
         }
-        // Noted before the name is freed, so that the worker drops the data even if another node frees the
-        // name or this request is cancelled.
+        // Schedule the drop before freeing the name, so that the deletion task removes the data
+        // even if another node frees the name or this request is canceled.
         self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).insert(sealed.generation);
         let result = self.advance(key, sealed, RecordState::Free, Value::Empty).await;
         self.deletion_signal.notify_one();
@@ -249,7 +256,8 @@ impl Objects {
         }
     }
 
-    /// Another node changed the record first: its decision stands, and is completed.
+    /// Continues from the latest record version after another node changed it first. That node's
+    /// decision takes precedence.
     async fn resume_from_latest<T: Object>(
         &self,
         key: &RecordKey,
@@ -283,7 +291,7 @@ impl Objects {
         }
     }
 
-    /// Makes the object live again, as a message was found. The greater version of the record lifts the
+    /// Makes the object live again because a message was found. The higher record version lifts the
     /// seal.
     async fn cancel_deletion<T: Object>(
         &self,
@@ -309,7 +317,8 @@ impl Objects {
         let stream = self.stream_ref(record, object)?;
         match self.coordinator.seal(&stream, build_seal(key, record, scope)).await {
             op::QuorumOutcome::Done => Ok(()),
-            // The record says that the stream is closed, so the worker completes this.
+            // The record already marks the stream as closed, so the deletion task will finish
+            // sealing it.
             op::QuorumOutcome::NotStored | op::QuorumOutcome::Unknown => {
                 Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
             }
@@ -327,8 +336,9 @@ impl Objects {
         result.map_err(|error| crate::map_change_error(&error))
     }
 
-    /// Writes the next step of a deletion that other nodes may be completing too. If it was overtaken, it
-    /// is unknown whose step was decided: like after a version conflict, the record tells.
+    /// Writes the next step of a deletion that other nodes may also be completing. If the proposal
+    /// is superseded, it is unknown which node's step was committed, so the caller must reread the
+    /// record as after a version conflict.
     async fn advance(
         &self,
         key: &RecordKey,
@@ -354,7 +364,8 @@ impl Objects {
         self.registers.change(key.clone(), from.version, draft).await
     }
 
-    /// After a settle: wakes the worker if a draining queue seems to be empty.
+    /// Wakes the deletion task if a draining queue appears to be empty. Called after messages are
+    /// settled.
     pub(crate) fn notify_if_drained(&self, stream: Generation) {
         let Some((_, record)) = self.catalog.stream_by_generation(stream) else { return };
         let is_draining =
@@ -364,7 +375,7 @@ impl Objects {
         }
     }
 
-    /// Worker: finishes deletions until the node stops.
+    /// Runs the deletion task, which completes pending deletions until the node stops.
     pub async fn run_deletions(self: Arc<Self>, task: Task) {
         task.start_run();
         self.find_pending_drops().await;
@@ -382,7 +393,7 @@ impl Objects {
         }
     }
 
-    /// Completes all deletions that can be completed. Returns the last obstacle.
+    /// Completes as many pending deletions as possible. Returns the last error, if any.
     pub(crate) async fn finish_deletions(&self) -> Option<String> {
         let mut last_error = None;
         for (key, _) in self.catalog.sealed_records() {
@@ -402,21 +413,22 @@ impl Objects {
                 last_error = Some(error.to_string());
             }
         }
-        // Other nodes may have freed names whose data is still on this node.
+        // Other nodes may have freed names whose data is still stored on this node.
         let deleted_streams = self.catalog.take_deleted_streams();
         self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).extend(deleted_streams);
         let drops =
             std::mem::take(&mut *self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner));
         for generation in drops {
             match self.catalog.stream_by_generation(generation) {
-                // Not freed yet: the record, not this list, decides when the data is dropped.
+                // The name is not free yet. The record, not this list, determines when the data is
+                // dropped.
                 Some((_, record)) if record.state == RecordState::Sealed => {
                     let mut drops =
                         self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner);
                     drops.insert(generation);
                     continue;
                 }
-                // The object is live again.
+                // The deletion was canceled, so the object is live again.
                 Some(_) => continue,
                 None => {}
             }
@@ -440,7 +452,8 @@ impl Objects {
 
     async fn delete_if_drained(&self, key: &RecordKey, record: &Arc<Record>) -> BrokerResult<()> {
         let Value::Queue(value) = &record.value else { return Ok(()) };
-        // Sealed again, as a crash may have come between the write of the record and its seal.
+        // Seal again, because a node may have crashed between writing the record and sealing the
+        // data.
         let seal = build_seal(key, record, SealScope::Sends);
         match self.require_empty(record, value, Some(seal)).await {
             Err(BrokerError::NotEmpty) => return Ok(()),
@@ -450,8 +463,8 @@ impl Objects {
         self.seal_and_delete(key, record, value.clone(), DeletionState::Discard).await
     }
 
-    /// Finds streams that are deleted according to their records but still have rows here: a crash came
-    /// between freeing the name and dropping the rows.
+    /// Finds deleted streams that still have rows on this node, because it crashed between freeing
+    /// the name and dropping the rows.
     async fn find_pending_drops(&self) {
         let store = self.coordinator.replica().store().clone();
         let mut after = None;
@@ -488,8 +501,8 @@ impl Objects {
     }
 }
 
-/// The error of a deletion that is recorded but not completed. Its outcome is unknown, never "not done", as
-/// any node that reads the record completes the deletion.
+/// Maps the error of a deletion that is recorded but incomplete. The outcome is reported as
+/// unknown, never as "not stored", because any node that reads the record completes the deletion.
 pub(super) fn to_unknown_outcome(error: BrokerError) -> BrokerError {
     match error {
         BrokerError::NotEnoughReplicas { .. } | BrokerError::Overloaded { .. } => {
@@ -499,15 +512,17 @@ pub(super) fn to_unknown_outcome(error: BrokerError) -> BrokerError {
     }
 }
 
-/// Begins the name of a topic in a seal. Names have no slash, so it cannot be taken for a queue's.
+/// The prefix of a topic's name in a seal. Names cannot contain a slash, so a prefixed name never
+/// collides with a queue name.
 const TOPIC_SEAL_PREFIX: &str = "topic/";
 
-/// The seal that tells replicas what a record closes.
+/// Builds the seal that closes a stream on its replicas as of this record version.
 fn build_seal(key: &RecordKey, record: &Record, scope: SealScope) -> Seal {
     Seal { record_version: record.version, scope, name: seal_name(key) }
 }
 
-/// The name by which a seal finds its record again. Persisted.
+/// Returns the name that links a seal to its record. The name is persisted, so its format must not
+/// change.
 fn seal_name(key: &RecordKey) -> String {
     match key.kind {
         Kind::Topic => format!("{TOPIC_SEAL_PREFIX}{}", record_name(key)),
@@ -515,7 +530,7 @@ fn seal_name(key: &RecordKey) -> String {
     }
 }
 
-/// The record that a seal means.
+/// Returns the key of the record that a seal refers to.
 fn key_from_seal_name(name: &str) -> RecordKey {
     match name.strip_prefix(TOPIC_SEAL_PREFIX) {
         Some(topic) => RecordKey::new(Kind::Topic, topic),
@@ -527,7 +542,8 @@ fn key_from_seal_name(name: &str) -> RecordKey {
 mod tests {
     use super::*;
 
-    /// Found by the simulation: the last step had no majority, and the queue was gone later.
+    /// Found by the simulation: the last step failed to reach a majority, but the queue was later
+    /// deleted anyway.
     #[test]
     fn r30_started_deletion_reports_unknown_outcome() {
         let unknown = BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };

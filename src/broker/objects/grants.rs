@@ -1,5 +1,6 @@
-//! Grants: the rights that owners give others on their queues and topics. They are part of the object's
-//! record, so concurrent changes conflict, and name users by id, so they end with the user [R43, H55].
+//! Grants are the permissions that owners give other users on their queues and topics. They are
+//! stored in the object's record, so concurrent changes conflict. They identify users by id, so
+//! deleting a user invalidates its grants [R43, H55].
 
 use super::Objects;
 use super::{Object, record_name, require_live};
@@ -15,11 +16,12 @@ use tertulia_protocol::record::{
     Grant, Grantee, Kind, Permission, Queue, Record, RecordKey, Topic,
 };
 
-/// The name that stands for every user.
+/// The grantee name that matches every user.
 const EVERYONE: &str = "*";
 
 impl Objects {
-    /// The grants on a queue, in the order of the grantees' names, for its owner.
+    /// Lists a queue's grants, sorted by grantee name. The caller must be the owner or an
+    /// administrator.
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `NotOwner`.
@@ -33,7 +35,8 @@ impl Objects {
         self.list_grants_on::<Queue>(caller, queue, cursor, limit).await
     }
 
-    /// The grants on a topic, in the order of the grantees' names, for its owner.
+    /// Lists a topic's grants, sorted by grantee name. The caller must be the owner or an
+    /// administrator.
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `NotOwner`.
@@ -47,10 +50,10 @@ impl Objects {
         self.list_grants_on::<Topic>(caller, topic, cursor, limit).await
     }
 
-    /// Gives a user (or `*`, everyone) exactly these rights on a queue. Replaces an earlier grant.
+    /// Grants permissions on a queue to a user, or to everyone (`*`), replacing any previous grant.
     ///
     /// # Errors
-    /// `Invalid`, `QueueNotFound`, `UserNotFound`, `NotOwner`, `Quota`, `Overloaded`,
+    /// `Invalid`, `QueueNotFound`, `UserNotFound`, `NotOwner`, `QuotaExceeded`, `Overloaded`,
     /// `NotEnoughReplicas`.
     pub async fn put_grant(
         &self,
@@ -62,10 +65,10 @@ impl Objects {
         self.put_grant_on::<Queue>(caller, queue, username, permissions).await
     }
 
-    /// Gives a user (or `*`, everyone) exactly these rights on a topic. Replaces an earlier grant.
+    /// Grants permissions on a topic to a user, or to everyone (`*`), replacing any previous grant.
     ///
     /// # Errors
-    /// As [`Self::put_grant`], with `TopicNotFound`.
+    /// Same as [`Self::put_grant`], with `TopicNotFound` instead of `QueueNotFound`.
     pub async fn put_topic_grant(
         &self,
         caller: &Caller,
@@ -76,7 +79,8 @@ impl Objects {
         self.put_grant_on::<Topic>(caller, topic, username, permissions).await
     }
 
-    /// Deletes a user's (or everyone's) grant on a queue. Succeeds also if there is none.
+    /// Deletes the grant of a user, or of everyone (`*`), on a queue. Succeeds even if there is no
+    /// such grant.
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `UserNotFound`, `NotOwner`, `Overloaded`, `NotEnoughReplicas`.
@@ -89,10 +93,11 @@ impl Objects {
         self.delete_grant_on::<Queue>(caller, queue, username).await
     }
 
-    /// Deletes a user's (or everyone's) grant on a topic. Succeeds also if there is none.
+    /// Deletes the grant of a user, or of everyone (`*`), on a topic. Succeeds even if there is no
+    /// such grant.
     ///
     /// # Errors
-    /// As [`Self::delete_grant`], with `TopicNotFound`.
+    /// Same as [`Self::delete_grant`], with `TopicNotFound` instead of `QueueNotFound`.
     pub async fn delete_topic_grant(
         &self,
         caller: &Caller,
@@ -145,7 +150,7 @@ impl Objects {
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, object) = require_live::<T>(latest)?;
             self.access.require_owner(caller, object)?;
-            // An API key gives on only the rights that it has.
+            // An API key can grant only the permissions in its scopes.
             grant
                 .permissions
                 .iter()
@@ -192,8 +197,8 @@ impl Objects {
         };
         self.records.update_with(&key, grantee_key(&username).as_slice(), rule).await?;
         if !had_grant {
-            // Another request may have deleted the grant just now, and other nodes may still accept it
-            // [R42].
+            // Another request may have just deleted the grant, and other nodes may still honor
+            // it [R42].
             return self.records.wait_until_propagated(&key).await;
         }
         caller.audit("revoke", (T::KIND_NAME, &record_name(&key)), &format!("user={username}"));
@@ -209,8 +214,8 @@ impl Objects {
         Ok(Grantee::User(user.id))
     }
 
-    /// The object without the grants of deleted users. A user that this node does not know yet keeps its
-    /// grant.
+    /// Returns a copy of the object without the grants of deleted users. Grants of users that this
+    /// node does not know yet are preserved.
     fn without_stale_grants<T: Object>(&self, object: &T) -> T {
         let mut next = object.clone();
         next.grants_mut().retain(|grantee, _| match grantee {
@@ -228,7 +233,8 @@ impl Objects {
     }
 }
 
-/// The rights of a grant, if they are those of the object's kind.
+/// Checks that a grant has at least one permission, and that all of its permissions apply to this
+/// kind of object.
 fn validate_permissions(
     permissions: impl IntoIterator<Item = Permission>,
     allowed: &[Permission],
@@ -252,12 +258,12 @@ fn validate_permissions(
     Ok(set)
 }
 
-/// The key of a grantee's record; everyone has none.
+/// Returns the key of the grantee's user record, or `None` for `*`.
 fn grantee_key(name: &str) -> Option<RecordKey> {
     (name != EVERYONE).then(|| RecordKey::new(Kind::User, name))
 }
 
-/// The grantee's name from the path; `me` is the caller.
+/// Parses the grantee name from the request path, resolving `me` to the caller.
 fn parse_grantee_name(caller: &Caller, username: &str) -> BrokerResult<String> {
     match username {
         EVERYONE => Ok(EVERYONE.to_owned()),
@@ -461,7 +467,8 @@ mod tests {
             .unwrap();
     }
 
-    /// The id of a new user, created without hashing a password and without the rate limit of registration.
+    /// Creates a user and returns its id, bypassing password hashing and the registration rate
+    /// limit.
     async fn create_user(broker: &Broker, n: usize) -> tertulia_base::ids::UserId {
         let root =
             broker.records.catalog.user(&tertulia_base::names::UserName::parse("root").unwrap());

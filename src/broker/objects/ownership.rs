@@ -1,4 +1,4 @@
-//! Deleting a user, and what becomes of the queues and topics that it owns.
+//! Deletes users, and deletes or transfers the queues and topics that they own.
 
 use super::Object;
 use super::Objects;
@@ -12,27 +12,29 @@ use tertulia_base::limits::{PROPOSAL_TIMEOUT, QUEUES_PER_USER_MAX, TOPICS_PER_US
 use tertulia_base::names::UserName;
 use tertulia_protocol::record::{Queue, Record, RecordKey, Topic, User};
 
-/// Counting gives up after this many objects whose homes do not answer.
+/// Counting is aborted after this many objects could not be confirmed with their acceptors.
 const CONFIRM_FAILURES_MAX: usize = 3;
 
-/// What becomes of a deleted user's queues and topics. Its subscriptions go with it.
+/// How deleting a user treats the user's queues and topics. The user's subscriptions are always
+/// deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OwnershipPolicy {
-    /// A user that owns any is not deleted.
+    /// Reject the deletion if the user owns any queue or topic.
     Fail,
-    /// They are deleted, too.
+    /// Delete the queues and topics too.
     Delete,
-    /// They are transferred to this user.
+    /// Transfer the queues and topics to the given user.
     Transfer(UserName),
 }
 
 impl Objects {
-    /// Deletes a user with its sessions, API keys, subscriptions and (as they name its id) grants.
+    /// Deletes a user along with its sessions, API keys and subscriptions. Its grants become
+    /// invalid because they refer to its id.
     ///
     /// # Errors
-    /// `Forbidden` (also for the last administrator, and for a transfer by a user who is none),
-    /// `UserNotFound`, `UserOwnsResources`, `Invalid`,
-    /// `Quota` of the new owner, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    /// `Forbidden` (also when deleting the last administrator, or when a non-administrator requests
+    /// a transfer), `UserNotFound`, `UserOwnsResources`, `Invalid`, `QuotaExceeded` (for the new
+    /// owner), `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn delete_user(
         &self,
         caller: &Caller,
@@ -41,11 +43,11 @@ impl Objects {
         if_match: Option<&str>,
     ) -> BrokerResult<()> {
         self.access.resolve_user(caller, name, if_match).await?;
-        // Objects of the user that this node does not know yet would be left without an owner.
+        // Sync first, or objects that this node does not know yet would be left without an owner.
         if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
-        // The news may have changed the user, or the caller's role.
+        // The sync may have changed the user or the caller's role.
         let (name, record) = self.access.resolve_user(caller, name, if_match).await?;
         let (key, user) = (user_key(&name), record.user().ok_or(BrokerError::UserNotFound)?);
         let check_request = |latest: &Record| {
@@ -56,14 +58,16 @@ impl Objects {
         self.access.require_another_admin(user)?;
         self.resolve_pending_deletions(user.id).await?;
         if let OwnershipPolicy::Transfer(to) = &policy {
-            // The queues would count against the heir's quotas, and their dead letters go to its queues.
+            // The queues will count against the new owner's quotas and dead-letter into that user's
+            // queues.
             self.access.require_admin(caller)?;
             self.resolve_new_owner(user.id, to).await?;
         }
         let has_objects = policy != OwnershipPolicy::Fail && self.count_owned_locally(user.id) > 0;
         let map_error = |error| if has_objects { to_unknown_outcome(error) } else { error };
         if has_objects && is_enabled_admin(user) {
-            // The role goes first: if the user has to stay as the last administrator, its objects stay too.
+            // Demote first: if the user turns out to be the last administrator, its objects must
+            // remain intact.
             let demotion = |latest: &Record, current: &User| {
                 check_request(latest)?;
                 let updated_ms = self.clock.wall_ms();
@@ -77,14 +81,16 @@ impl Objects {
         } else {
             self.dispose_of_objects(user.id, &policy).await.map_err(map_error)?;
         }
-        // Once its objects are deleted or transferred, the user is deleted whatever has changed since.
+        // Once its objects are deleted or transferred, the user is deleted regardless of later
+        // changes.
         let removal = |latest: &Record, _: &User| match has_objects {
             true => Ok(free_draft(latest)),
             false => check_request(latest).map(|()| free_draft(latest)),
         };
         let (previous, removal) =
             self.access.retire_user(&key, user.id, removal).await.map_err(map_error)?;
-        // The user may have got objects in the meantime. No more can follow, as it is gone now.
+        // The user may have acquired objects in the meantime. Now that it is deleted, it cannot
+        // acquire more.
         self.dispose_or_restore(&key, &previous, &removal, &policy).await?;
         caller.audit("delete_user", ("user", name.as_str()), "");
         let result = self.delete_subscriptions_by(user.id).await;
@@ -92,8 +98,8 @@ impl Objects {
         result.map_err(to_unknown_outcome)
     }
 
-    /// Gives up the objects of a user whose record was `updated` on the way to its deletion. If they have to
-    /// stay, that change is taken back.
+    /// Applies `policy` to the objects of a user whose record was already demoted or freed
+    /// (`updated`). If that fails, restores the user's record.
     async fn dispose_or_restore(
         &self,
         key: &RecordKey,
@@ -106,15 +112,16 @@ impl Objects {
         }
         let Err(error) = self.dispose_of_objects(user.id, policy).await else { return Ok(()) };
         let result = self.access.restore_user(key, user, updated).await;
-        // Another user may have taken the name. The objects are then left to the administrators.
+        // The restore fails if another user has taken the name. The objects are then left to the
+        // administrators.
         match result.is_ok() && self.catalog.user_by_id(user.id).is_some() {
             true => Err(to_unknown_outcome(error)),
             false => Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
         }
     }
 
-    /// Deletes or transfers what a user owns, object by object; or refuses if it owns anything, as `policy`
-    /// says.
+    /// Deletes or transfers a user's objects one by one, or fails if there are any, according to
+    /// `policy`.
     async fn dispose_of_objects(&self, user: UserId, policy: &OwnershipPolicy) -> BrokerResult<()> {
         match policy {
             OwnershipPolicy::Fail => {
@@ -133,21 +140,22 @@ impl Objects {
         }
     }
 
-    /// How many live queues and topics of a user this node knows.
+    /// Returns the number of a user's live queues and topics in this node's catalog.
     fn count_owned_locally(&self, user: UserId) -> usize {
         self.catalog.count_queues_of(user) + self.catalog.count_topics_of(user)
     }
 
-    /// How many queues and topics a user owns. Other nodes may have deleted or transferred those known
-    /// here, so the homes of one after another are asked until one is confirmed to exist [R41].
+    /// Returns the number of queues and topics that a user owns. Other nodes may have deleted or
+    /// transferred the locally known ones, so this queries the acceptors of each in turn until one
+    /// is confirmed to exist [R41].
     async fn count_owned(&self, user: UserId) -> BrokerResult<usize> {
         let (queues, topics) =
             (Queue::owned_by(&self.catalog, user), Topic::owned_by(&self.catalog, user));
         let (mut result, mut failures) = (Ok(()), 0);
         for (key, record) in queues.into_iter().chain(topics) {
             if let Err(error) = self.records.confirm(&key).await {
-                // The homes of another object may answer. There may be thousands, so the attempts are
-                // limited.
+                // The acceptors of another object may be reachable. Limit the attempts, because
+                // there may be thousands of objects.
                 (result, failures) = (Err(error), failures + 1);
                 if failures == CONFIRM_FAILURES_MAX {
                     break;
@@ -167,7 +175,8 @@ impl Objects {
         Ok(self.count_owned_locally(user))
     }
 
-    /// The user that takes over the objects of `from`, if it exists and has room for them.
+    /// Returns the id of the user who takes over the objects of `from`, checking that the user
+    /// exists and stays within the limits.
     async fn resolve_new_owner(&self, from: UserId, to: &UserName) -> BrokerResult<UserId> {
         let record = self.records.find(&user_key(to), BrokerError::UserNotFound).await?;
         let new_owner = record.user().ok_or(BrokerError::UserNotFound)?.id;
@@ -178,7 +187,7 @@ impl Objects {
         self.check_transfer_limits(new_owner, from).map(|()| new_owner)
     }
 
-    /// Refuses when the heir would own more than a user may.
+    /// Fails if the transfer would put the new owner over the per-user limit for queues or topics.
     fn check_transfer_limits(&self, new_owner: UserId, from: UserId) -> BrokerResult<()> {
         let queues = self.catalog.count_queues_of(new_owner) + self.catalog.count_queues_of(from);
         if queues > QUEUES_PER_USER_MAX {
@@ -212,7 +221,8 @@ impl Objects {
     ) -> BrokerResult<()> {
         for (key, _) in T::owned_by(&self.catalog, from) {
             self.transfer::<T>(&key, from, new_owner).await?;
-            // The heir may have been deleted meanwhile, by a request that did not see this object.
+            // The new owner may have been deleted concurrently by a request that missed this
+            // object.
             self.records.confirm(&user_key(new_owner_name)).await?;
             if self.catalog.user_by_id(new_owner).is_none() {
                 self.transfer::<T>(&key, new_owner, from).await?;

@@ -1,4 +1,4 @@
-//! Queues: their names, owners and settings.
+//! Creates, reads and updates queues.
 
 use super::Objects;
 use super::{optional_queue_key, require_live, to_entry};
@@ -20,12 +20,12 @@ use tertulia_replication::replica::stream_cell::Side;
 use tertulia_security::DataKey;
 
 impl Objects {
-    /// Creates a queue owned by the caller; or, if it exists and the caller may manage it, compares the
-    /// given settings. Returns whether it was created.
+    /// Creates a queue owned by the caller. If the queue exists and the caller may manage it,
+    /// checks that the given settings match instead. Returns whether the queue was created.
     ///
     /// # Errors
-    /// `Invalid`, `OutOfScope`, `AlreadyExists`, `ConfigConflict`, `Draining`, `Quota`, `Overloaded`,
-    /// `NotEnoughReplicas`.
+    /// `Invalid`, `OutOfScope`, `AlreadyExists`, `ConfigConflict`, `Draining`, `QuotaExceeded`,
+    /// `Overloaded`, `NotEnoughReplicas`.
     pub async fn put_queue(
         &self,
         caller: &Caller,
@@ -49,7 +49,7 @@ impl Objects {
         self.put_object(caller, &key, related.as_slice(), compare, draft).await
     }
 
-    /// A queue, for callers with any right on it.
+    /// Returns a queue if the caller has any permission on it.
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`.
@@ -57,8 +57,8 @@ impl Objects {
         self.get_object(caller, name).await
     }
 
-    /// The queues that the caller has a right on, in the order of names; of one owner (a name or `me`) if
-    /// given. An unknown owner has none.
+    /// Lists the queues on which the caller has any permission, sorted by name. `owner` (a username
+    /// or `me`) restricts the list to one owner; an unknown owner yields an empty list.
     ///
     /// # Errors
     /// `Invalid`.
@@ -73,10 +73,10 @@ impl Objects {
         self.list_objects(caller, owner, prefix, cursor, limit)
     }
 
-    /// Changes settings that can be changed.
+    /// Updates a queue's mutable settings.
     ///
     /// # Errors
-    /// `Invalid` (also for `ordering` and `replicas` that differ), `QueueNotFound`, `Forbidden`,
+    /// `Invalid` (also when changing `ordering` or `replicas`), `QueueNotFound`, `Forbidden`,
     /// `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn update_queue(
         &self,
@@ -114,7 +114,8 @@ impl Objects {
         to_entry(&key, record)
     }
 
-    /// Frees all keys of a queue for its purge, and waits until no node names messages as before [R34].
+    /// Increments the queue's purge counter, which frees all its deduplication keys, and waits
+    /// until no node derives message ids from the old counter [R34].
     pub(crate) async fn record_purge(&self, caller: &Caller, name: &str) -> BrokerResult<()> {
         let key = queue_key(&parse_queue_name(name)?);
         let rule = |latest: Option<&Arc<Record>>| {
@@ -131,8 +132,8 @@ impl Objects {
         self.records.wait_until_propagated(&key).await
     }
 
-    /// Checks that a queue may take the dead letters of `source`: both have one owner, and its own dead letters
-    /// do not lead back to `source`.
+    /// Checks that `target` can be the dead-letter queue of `source`: both must have the same
+    /// owner, and the dead-letter chain must not lead back to `source` or be too long.
     fn check_dead_letter_queue(
         &self,
         source: &QueueName,
@@ -166,8 +167,8 @@ impl Objects {
         )
     }
 
-    /// Refuses a caller that names a queue for dead letters and may not send there: it could send by letting
-    /// messages die [G6].
+    /// Requires the `send` permission on the dead-letter queue. Otherwise the caller could send to
+    /// that queue by dead-lettering messages [G6].
     pub(super) fn require_send(
         &self,
         caller: &Caller,
@@ -179,10 +180,10 @@ impl Objects {
         queue.map_or(Ok(()), |queue| self.access.require(caller, queue, Permission::Send))
     }
 
-    /// Wakes the receivers that wait at this node, and the upkeep worker: new settings may release
-    /// messages.
+    /// Wakes the consumers waiting on this node and schedules maintenance, because new settings may
+    /// make messages deliverable.
     pub(crate) async fn wake_consumers(&self, stream: Generation, reader: SubscriptionId) {
-        // No receiver waits at a stream that cannot be read.
+        // A stream that cannot be loaded has no waiting consumers.
         if let Ok(cell) = self.coordinator.replica().cell(stream).await {
             cell.notify(reader, Side::Ready, usize::MAX);
             cell.schedule_maintenance();
@@ -223,7 +224,7 @@ impl Objects {
     }
 }
 
-/// The key of a queue's record.
+/// Returns the key of a queue's record.
 pub(crate) fn queue_key(name: &QueueName) -> RecordKey {
     RecordKey::new(Kind::Queue, name.as_str())
 }

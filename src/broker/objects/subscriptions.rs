@@ -1,9 +1,9 @@
-//! Subscriptions: named readers of a topic.
+//! Subscriptions, the named readers of a topic.
 //!
-//! A subscription is created in three steps: its record is written as `Starting`; it joins the topic's set
-//! of readers, which the topic's replicas put into force; its record becomes `Active`. It is deleted in
-//! three: its record is sealed, it leaves the set, its record is freed. Any node that finds an unfinished
-//! step completes it.
+//! Creation has three steps: the record is written as `Starting`; the subscription joins the
+//! topic's reader set, which is activated on the topic's replicas; and the record becomes `Active`.
+//! Deletion also has three: the record is sealed, the subscription leaves the set, and the record
+//! is freed. Any node that finds an unfinished step completes it.
 
 use super::Objects;
 use super::{Object, optional_queue_key, record_name, require_live};
@@ -33,23 +33,20 @@ pub(crate) mod readers;
 
 pub use change::SubscriptionChange;
 
-/// A live subscription, its key, and the topic that it reads.
+/// A live subscription with its key and its topic.
 pub(crate) struct ResolvedSubscription {
-    /// The topic's record.
     pub(crate) topic: Arc<Record>,
-    /// The subscription's key.
     pub(crate) key: RecordKey,
-    /// The subscription's record.
     pub(crate) record: Arc<Record>,
 }
 
 impl Objects {
-    /// Creates a subscription owned by the caller; or, if it exists and is the caller's, compares the given
-    /// settings. Returns whether it was created.
+    /// Creates a subscription owned by the caller. If the caller already owns it, checks that the
+    /// given settings match instead. Returns whether the subscription was created.
     ///
     /// # Errors
     /// `Invalid`, `OutOfScope`, `TopicNotFound`, `QueueNotFound`, `Forbidden`, `AlreadyExists`,
-    /// `ConfigConflict`, `Draining`, `Quota`, `Overloaded`, `NotEnoughReplicas`.
+    /// `ConfigConflict`, `Draining`, `QuotaExceeded`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn put_subscription(
         &self,
         caller: &Caller,
@@ -63,8 +60,8 @@ impl Objects {
         let mut related = vec![topic_key.clone()];
         related.extend(optional_queue_key(change.deliver_to.as_deref()));
         related.extend(optional_queue_key(change.delivery.dead_letter_queue.as_deref()));
-        // A subscription of another creation of the topic is replaced only if that creation is the older one.
-        // So the topic is confirmed after the subscription was seen.
+        // A subscription of another topic generation may be replaced only if that generation is
+        // older, so confirm the topic after reading the subscription.
         let used_generation =
             |it: &Arc<Record>| (it.state != RecordState::Free).then_some(it.generation);
         let observed = self.catalog.get(&key).as_ref().and_then(used_generation);
@@ -95,7 +92,8 @@ impl Objects {
             self.require_dependencies(&key, &record).await?;
         }
         let record = self.ensure_active(&key, record).await.map_err(|error| match error {
-            // It was deleted before it became active: with its topic, or by another request.
+            // The subscription was deleted before it became active, with its topic or by another
+            // request.
             BrokerError::SubscriptionNotFound if self.catalog.live(&topic_key).is_none() => {
                 BrokerError::TopicNotFound
             }
@@ -108,7 +106,7 @@ impl Objects {
         Ok((is_created, subscription_entry(name, record)?))
     }
 
-    /// A subscription, for its creator and the topic's owner.
+    /// Returns a subscription. It is visible to its creator and the topic's owner.
     ///
     /// # Errors
     /// `Invalid`, `OutOfScope`, `TopicNotFound`, `SubscriptionNotFound`, `NotOwner`, `Overloaded`,
@@ -124,8 +122,8 @@ impl Objects {
         subscription_entry(name, self.ensure_active(&resolved.key, resolved.record).await?)
     }
 
-    /// The subscriptions of a topic that the caller may see, in the order of names: all for the
-    /// topic's owner, else the caller's own.
+    /// Lists a topic's subscriptions, sorted by name. The topic's owner sees all of them; other
+    /// callers see only their own.
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`.
@@ -155,14 +153,14 @@ impl Objects {
         Ok(paginator.page(&self.keys, entries, limit, name))
     }
 
-    /// The record of a queue or a subscription by its generation, live or sealed.
+    /// Returns the live or sealed record of the queue or subscription with this generation.
     pub(crate) fn reader_record(&self, generation: Generation) -> Option<(RecordKey, Arc<Record>)> {
         self.catalog
             .stream_by_generation(generation)
             .or_else(|| self.catalog.subscription_by_generation(generation))
     }
 
-    /// The live subscriptions of a topic that the caller may see, in the order of names.
+    /// Returns the topic's live subscriptions that are visible to the caller, sorted by name.
     pub(crate) fn visible_subscriptions(
         &self,
         caller: &Caller,
@@ -178,10 +176,11 @@ impl Objects {
             .collect()
     }
 
-    /// Changes settings that can be changed, for the creator only.
+    /// Updates a subscription's mutable settings. The caller must be its creator or an
+    /// administrator.
     ///
     /// # Errors
-    /// `Invalid` (also for what is fixed and differs), `OutOfScope`, `TopicNotFound`,
+    /// `Invalid` (also when changing an immutable setting), `OutOfScope`, `TopicNotFound`,
     /// `SubscriptionNotFound`, `NotOwner`, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn update_subscription(
         &self,
@@ -230,12 +229,13 @@ impl Objects {
         subscription_entry(name, record)
     }
 
-    /// Deletes a subscription. Its unsettled messages are dropped for this subscription only.
+    /// Deletes a subscription and drops its unsettled messages. Other subscriptions are not
+    /// affected.
     ///
     /// # Errors
     /// `Invalid`, `OutOfScope`, `TopicNotFound`, `SubscriptionNotFound`, `NotOwner`,
-    /// `PreconditionFailed`, `Overloaded`; `NotEnoughReplicas` with an unknown outcome: the
-    /// deletion has begun and will be completed.
+    /// `PreconditionFailed`, `Overloaded`. `NotEnoughReplicas` with an unknown outcome means that
+    /// the deletion has started and will be completed.
     pub async fn delete_subscription(
         &self,
         caller: &Caller,
@@ -264,8 +264,9 @@ impl Objects {
         Ok(())
     }
 
-    /// Why nothing is delivered for a subscription now, in words; `None`: it is active. Depends on the
-    /// present rights of its creator, not on those at its creation.
+    /// Returns the human-readable reason why delivery is suspended, or `None` if the subscription
+    /// is active. The result depends on the creator's current permissions, not on those at creation
+    /// time.
     #[must_use]
     pub fn suspension_reason(
         &self,
@@ -299,7 +300,7 @@ impl Objects {
         )
     }
 
-    /// [`Self::suspension_reason`] for callers that know only the topic's name.
+    /// Works like [`Self::suspension_reason`], but looks up the topic by name.
     #[must_use]
     pub fn suspension_reason_by_name(
         &self,
@@ -310,7 +311,8 @@ impl Objects {
         self.suspension_reason(record.topic()?, subscription)
     }
 
-    /// The live subscriptions that deliver into a queue: their topics' names and their own.
+    /// Returns the topic and subscription names of the live subscriptions that deliver into a
+    /// queue.
     #[must_use]
     pub fn links_into(&self, queue: Generation) -> Vec<(String, String)> {
         let to_names = |(key, record): (RecordKey, Arc<Record>)| {
@@ -321,7 +323,8 @@ impl Objects {
         self.catalog.links_into(queue).into_iter().filter_map(to_names).collect()
     }
 
-    /// The live subscription of these names in the path, if `authorize` lets the request pass.
+    /// Looks up a live subscription by the names in the request path, and checks the request with
+    /// `authorize`.
     async fn find_subscription(
         &self,
         topic: &str,
@@ -333,7 +336,7 @@ impl Objects {
         self.records.look_up(&keys, check).await
     }
 
-    /// A live subscription by this node's copies of its topic's record and its own.
+    /// Looks up a live subscription and its topic in this node's catalog only.
     pub(crate) fn local_subscription(
         &self,
         [topic, key]: &[RecordKey; 2],
@@ -344,7 +347,7 @@ impl Objects {
         Ok(ResolvedSubscription { topic, key: key.clone(), record })
     }
 
-    /// Checks that an existing subscription has the settings that the caller asks for.
+    /// Checks that an existing subscription has the requested settings.
     fn compare_subscription(
         &self,
         caller: &Caller,
@@ -398,8 +401,8 @@ impl Objects {
         Ok(subscription_draft(Generation::random(&*self.rng), RecordState::Live, subscription))
     }
 
-    /// The queue that a new subscription delivers into. It is named by its generation, so a later queue of
-    /// that name gets nothing [F17].
+    /// Resolves the queue that a new subscription delivers into. The queue is identified by
+    /// generation, so a later queue with the same name receives nothing [F17].
     fn resolve_target(&self, caller: &Caller, name: &str) -> BrokerResult<Target> {
         let record =
             self.catalog.queue(&parse_queue_name(name)?).ok_or(BrokerError::QueueNotFound)?;
@@ -411,8 +414,8 @@ impl Objects {
         Ok(Target { name: name.to_owned(), generation: record.generation })
     }
 
-    /// Checks that the dead-letter queue belongs to the subscription's creator, and that the caller may send
-    /// there.
+    /// Checks that the dead-letter queue belongs to the subscription's creator and that the caller
+    /// may send to it.
     fn require_dead_letter_queue(
         &self,
         caller: &Caller,
@@ -430,8 +433,9 @@ impl Objects {
         Err(BrokerError::invalid("dead_letter_queue", "unknown", message))
     }
 
-    /// The creator may see and delete its own subscriptions, the topic's owner all of them. An API key
-    /// needs the scope `subscribe` for the former and `manage` for the latter.
+    /// Checks that the caller may read and delete the subscription, as its creator or as the
+    /// topic's owner. An API key needs the `subscribe` scope for the former and `manage` for the
+    /// latter.
     fn require_visible(
         &self,
         caller: &Caller,
@@ -470,7 +474,7 @@ fn to_owned_pair((topic, name): (&str, &str)) -> (String, String) {
     (topic.to_owned(), name.to_owned())
 }
 
-/// Whether a record, live or sealed, is a subscription of this generation of the topic.
+/// Returns whether a live or sealed record is a subscription of this generation of the topic.
 fn belongs_to_topic(record: &Record, topic: &Record) -> bool {
     matches!(&record.value, Value::Subscription(it) if it.topic == topic.generation)
 }
@@ -483,7 +487,8 @@ fn subscription_draft(
     Draft { generation, state, value: Value::Subscription(subscription) }
 }
 
-/// The live subscription, if it is still of that generation.
+/// Returns the record and its subscription if the record is still live and has the given
+/// generation.
 fn live_subscription(
     latest: Option<&Arc<Record>>,
     generation: Generation,
@@ -493,7 +498,8 @@ fn live_subscription(
     Ok((latest, latest.subscription().ok_or(BrokerError::SubscriptionNotFound)?))
 }
 
-/// The keys of a topic and of its subscription, from their names in the path.
+/// Returns the record keys of a topic and its subscription, given their names from the request
+/// path.
 pub(crate) fn subscription_keys(topic: &str, name: &str) -> BrokerResult<[RecordKey; 2]> {
     let topic_key = Topic::key(topic)?;
     SubscriptionName::parse(name)

@@ -1,4 +1,4 @@
-//! Topics: their names, owners and settings.
+//! Creates, reads, updates and deletes topics.
 
 use super::Objects;
 use super::{Object, require_live, to_entry};
@@ -16,11 +16,11 @@ use tertulia_protocol::settings::{Change as _, TopicChange};
 use tertulia_security::DataKey;
 
 impl Objects {
-    /// Creates a topic owned by the caller; or, if it exists and the caller may manage it, compares the
-    /// given settings. Returns whether it was created.
+    /// Creates a topic owned by the caller. If the topic exists and the caller may manage it,
+    /// checks that the given settings match instead. Returns whether the topic was created.
     ///
     /// # Errors
-    /// `Invalid`, `OutOfScope`, `AlreadyExists`, `ConfigConflict`, `Quota`, `Overloaded`,
+    /// `Invalid`, `OutOfScope`, `AlreadyExists`, `ConfigConflict`, `QuotaExceeded`, `Overloaded`,
     /// `NotEnoughReplicas`.
     pub async fn put_topic(
         &self,
@@ -31,10 +31,12 @@ impl Objects {
         self.put_public_topic(caller, name, change, &[]).await
     }
 
-    /// [`Self::put_topic`]; a topic that is created grants these rights to every user from its beginning.
+    /// Works like [`Self::put_topic`], but creates the topic with `public_permissions` granted to
+    /// every user.
     ///
     /// # Errors
-    /// As [`Self::put_topic`]; `OutOfScope` also for a right that the caller's API key lacks.
+    /// Same as [`Self::put_topic`]. Also returns `OutOfScope` if the caller's API key lacks one of
+    /// the permissions.
     pub async fn put_public_topic(
         &self,
         caller: &Caller,
@@ -53,7 +55,7 @@ impl Objects {
         .await
     }
 
-    /// A topic, for callers with any right on it.
+    /// Returns a topic if the caller has any permission on it.
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `Forbidden`.
@@ -61,8 +63,8 @@ impl Objects {
         self.get_object(caller, name).await
     }
 
-    /// The topics that the caller has a right on, in the order of names; of one owner (a name or `me`) if
-    /// given. An unknown owner has none.
+    /// Lists the topics on which the caller has any permission, sorted by name. `owner` (a username
+    /// or `me`) restricts the list to one owner; an unknown owner yields an empty list.
     ///
     /// # Errors
     /// `Invalid`.
@@ -77,10 +79,10 @@ impl Objects {
         self.list_objects(caller, owner, prefix, cursor, limit)
     }
 
-    /// Changes settings that can be changed.
+    /// Updates a topic's mutable settings.
     ///
     /// # Errors
-    /// `Invalid` (also for `replicas` that differ), `TopicNotFound`, `Forbidden`,
+    /// `Invalid` (also when changing `replicas`), `TopicNotFound`, `Forbidden`,
     /// `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn update_topic(
         &self,
@@ -110,12 +112,12 @@ impl Objects {
         to_entry(&key, record)
     }
 
-    /// Deletes a topic with its subscriptions and what they had not settled; if `if_empty`, then
-    /// only if no message is left.
+    /// Deletes a topic with its subscriptions and their unsettled messages. With `if_empty`, fails
+    /// if any message remains.
     ///
     /// # Errors
-    /// [`BrokerError`]; `NotEnoughReplicas` with an unknown outcome: the deletion has begun and will
-    /// be completed.
+    /// Returns a [`BrokerError`]. `NotEnoughReplicas` with an unknown outcome means that the
+    /// deletion has started and will be completed.
     pub async fn delete_topic(
         &self,
         caller: &Caller,
@@ -127,7 +129,7 @@ impl Objects {
         self.delete_object::<Topic>(caller, name, policy, if_match).await.map(|_| ())
     }
 
-    /// How many subscriptions a topic has.
+    /// Returns the number of live subscriptions of a topic.
     #[must_use]
     pub fn count_subscriptions(&self, topic: &Record) -> usize {
         let subscriptions = self.catalog.subscriptions_of(topic.generation);

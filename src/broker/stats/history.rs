@@ -1,40 +1,43 @@
-//! The counts of every queue and subscription over the last hour, in bounded memory. No clock, no I/O.
+//! A one-hour history of the stats of every queue and subscription, in bounded memory. This module
+//! uses no clock and does no I/O.
 //!
-//! Time runs in steps. A series gets a point only in a step in which it changes, so an idle queue costs one point.
-//! When there are too many points, neighbours are merged: curves get coarser, and sums of messages stay exact.
+//! Time is divided into steps. A series gets a point only for steps in which it changes, so an idle
+//! queue costs one point. When there are too many points, adjacent ones are merged: the resolution
+//! drops, but message totals stay exact.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_replication::operations::cluster_stats::ReaderStats;
 
-/// Steps that are kept.
+/// The number of steps retained.
 pub(super) const STEPS: u64 = 360;
-/// Points of all series together, of 80 bytes each, beside the first of each. A series can always keep five points.
+/// The maximum number of points (80 bytes each) across all series, not counting the first point of
+/// each. A series can always keep five points.
 const POINTS_MAX: usize = 60_000;
-/// No count is believed beyond this, so that no sum overflows whatever a node says.
+/// Reported counts are clamped to this value, so that no report can make a sum overflow.
 const COUNT_MAX: u64 = 1 << 42;
 
-/// What one or more queues and subscriptions hold.
+/// The depth of one or more queues and subscriptions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Level {
-    /// Messages that are ready, leased, delayed and dead.
+    /// The numbers of ready, leased, delayed and dead messages, in that order.
     pub messages: [u64; 4],
-    /// Bytes of all of them, as kept.
+    /// The stored size of these messages, in bytes.
     pub bytes: u64,
-    /// When the oldest was sent that is ready or leased, wall time in ms; 0: there is none.
+    /// The wall-clock send time of the oldest ready or leased message in ms, or 0 if there is none.
     pub oldest_sent_ms: u64,
 }
 
 impl Level {
-    /// All messages.
+    /// Returns the number of messages in all states.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.messages.iter().sum()
     }
 }
 
-/// A level, and how many messages came and went in some time before.
+/// A level, and the numbers of messages added and removed during the preceding interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Sum {
     pub(super) level: Level,
@@ -54,7 +57,8 @@ impl Sum {
     }
 }
 
-/// The level at the end of the steps `first..=last`, and the messages that came and went in these steps.
+/// The level at the end of steps `first..=last`, and the messages added and removed during those
+/// steps.
 #[derive(Clone, Copy, Debug)]
 struct Point {
     first: u64,
@@ -63,7 +67,7 @@ struct Point {
 }
 
 impl Point {
-    /// Takes in the point that follows.
+    /// Merges the following point into this one.
     fn merge(&mut self, next: &Self) {
         let (messages_in, messages_out) = (
             self.sum.messages_in + next.sum.messages_in,
@@ -74,13 +78,14 @@ impl Point {
     }
 }
 
-/// The points of one queue or subscription, the oldest first, and what its dispatcher said last beside them.
+/// The points of one queue or subscription, oldest first, and the latest gauges reported by its
+/// dispatcher.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     points: Vec<Point>,
     pub(super) consumers_waiting: u64,
     pub(super) replicas_behind: u64,
-    /// When it was counted last, in ms of the caller's clock.
+    /// The time of the last report, in ms on the caller's clock.
     pub(super) updated_ms: u64,
 }
 
@@ -89,7 +94,8 @@ impl Series {
         self.points.last().map(|point| point.sum.level).unwrap_or_default()
     }
 
-    /// Notes a level. Whatever arrived or was there before, and is not there now, has left.
+    /// Records a level. The number of removed messages is derived: previous total plus arrivals,
+    /// minus new total.
     fn record(&mut self, step: u64, level: Level, messages_in: u64) {
         let previous = self.level();
         if level == previous && messages_in == 0 {
@@ -104,7 +110,8 @@ impl Series {
         }
     }
 
-    /// The present level, and the messages that came and went since the step before this one began.
+    /// Returns the current level, and the messages added and removed since the start of the
+    /// previous step.
     pub(super) fn recent(&self, step: u64) -> Sum {
         let mut sum = Sum { level: self.level(), ..Sum::default() };
         for point in self.points.iter().rev().take_while(|point| point.last + 1 >= step) {
@@ -113,7 +120,8 @@ impl Series {
         sum
     }
 
-    /// Adds the series to the sums of the steps from `first` on, from its first point to its last.
+    /// Adds this series, from its first point to its last, to the per-step sums that start at step
+    /// `first`.
     fn add_to(&self, first: u64, sums: &mut [Sum]) {
         let (Some(oldest), Some(newest)) = (self.points.first(), self.points.last()) else {
             return;
@@ -138,7 +146,7 @@ impl Series {
         }
     }
 
-    /// Merges the points before `end` that lie in one block of `block_steps` steps.
+    /// Merges the points before `end` that fall in the same block of `block_steps` steps.
     fn coarsen(&mut self, block_steps: u64, end: u64) {
         self.points.dedup_by(|next, point| {
             let is_merged = next.last < end && next.last / block_steps == point.last / block_steps;
@@ -150,14 +158,15 @@ impl Series {
     }
 }
 
-/// The sum of some series in each of some steps. A series that does not change costs one addition, not one per step.
+/// Returns the sum of the given series for each step. An idle series costs one addition rather than
+/// one per step.
 pub(super) fn sums<'a>(
     series: impl Iterator<Item = &'a Series>,
     steps: RangeInclusive<u64>,
 ) -> Vec<Sum> {
     let first = *steps.start();
     let mut sums = vec![Sum::default(); steps.count()];
-    // For each step, the levels of the series whose last point was in the step before.
+    // For each step, the total level of the series whose last point is in the previous step.
     let mut final_levels = sums.clone();
     for series in series {
         series.add_to(first, &mut sums);
@@ -174,16 +183,17 @@ pub(super) fn sums<'a>(
     sums
 }
 
-/// The series of all queues and subscriptions, by the generations of their records.
+/// The series of all queues and subscriptions, keyed by record generation.
 #[derive(Debug, Default)]
 pub(super) struct StatsHistory {
     pub(super) series: BTreeMap<Generation, Series>,
-    /// The counters of arrivals in each node's last answer; those at zero are left out.
+    /// The nonzero arrival counters from each node's last response.
     arrivals: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
 }
 
 impl StatsHistory {
-    /// Notes a node's answer. Its first answer adds no arrivals: they may have come at any time.
+    /// Records a node's response. The first response from a node adds no arrivals, because their
+    /// time is unknown.
     pub(super) fn record(
         &mut self,
         node: NodeId,
@@ -197,7 +207,7 @@ impl StatsHistory {
         for stats in reader_stats {
             let new_arrivals = |previous: &BTreeMap<Generation, u64>| {
                 let previous = previous.get(&stats.generation).copied().unwrap_or(0);
-                // A counter that fell has begun anew.
+                // A counter that decreased was reset.
                 stats.arrivals.checked_sub(previous).unwrap_or(stats.arrivals)
             };
             let oldest_sent_ms = stats.oldest_sent_ms.unwrap_or(0);
@@ -211,13 +221,14 @@ impl StatsHistory {
         }
     }
 
-    /// Forgets the counters of nodes that are no members any more.
+    /// Drops the counters of nodes that are no longer members.
     pub(super) fn retain_nodes(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.arrivals.retain(|node, _| is_member(*node));
     }
 
-    /// Drops points that are too old, and keeps the rest within its bound. A queue that was deleted falls to zero, and
-    /// stays a part of the totals until its points are too old or room is short.
+    /// Drops expired points and downsamples the rest to stay within the limit. A deleted queue
+    /// falls to zero, and remains in the totals until its points expire or there are too many
+    /// series.
     pub(super) fn trim(&mut self, step: u64, exists: impl Fn(Generation) -> bool) {
         let is_full = self.series.len() > POINTS_MAX / 4;
         self.series.retain(|generation, series| {
@@ -235,13 +246,14 @@ impl StatsHistory {
         let mut block_steps = 1;
         while self.point_count() > POINTS_MAX && block_steps < STEPS {
             block_steps *= 2;
-            // The last two steps stay apart: they make the present rates.
+            // The last two steps are never merged, because the current rates are computed from
+            // them.
             let end = step.saturating_sub(1);
             self.series.values_mut().for_each(|series| series.coarsen(block_steps, end));
         }
     }
 
-    /// The points that count against the bound.
+    /// Returns the number of points that count against the limit.
     fn point_count(&self) -> usize {
         self.series.values().map(|series| series.points.len().saturating_sub(1)).sum()
     }
@@ -271,7 +283,7 @@ mod tests {
         }
     }
 
-    /// Ready, arrived and left messages of all series, for each step.
+    /// Returns the ready, added and removed messages of all series for each step.
     fn totals(history: &StatsHistory, steps: RangeInclusive<u64>) -> Vec<(u64, f64, f64)> {
         let sums = sums(history.series.values(), steps);
         sums.iter().map(|sum| (sum.level.messages[0], sum.messages_in, sum.messages_out)).collect()

@@ -1,4 +1,4 @@
-//! The table of queues, topics and subscriptions: searched by name, sorted by counts, and paged.
+//! The stats table of queues, topics and subscriptions, with name search, sorting and pagination.
 
 use super::{PeerStats, Sample, StatsCollector};
 use crate::cursors::{Paginator, page_limit};
@@ -9,18 +9,19 @@ use std::sync::Arc;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, Value};
 
-/// What a row of the table stands for.
+/// The kind of resource that a row describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResourceKind {
     /// A queue.
     Queue,
-    /// A topic: the sum of those of its subscriptions that the caller may see.
+    /// A topic, as the sum of its subscriptions that are visible to the caller.
     Topic,
     /// A subscription.
     Subscription,
 }
 
-/// The column by which the table is sorted. Names ascend; numbers descend, and equal ones go by name.
+/// The sort column. Names sort in ascending order; numbers sort in descending order, with ties
+/// broken by name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant names a column of `ResourceStats`")]
 pub enum StatsSort {
@@ -35,46 +36,48 @@ pub enum StatsSort {
     OldestAge,
 }
 
-/// Which page of the table is wanted.
+/// Selects a page of the stats table.
 #[derive(Clone, Debug, Default)]
 pub struct StatsQuery {
-    /// `None`: queues and subscriptions.
+    /// The kind of resource to list. `None` lists queues and subscriptions.
     pub kind: Option<ResourceKind>,
-    /// A part of the name, in any case.
+    /// A case-insensitive substring of the name.
     pub search: String,
-    /// The order.
+    /// The sort column.
     pub sort: StatsSort,
-    /// Where the page before ended.
+    /// The cursor returned with the previous page.
     pub cursor: Option<String>,
-    /// Rows on the page.
+    /// The maximum number of rows on the page.
     pub limit: i32,
 }
 
-/// A row of the table.
+/// A row of the stats table.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ResourceStats {
-    /// What it stands for.
+    /// Whether the row is a queue, a topic or a subscription.
     pub kind: ResourceKind,
-    /// The name; `topic/subscription` for a subscription.
+    /// The resource name, which is `topic/subscription` for a subscription.
     pub name: String,
-    /// The owner or the creator.
+    /// The owner of a queue or topic, or the creator of a subscription.
     pub owner: UserId,
-    /// Receives find nothing.
+    /// Whether delivery is paused.
     pub is_paused: bool,
-    /// Its messages and rates.
+    /// The current depth and message rates.
     pub sample: Sample,
     /// Its dead messages; all its messages if it takes the dead letters of another.
     pub dead_letters: u64,
-    /// Receivers that wait for messages.
+    /// The number of consumers waiting for messages.
     pub consumers_waiting: u64,
-    /// Replicas that are away or behind.
+    /// The number of replicas that are offline or lagging.
     pub replicas_behind: u64,
-    /// How old its counts are; `None`: no node has counted it, as it was not used.
+    /// The age of the stats in ms, or `None` if no node has reported any because the resource is
+    /// unused.
     pub stats_age_ms: Option<u64>,
 }
 
 impl ResourceStats {
-    /// A number and the name, which ascend in the order of the table. They also make the cursor behind this row.
+    /// Returns the key by which rows sort in ascending order. The key is also the cursor for the
+    /// rows after this one.
     fn sort_key(&self, sort: StatsSort) -> (u64, &[u8]) {
         let level = &self.sample.level;
         let number = match sort {
@@ -85,40 +88,42 @@ impl ResourceStats {
             StatsSort::Dead => level.messages[3],
             StatsSort::DeadLetters => self.dead_letters,
             StatsSort::Bytes => level.bytes,
-            // By the time of the send, not by the age: the age grows between two pages.
+            // Sort by send time rather than age, because the age changes between pages.
             StatsSort::OldestAge => level.oldest_sent_ms.wrapping_neg(),
         };
         (!number, self.name.as_bytes())
     }
 }
 
-/// A page of the table.
+/// A page of the stats table.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StatsPage {
-    /// The rows.
+    /// The rows and the cursor for the next page.
     pub page: Page<ResourceStats>,
-    /// Rows on all pages.
+    /// The number of rows across all pages.
     pub total: usize,
-    /// Since the members were last asked, in ms.
+    /// The time since the members were last polled, in ms.
     pub stats_age_ms: u64,
 }
 
-/// All rows of one caller. A page of the console asks for several orders at once, and with 10,000 queues making the
-/// rows takes much longer than sorting them. They are kept until the next round of counts.
+/// The rows visible to one caller, cached until the next polling round. A console page requests
+/// several sort orders concurrently, and with 10,000 queues, building the rows takes much longer
+/// than sorting them.
 pub(super) struct StatsTable {
-    /// The user, the scopes of its key, the kind of rows, and the digest of all records.
+    /// The user, the API key's scopes, the resource kind, and the digest of all records.
     cache_key: (UserId, Option<BTreeSet<Permission>>, Option<ResourceKind>, u64),
-    /// The node's age when the rows were made, in ms.
+    /// The node's uptime when the rows were built, in ms.
     built_ms: u64,
     rows: Vec<ResourceStats>,
 }
 
-/// The owners and names of the queues that take the dead letters of other queues and of subscriptions.
+/// The names of the queues used as dead-letter queues by other queues or subscriptions, keyed by
+/// owner.
 type DeadLetterQueues = BTreeMap<UserId, BTreeSet<Vec<u8>>>;
 
 impl StatsCollector {
-    /// A page of the rows that the caller may see. A row whose counts change between two pages may be on both, or
-    /// on neither.
+    /// Returns a page of the rows visible to the caller. A row whose stats change between two page
+    /// requests may appear on both pages or on neither.
     ///
     /// # Errors
     /// `Invalid`, `Overloaded`.
@@ -150,7 +155,7 @@ impl StatsCollector {
         if let Some((number, name)) = after.as_ref().and_then(|after| after.split_first_chunk()) {
             rows.retain(|row| row.sort_key(query.sort) > (u64::from_be_bytes(*number), name));
         }
-        // The page, and one row that tells whether another page follows.
+        // Select one extra row to detect whether another page follows.
         let compare = |a: &&ResourceStats, b: &&ResourceStats| {
             a.sort_key(query.sort).cmp(&b.sort_key(query.sort))
         };
@@ -178,14 +183,16 @@ impl StatsCollector {
         Ok(StatsPage { page, total, stats_age_ms: uptime_ms.saturating_sub(round_ms) })
     }
 
-    /// All rows that the caller may see: those of the last request, if they still hold.
+    /// Returns all rows visible to the caller, reusing those of the last request if they are still
+    /// valid.
     fn cached_table(
         &self,
         stats: &mut PeerStats,
         caller: &Caller,
         kind: Option<ResourceKind>,
     ) -> Arc<StatsTable> {
-        // Read before the records, so that a change during the walk outdates the table.
+        // Read the digest before the records, so that a change during the scan invalidates the
+        // table.
         let cache_key = (caller.user, caller.scopes().cloned(), kind, self.catalog.digest());
         if let Some(table) = stats.table.take().filter(|table| table.cache_key == cache_key) {
             return stats.table.insert(table).clone();
@@ -204,7 +211,8 @@ impl StatsCollector {
         stats.table.insert(Arc::new(StatsTable { cache_key, built_ms, rows })).clone()
     }
 
-    /// The queues and subscriptions that the caller may see; `None`: all.
+    /// Returns the queues and subscriptions visible to the caller, or `None` if the caller can see
+    /// all of them.
     pub(super) fn visible_generations(&self, caller: &Caller) -> Option<Vec<Generation>> {
         (!self.access.is_admin(caller)).then(|| {
             let mut visible = Vec::new();
@@ -215,8 +223,8 @@ impl StatsCollector {
         })
     }
 
-    /// Shows `visit` each record that the caller may see, with the queue or subscriptions whose counts make its row.
-    /// `visit` must not read the catalog.
+    /// Calls `visit` with each record visible to the caller, and with the generations whose stats
+    /// make up its row. `visit` must not read the catalog.
     fn for_each_visible(
         &self,
         caller: &Caller,
@@ -236,7 +244,7 @@ impl StatsCollector {
         }
         let has_permission = self.access.access_filter(caller);
         for (key, topic) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &|_, _| true) {
-            // A creator sees its subscription also without a right on the topic.
+            // A subscription is visible to its creator even without a permission on the topic.
             let visible = self.objects.visible_subscriptions(caller, &topic);
             if kind != Some(ResourceKind::Topic) {
                 visible.iter().for_each(|(key, record)| visit(key, record, &[record.generation]));
@@ -266,7 +274,8 @@ impl StatsCollector {
     }
 }
 
-/// The row of a record, at the node's age in ms. The time of its sample is set when the row is shown.
+/// Builds the row for a record at the given node uptime. The sample's timestamp is set later, when
+/// a page is built.
 fn build_row(
     stats: &PeerStats,
     (key, record): (&RecordKey, &Record),

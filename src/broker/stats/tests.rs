@@ -12,7 +12,7 @@ fn messages(count: usize) -> Vec<OutgoingMessage> {
     (0..count).map(|_| OutgoingMessage::from_body(Body::Text("x".into()))).collect()
 }
 
-/// Makes a queue with so many messages.
+/// Creates a queue with `count` messages.
 async fn create_queue(broker: &Broker, caller: &Caller, name: &str, count: usize) {
     broker.objects.put_queue(caller, name, QueueChange::default()).await.unwrap();
     if count > 0 {
@@ -24,13 +24,13 @@ async fn create_queue(broker: &Broker, caller: &Caller, name: &str, count: usize
     }
 }
 
-/// A round that counts anew: counts are used again for a while after they were made.
+/// Runs a polling round with fresh stats, bypassing the members' short-lived stats cache.
 async fn run_round(broker: &Broker, round_ms: u64) {
     broker.stats.operations.clear_stats_cache();
     broker.stats.collect(round_ms).await;
 }
 
-/// The names and ready messages of all pages, two rows at a time.
+/// Lists all pages, two rows at a time, and formats each row as `name=ready`.
 async fn list_rows(broker: &Broker, caller: &Caller, query: StatsQuery) -> String {
     let (mut query, mut rows) = (StatsQuery { limit: 2, ..query }, Vec::new());
     loop {
@@ -56,7 +56,8 @@ async fn table_supports_sort_search_and_pagination() {
     for (name, count) in [("Orders", 2), ("failed", 1), ("idle", 0), ("mail", 5), ("reorder", 2)] {
         create_queue(&broker, &ana, name, count).await;
         clock.advance_ms(1_000);
-        // The test's broker keeps two streams in memory. The others keep their last counts.
+        // The test broker keeps only two streams in memory. Evicted streams retain their last
+        // stats.
         run_round(&broker, 0).await;
     }
     let change = QueueChange { dead_letter_queue: Some("failed".into()), ..QueueChange::default() };

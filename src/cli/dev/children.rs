@@ -13,15 +13,20 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tokio::sync::mpsc;
 
-/// Something happened to a node; `index` is its place in the list.
+/// An event of a child process. `index` is the position of its node in the list.
 pub(super) enum ChildEvent {
-    /// It serves clients there.
-    Serving { index: usize, url: String },
-    /// It has ended.
-    Exited { index: usize, exit_status: String },
+    /// The node accepts clients at `url`.
+    Serving {
+        index: usize,
+        url: String,
+    },
+    Exited {
+        index: usize,
+        exit_status: String,
+    },
 }
 
-/// The nodes that run.
+/// The running nodes.
 pub(super) struct Children {
     running: BTreeMap<usize, ChildNode>,
     events: mpsc::Receiver<ChildEvent>,
@@ -29,15 +34,15 @@ pub(super) struct Children {
 
 struct ChildNode {
     pid: Option<Pid>,
-    /// The node ends when this is closed: by us, or because we are gone.
+    /// The node stops when this pipe is closed, either explicitly or because the parent exits.
     stdin: Option<ChildStdin>,
 }
 
-/// A node tells twice in its life.
+/// Capacity of the event channel. Each node sends at most two events.
 const EVENTS_MAX: usize = 16;
 
 impl Children {
-    /// Starts them all.
+    /// Starts one process for each node.
     pub(super) fn start(binary: &Path, nodes: &[NodeDir]) -> anyhow::Result<Self> {
         let (event_tx, events) = mpsc::channel(EVENTS_MAX);
         let mut running = BTreeMap::new();
@@ -51,12 +56,12 @@ impl Children {
         Ok(Self { running, events })
     }
 
-    /// How many have not ended.
+    /// Returns the number of nodes that have not exited.
     pub(super) fn running_count(&self) -> usize {
         self.running.len()
     }
 
-    /// What happens next. Waits for ever when nothing does.
+    /// Waits for the next event. Never returns if there are no more events.
     pub(super) async fn next(&mut self) -> ChildEvent {
         match self.events.recv().await {
             Some(event) => {
@@ -69,14 +74,14 @@ impl Children {
         }
     }
 
-    /// Tells them all to drain and end.
+    /// Starts a graceful shutdown of all nodes.
     pub(super) fn stop(&mut self) {
         for child in self.running.values_mut() {
             child.stdin = None;
         }
     }
 
-    /// Tells them a second time: they end at once.
+    /// Sends SIGINT to all nodes. After [`Self::stop`], this makes them exit immediately.
     pub(super) fn force_stop(&self) {
         for pid in self.running.values().filter_map(|child| child.pid) {
             let _ = kill_process(pid, Signal::INT);
@@ -88,7 +93,7 @@ fn spawn_node(binary: &Path, node: &NodeDir) -> anyhow::Result<Child> {
     let log = File::options().create(true).append(true).open(node.log_path())?;
     let mut command = Command::new(binary);
     command.arg("serve").arg(serve::UNTIL_STDIN_CLOSES);
-    // What is said to one node would be said to all, and to no node started again by hand.
+    // An inherited setting would apply to every node, but not to a node that is restarted by hand.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("TERTULIA_") && !text.starts_with("TERTULIA_LOG__") {
@@ -100,13 +105,14 @@ fn spawn_node(binary: &Path, node: &NodeDir) -> anyhow::Result<Child> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(log)
-        // The terminal's Ctrl-C comes to us alone: a node that is told twice ends at once.
+        // Keep the terminal's Ctrl-C from reaching the node: a second stop request would abort its
+        // shutdown.
         .process_group(0)
         .spawn()?;
     Ok(child)
 }
 
-/// Reads what a node says, and waits for its end.
+/// Watches a node's output for its URL and waits for the node to exit.
 fn watch(
     index: usize,
     mut child: Child,
@@ -120,7 +126,7 @@ fn watch(
         if let Some(url) = lines.find_map(|line| serve::parse_api_url(&line)) {
             let _ = sender.blocking_send(ChildEvent::Serving { index, url });
         }
-        // To the end, so that the node never writes into a closed pipe.
+        // Drain the output so that the node never writes to a closed pipe.
         lines.for_each(drop);
     }));
     let sender = event_tx.clone();

@@ -1,4 +1,5 @@
-//! The folders of a local cluster: each a data folder that its node can be started from by itself.
+//! The data directories of a local cluster. Each contains everything needed to start its node by
+//! hand.
 
 use anyhow::{Context as _, bail, ensure};
 use std::cell::OnceCell;
@@ -11,28 +12,27 @@ use tertulia_security::{ClientCa, ClusterSecret, Keys};
 
 const CONFIG_FILE: &str = "tertulia.toml";
 const LOG_FILE: &str = "node.log";
-/// Between the ports of one node and the next.
+/// The distance between the ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
 
-/// One node's folder.
+/// The data directory of one node.
 pub(super) struct NodeDir {
-    /// `node-1`.
+    /// The node's name, such as `node-1`.
     pub name: String,
-    /// Where it is; absolute.
+    /// The absolute path.
     pub path: PathBuf,
-    /// Where clients connect, once that is known.
+    /// The client URL, set once the node has announced it.
     pub url: OnceCell<String>,
 }
 
 impl NodeDir {
-    /// Where its log lines go.
     pub(super) fn log_path(&self) -> PathBuf {
         self.path.join(LOG_FILE)
     }
 }
 
-/// Makes what is missing: an existing folder is left as it is, settings that somebody has changed
-/// included. A folder that was taken away is made anew, which makes a new node of it.
+/// Creates the missing data directories. Existing ones are preserved, including edited settings,
+/// unless `reset` is set. Recreating a deleted directory results in a new node.
 pub(super) fn prepare(
     dir: &Path,
     count: u16,
@@ -70,7 +70,7 @@ pub(super) fn prepare(
     Ok(nodes)
 }
 
-/// The folders of nodes in `dir`; refuses a folder that is somebody else's.
+/// Returns the node directories in `dir`. Fails if `dir` has none but contains unrelated files.
 fn existing_node_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -80,7 +80,7 @@ fn existing_node_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let (mut existing, mut has_other_files) = (Vec::new(), false);
     for entry in entries {
         let path = entry?.path();
-        // Only what was made here is ever removed.
+        // Only directories that this command created may be deleted.
         match node_number(&path) {
             Some(_) if path.join(CONFIG_FILE).is_file() => existing.push(path),
             _ => has_other_files |= path.file_name().is_none_or(|name| name != data_dir::CA),
@@ -96,7 +96,7 @@ fn node_number(node_dir: &Path) -> Option<u16> {
     node_dir.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()
 }
 
-/// The secret of the nodes that are there, or a new one.
+/// Returns the secret of the existing nodes, or generates one if there are none.
 fn load_or_generate_secret(nodes: &[NodeDir]) -> anyhow::Result<ClusterSecret> {
     for node in nodes {
         let path = node.path.join(data_dir::SECRET);

@@ -1,6 +1,6 @@
-//! `tertulia dev`: a cluster of real processes on this machine, to try things out: kill one, pull a
-//! folder, start it again. It makes their folders, starts them and tells what becomes of them; it
-//! restarts none, since that is the experiment.
+//! `tertulia dev`: a local cluster of real processes for experiments, such as killing a node or
+//! deleting its data. The command creates the data directories, starts the nodes and reports when
+//! one exits. It deliberately never restarts a node.
 
 mod children;
 mod dirs;
@@ -17,16 +17,17 @@ use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct DevFlags {
-    /// How many nodes: 3, 5 or 7
+    /// Number of nodes: 3, 5 or 7
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = parse_node_count)]
     nodes: u16,
-    /// The folder that holds theirs
+    /// Parent directory for the nodes' data directories
     #[arg(long, value_name = "DIR", default_value = "./tertulia-dev")]
     dir: PathBuf,
-    /// Empty their folders first
+    /// Delete the existing data before starting
     #[arg(long)]
     reset: bool,
-    /// The first node's port for clients; the next is 10 higher. Other nodes connect one above
+    /// Client port of the first node; each further node adds 10. A node's cluster port is its
+    /// client port plus 1
     #[arg(long, value_name = "PORT", default_value_t = 7420)]
     port: u16,
 }
@@ -38,12 +39,12 @@ fn parse_node_count(text: &str) -> Result<u16, String> {
     }
 }
 
-/// `tertulia dev`.
+/// Runs `tertulia dev`.
 pub(super) fn dev(flags: &DevFlags) -> Result<(), CliError> {
     let fail = |error: anyhow::Error| CliError::new(FAILURE, error);
     let dir = std::path::absolute(&flags.dir).context("--dir").map_err(fail)?;
     let nodes = dirs::prepare(&dir, flags.nodes, flags.port, flags.reset).map_err(fail)?;
-    // Signals are taken and processes watched on one thread: they are few.
+    // One thread is enough to handle signals and watch a few processes.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -100,7 +101,7 @@ async fn run(dir: &Path, nodes: &[NodeDir]) -> Result<(), CliError> {
     failure.map_or(Ok(()), |error| Err(fail(error)))
 }
 
-/// Nobody may be reading: that is no reason to end the nodes.
+/// Prints `text` and ignores errors: a closed standard output must not stop the nodes.
 fn print_best_effort(text: &str) -> Result<(), CliError> {
     let _ = print(text);
     Ok(())

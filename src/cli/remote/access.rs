@@ -1,5 +1,6 @@
-//! Which broker is asked, who vouches for it, and who asks: flags win over variables, those over
-//! the profile, and without any of them the broker of this folder is meant.
+//! Resolves the endpoints, the CA certificate and the credentials. Flags override environment
+//! variables, which override the profile. The default is a broker that was started in the current
+//! directory.
 
 use super::profile::{self, Profile};
 use crate::cli::env::{CA_VARIABLE, ENDPOINT_VARIABLE, TOKEN_VARIABLE};
@@ -10,11 +11,10 @@ use std::path::{Path, PathBuf};
 use tertulia_client::Endpoint;
 use zeroize::Zeroizing;
 
-/// Where a broker started in this folder is, if nobody said otherwise.
 const DEFAULT_ENDPOINT: &str = "https://localhost:7420";
-/// What `serve` and `dev` leave in this folder for its clients.
+/// The CA files that `serve` and `dev` write, relative to the current directory.
 const LOCAL_CAS: [&str; 2] = ["tertulia-data/ca.pem", "tertulia-dev/ca.pem"];
-/// Where systems keep the certificates that they trust: Debian, Fedora, SUSE, Alpine.
+/// The system CA bundles of Debian, Fedora, SUSE and Alpine.
 const SYSTEM_CAS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -22,7 +22,7 @@ const SYSTEM_CAS: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// How answers are printed. Its values are explained where they are asked for: help stays short.
+/// The output format. The variants have no doc comments, which keeps the help short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Output {
     Table,
@@ -32,38 +32,38 @@ pub(super) enum Output {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Connection options")]
 pub(super) struct AccessFlags {
-    /// A node; where several are given, the next is asked when one does not answer
-    /// [env: TERTULIA_ENDPOINT, with commas between them]
+    /// Node URL; repeat to fail over to other nodes [env: TERTULIA_ENDPOINT, comma-separated]
     #[arg(long = "endpoint", value_name = "URL", global = true)]
     endpoints: Vec<Endpoint>,
-    /// The certificate to trust, as PEM [env: TERTULIA_CA]
+    /// CA certificate to trust, in PEM format [env: TERTULIA_CA]
     #[arg(long, value_name = "FILE", global = true)]
     ca: Option<PathBuf>,
-    /// A file with an API key's secret or a session's token [env: TERTULIA_TOKEN is the token itself]
+    /// Read an API key secret or a session token from a file [env: TERTULIA_TOKEN, the token
+    /// itself]
     #[arg(long, value_name = "FILE", global = true)]
     token_file: Option<PathBuf>,
-    /// Where `login` keeps all that [env: TERTULIA_PROFILE]
-    /// [default: tertulia/profile.json in ~/.config]
+    /// File in which `login` saves the connection options [env: TERTULIA_PROFILE] [default:
+    /// ~/.config/tertulia/profile.json]
     #[arg(long, value_name = "FILE", global = true)]
     profile: Option<PathBuf>,
-    /// Text for people, or JSON as the broker answered it
+    /// Output format: human-readable text, or the broker's JSON response
     #[arg(long, short, value_enum, value_name = "FORMAT", default_value = "table", global = true)]
     pub output: Output,
 }
 
-/// What it takes to ask.
+/// The resolved connection options.
 #[derive(Clone)]
 pub(super) struct RemoteAccess {
-    /// At least one.
+    /// Never empty.
     pub endpoints: Vec<Endpoint>,
-    /// The certificate to trust, as PEM; `None`: those that the system trusts.
+    /// The CA certificate as PEM. `None` selects the system's CA bundle.
     pub ca: Option<String>,
-    /// Whose credentials these are, if that is known.
+    /// The user that the credentials belong to, if known.
     pub username: Option<String>,
     pub token: Option<Zeroizing<String>>,
 }
 
-/// What flags and variables say.
+/// The options given by flags or environment variables.
 struct AccessOptions {
     endpoints: Vec<Endpoint>,
     ca: Option<String>,
@@ -71,7 +71,6 @@ struct AccessOptions {
 }
 
 impl AccessFlags {
-    /// Where the profile is.
     pub(super) fn profile_path(&self) -> anyhow::Result<PathBuf> {
         profile::resolve_path(self.profile.as_deref())
     }
@@ -91,17 +90,17 @@ impl AccessFlags {
         })
     }
 
-    /// What it takes to ask as who is logged in, or by the token given.
+    /// Resolves the connection options, with the explicit token or else the saved session.
     pub(super) fn resolve(&self) -> anyhow::Result<RemoteAccess> {
         let explicit = self.explicit_options()?;
-        // A script that says all has no use for a profile, nor for what is wrong with it.
+        // A script that sets every option must not fail because of a broken profile.
         let is_complete =
             !explicit.endpoints.is_empty() && explicit.ca.is_some() && explicit.token.is_some();
         let profile = if is_complete { None } else { Profile::read(&self.profile_path()?)? };
         merge(explicit, profile)
     }
 
-    /// What it takes to log in. Whoever names a node begins anew; else the last login's are asked.
+    /// Resolves the connection options for `login`. The profile is ignored if an endpoint is given.
     pub(super) fn resolve_for_login(&self) -> anyhow::Result<RemoteAccess> {
         let explicit = self.explicit_options()?;
         let profile = if explicit.endpoints.is_empty() {
@@ -109,8 +108,8 @@ impl AccessFlags {
         } else {
             None
         };
-        // A broker that was started anew in this folder has a new certificate. A folder never vouches for
-        // another machine.
+        // A broker that was recreated in this directory has a new CA. That CA replaces the saved
+        // one only for loopback endpoints.
         let is_local = |it: &Profile| it.endpoints.iter().all(Endpoint::is_loopback);
         let local = local_ca()?;
         let is_outdated = |it: &&Profile| is_local(it) && local.is_some() && local != it.ca;
@@ -135,8 +134,8 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
     };
     let endpoints = if has_endpoints { explicit.endpoints } else { profile.endpoints.clone() };
     let ca = explicit.ca.or_else(|| profile.ca.clone());
-    // A session is shown to the nodes it was opened at, and to whoever the same cluster's own
-    // certificate vouches for; to nobody else, whatever endpoint is asked.
+    // Send the session token only to the saved endpoints, or to endpoints that are verified by the
+    // saved cluster CA.
     let is_known = endpoints.iter().all(|endpoint| profile.endpoints.contains(endpoint));
     let is_verified = ca.is_some() && !endpoints.iter().any(Endpoint::is_plain);
     let is_same_cluster = ca == profile.ca && (is_known || is_verified);
@@ -147,14 +146,14 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
     Ok(RemoteAccess { endpoints, ca, username, token })
 }
 
-/// The certificates of the brokers that were started in this folder.
+/// Returns the CA certificates of the brokers that were started in the current directory.
 fn local_ca() -> anyhow::Result<Option<String>> {
     let paths = LOCAL_CAS.iter().map(Path::new).filter(|path| path.exists());
     let certificates = paths.map(read_pem).collect::<anyhow::Result<Vec<_>>>()?;
     Ok((!certificates.is_empty()).then(|| certificates.concat()))
 }
 
-/// The certificates that the system trusts.
+/// Returns the system's CA bundle.
 pub(super) fn system_ca() -> anyhow::Result<String> {
     let path = SYSTEM_CAS.iter().map(Path::new).find(|path| path.exists());
     let path =
@@ -177,7 +176,7 @@ mod tests {
         Endpoint::parse(host).or_else(|_| Endpoint::parse(&format!("https://{host}"))).unwrap()
     }
 
-    /// Whether the profile's token is shown to `host`.
+    /// Returns whether the profile's token would be sent to `host`.
     fn is_token_sent(host: &str, explicit_ca: Option<&str>, profile_ca: Option<&str>) -> bool {
         let profile = Profile {
             endpoints: vec![endpoint("one"), endpoint("two")],

@@ -1,4 +1,4 @@
-//! `tertulia key`: credentials for programs.
+//! `tertulia api-key`: manages API keys.
 
 use super::grants::Permission;
 use super::parsers::{id, seconds};
@@ -22,24 +22,24 @@ const FIELDS: &[&str] = &["api_key_id", "name", "scopes", "expires_at", "secret"
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ApiKeyCommand {
-    /// Create an API key, and print its secret: this once
+    /// Create an API key and print its secret, which is shown only once
     #[command(after_help = "Examples:\n  tertulia api-key create checkout --scope send\n  \
                             tertulia api-key create checkout -o json | jq -r .secret >checkout.key")]
     Create {
-        /// What you call it
+        /// Name of the key
         name: String,
-        /// All that it may do of what you may; may be repeated [default: the key is you]
+        /// Restrict the key to these of your permissions; can be repeated [default: unrestricted]
         #[arg(long = "scope", value_name = "PERMISSION", value_delimiter = ',')]
         scopes: Vec<Permission>,
-        /// How long it lives [default: until it is deleted]
+        /// Time until the key expires [default: never]
         #[arg(long, value_name = "DURATION", value_parser = seconds)]
         expires_in: Option<i32>,
     },
     /// List your API keys
     List,
-    /// Delete an API key: it is accepted no more
+    /// Delete an API key
     Delete {
-        /// Its id, as `list` shows it
+        /// ID of the key, as shown by `list`
         #[arg(value_parser = id, allow_hyphen_values = true)]
         id: String,
     },
@@ -61,7 +61,7 @@ impl ApiKeyCommand {
             Self::List => CliRequest::list("/v1/api-keys", COLUMNS),
             Self::Delete { id } => {
                 let message = format!("API key {id} deleted");
-                // No other key ever has this id.
+                // Ids are never reused, so a retry cannot delete another key.
                 CliRequest::with_message(Method::DELETE, format!("/v1/api-keys/{id}"), message)
                     .retryable(true)
             }
@@ -69,7 +69,7 @@ impl ApiKeyCommand {
     }
 }
 
-/// So many seconds from now.
+/// Returns the RFC 3339 timestamp that is `seconds` from now.
 fn timestamp_after(seconds: i32) -> anyhow::Result<String> {
     let now = i64::try_from(SystemClock.wall_ms() / 1_000)?;
     Ok(OffsetDateTime::from_unix_timestamp(now + i64::from(seconds))?.format(&Rfc3339)?)

@@ -1,4 +1,4 @@
-//! One question to the broker, whichever node answers it.
+//! Sends requests to the broker, with retries and failover between nodes.
 
 use super::access::{Output, RemoteAccess, system_ca};
 use crate::cli::exit::{CliError, FAILURE};
@@ -17,14 +17,14 @@ use tertulia_client::{
     REQUEST_TIMEOUT, Response, TransportError, retry_delay,
 };
 
-/// How often all nodes are asked in turn, where some answer "later".
+/// The maximum number of passes over all endpoints while requests fail with retryable errors.
 const ROUNDS_MAX: u32 = 3;
-/// Edits up to which a name counts as a typo of another one.
+/// The maximum edit distance at which a name is suggested as a correction.
 const TYPO_DISTANCE_MAX: usize = 2;
-/// Bytes of a body for which another second is granted.
+/// The slowest upload speed that the request timeout allows for.
 const UPLOAD_BYTES_PER_SECOND: usize = 256 << 10;
 
-/// The broker, through any of its nodes.
+/// A client that reaches the broker through any of its nodes.
 pub(super) struct RemoteBroker {
     connection: Connection,
     endpoint_count: usize,
@@ -35,25 +35,25 @@ pub(super) struct RemoteBroker {
     pub output: Output,
 }
 
-/// A request that came to nothing, as far as we know.
+/// A request that failed after all retries.
 #[derive(Debug)]
 pub(super) struct RequestError {
     cause: Cause,
-    /// One of the tries may have had its effect.
+    /// Whether one of the attempts may have taken effect.
     pub is_outcome_unknown: bool,
 }
 
-/// What the last round of tries came to.
+/// Why the last round of attempts failed.
 #[derive(Debug)]
 enum Cause {
-    /// No node answered: what each came to.
+    /// No node responded. Holds the error for each endpoint.
     Unreachable(Vec<(Endpoint, TransportError)>),
-    /// The broker said no.
+    /// The broker returned an error response.
     Rejected(Response),
 }
 
 impl RequestError {
-    /// The problem's code; empty if nobody answered.
+    /// Returns the error code, or an empty string if no node responded.
     pub fn code(&self) -> String {
         match &self.cause {
             Cause::Unreachable(_) => String::new(),
@@ -61,7 +61,8 @@ impl RequestError {
         }
     }
 
-    /// The queue or topic remembers no keys, and refuses them.
+    /// Returns whether the queue or topic rejected the idempotency key because deduplication is
+    /// off.
     pub fn is_dedup_disabled(&self) -> bool {
         match &self.cause {
             Cause::Unreachable(_) => false,
@@ -72,12 +73,13 @@ impl RequestError {
         }
     }
 
-    /// The request was refused for what one of its messages is, and would be again.
+    /// Returns whether one of the messages was invalid or too large, so that a retry would fail
+    /// too.
     pub fn is_invalid_message(&self) -> bool {
         matches!(&self.cause, Cause::Rejected(response) if matches!(response.status, 413 | 422))
     }
 
-    /// What the broker said, without the place in the request.
+    /// Returns the error detail without the `messages[0].` prefix of field paths.
     pub fn detail(&self) -> String {
         match &self.cause {
             Cause::Unreachable(_) => self.to_string(),
@@ -87,7 +89,7 @@ impl RequestError {
         }
     }
 
-    /// It may go well later.
+    /// Returns whether a later retry may succeed.
     pub fn is_transient(&self) -> bool {
         match &self.cause {
             Cause::Unreachable(_) => true,
@@ -96,7 +98,7 @@ impl RequestError {
     }
 }
 
-/// Whether a request that was answered so may have had its effect.
+/// Returns whether a request with this result may have taken effect.
 fn may_have_applied(result: &Result<Response, TransportError>) -> bool {
     match result {
         Ok(response) if response.status == 503 => Problem::parse(response).is_unknown(),
@@ -156,7 +158,7 @@ fn fmt_rejected(f: &mut fmt::Formatter<'_>, response: &Response) -> fmt::Result 
         );
     }
     write!(f, "{}", problem.detail)?;
-    // The detail of a single fault is often the fault itself.
+    // The detail often repeats a single field error.
     let is_in_detail = |field_error: &&FieldError<'_>| {
         problem.detail == field_error.message
             || problem.detail == format!("{}: {}", field_error.field, field_error.message)
@@ -206,14 +208,14 @@ impl RemoteBroker {
         Ok(())
     }
 
-    /// The node that answered last.
+    /// Returns the current endpoint, which after a successful request is the one that responded.
     pub(super) fn endpoint(&self) -> &Endpoint {
         self.connection.endpoint()
     }
 
-    /// Asks until a node answers otherwise than "later", each in its turn. A request that may have
-    /// had its effect is made again only if it is `is_retryable`. `wait` is how long the broker may
-    /// wait for messages.
+    /// Sends a request, and tries the next node after a transport error or a 503. A request that
+    /// may have taken effect is retried only if `is_retryable` is set. `wait` is the long-poll
+    /// time, which is added to the timeout.
     pub(super) async fn call(
         &mut self,
         call: &Call<'_>,
@@ -235,11 +237,11 @@ impl RemoteBroker {
                 is_outcome_unknown |= call.method != Method::GET && may_have_applied(&result);
                 match result {
                     Ok(response) if response.status < 300 => return Ok(response),
-                    // An earlier try has deleted it, and its answer was lost.
+                    // An earlier attempt deleted the resource, but its response was lost.
                     Ok(response) if response.status == 404 && may_be_deleted => {
                         return Ok(Response { status: 204, body: Bytes::new(), ..response });
                     }
-                    // 429 is said to the caller, by every node.
+                    // A 429 applies to the caller, so every other node would return it too.
                     Ok(response) if response.status != 503 || delay.is_none() => {
                         return Err(RequestError {
                             cause: Cause::Rejected(response),
@@ -262,7 +264,7 @@ impl RemoteBroker {
                     }
                 }
             }
-            // Where nobody is, waiting does not help.
+            // Backing off does not help if no node accepts connections.
             let is_reachable =
                 |(_, error): &(_, TransportError)| !matches!(error, TransportError::Connect(_));
             if round == ROUNDS_MAX
@@ -278,7 +280,7 @@ impl RemoteBroker {
         }
     }
 
-    /// Asks with a JSON body, and reads the answer's status and JSON.
+    /// Sends a request with an optional JSON body. Returns the status and the parsed response.
     pub(super) async fn call_json(
         &mut self,
         method: Method,
@@ -296,7 +298,8 @@ impl RemoteBroker {
         }
     }
 
-    /// The end that a failure is, with what to do about a missing or ended login, or a misspelt name.
+    /// Converts a request error to a CLI error, with a hint for a missing or expired login or a
+    /// misspelled name.
     pub(super) async fn explain(&mut self, error: RequestError) -> CliError {
         let path = self.last_path.clone();
         if let Some(hint) = not_found_hint(self, &error.code(), &path).await {
@@ -317,14 +320,14 @@ impl RemoteBroker {
         CliError { code: FAILURE, error: hint }
     }
 
-    /// Prints an answer: as it came, or as `format_text` says.
+    /// Prints a response as JSON, or as the text that `format_text` returns.
     pub(super) fn print(
         &self,
         response: &Value,
         format_text: impl FnOnce(&Value) -> String,
     ) -> Result<(), CliError> {
         match self.output {
-            // Nothing was answered: there is no document.
+            // The response had no body.
             Output::Json if response.is_null() => Ok(()),
             Output::Json => print(format!("{response}\n")),
             Output::Table => print(format_text(response)),
@@ -332,7 +335,7 @@ impl RemoteBroker {
     }
 }
 
-/// Says which queue or topic a request to `path` did not find, and which one was probably meant.
+/// Returns a hint that names the missing queue or topic of `path` and suggests a similar name.
 async fn not_found_hint(broker: &mut RemoteBroker, code: &str, path: &str) -> Option<String> {
     let kind = code.strip_suffix("-not-found").filter(|kind| matches!(*kind, "queue" | "topic"))?;
     let name = path.strip_prefix(&format!("/v1/{kind}s/"))?.split(['/', '?']).next()?;
@@ -344,7 +347,7 @@ async fn not_found_hint(broker: &mut RemoteBroker, code: &str, path: &str) -> Op
     })
 }
 
-/// The first page of the names that begin so; none if the broker does not tell.
+/// Returns the first page of names that start with `prefix`, or an empty list if the request fails.
 pub(super) async fn list_names(broker: &mut RemoteBroker, kind: &str, prefix: &str) -> Vec<String> {
     let path = format!("/v1/{kind}?limit=500&prefix={prefix}");
     let result =

@@ -1,4 +1,4 @@
-//! `tertulia browse`, `purge` and `reschedule`: what an operator looks at and mends.
+//! `tertulia browse`, `purge` and `reschedule`: commands for inspecting and managing messages.
 
 use super::parsers::{Source, id, name, seconds};
 use super::receive::describe;
@@ -16,19 +16,19 @@ const MESSAGE_COLUMNS: &[Column] = &[
     ("FAILURES", "/failure_count"),
     ("BODY", "/body"),
 ];
-/// Characters of a body in a table.
+/// Bodies in a table are truncated to this length.
 const BODY_CHARS_MAX: usize = 60;
 
-/// What a message is up to.
+/// The state of a message.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum StateFlag {
-    /// It may be received
+    /// Available for delivery
     Ready,
-    /// Somebody has received it
+    /// Leased to a consumer
     Leased,
-    /// It is not due yet
+    /// Not due yet
     Delayed,
-    /// It failed too often, or was released as poison
+    /// Failed too often, or released as poison
     Dead,
 }
 
@@ -39,16 +39,16 @@ Examples:
   tertulia browse orders --state dead
   tertulia browse orders 01JEXAMPLE     # show one message and explain its state")]
 pub(super) struct BrowseFlags {
-    /// A queue, or a subscription as TOPIC/NAME
+    /// Queue name, or subscription as TOPIC/NAME
     #[arg(value_parser = Source::parse)]
     source: Source,
-    /// One message, by its id
+    /// Show only the message with this ID
     #[arg(value_name = "ID", value_parser = id)]
     message: Option<String>,
-    /// Only these
+    /// Filter by state
     #[arg(long, value_enum, conflicts_with = "message")]
     state: Option<StateFlag>,
-    /// Messages at most, the next to be received first
+    /// Maximum number of messages to list, in delivery order
     #[arg(long, value_name = "N", default_value_t = 20, conflicts_with = "message")]
     max: u32,
 }
@@ -81,7 +81,7 @@ impl BrowseFlags {
     }
 }
 
-/// The message with a body that fits into a line.
+/// Returns a copy of the message with its body shortened to fit a table row.
 fn truncate_body(message: &Value) -> Value {
     let mut message = message.clone();
     message["body"] = match (message["body_base64"].as_str(), message["body"].as_str()) {
@@ -96,7 +96,7 @@ fn truncate_body(message: &Value) -> Value {
 
 #[derive(Debug, Args)]
 pub(super) struct PurgeFlags {
-    /// A queue, or a subscription as TOPIC/NAME
+    /// Queue name, or subscription as TOPIC/NAME
     #[arg(value_parser = Source::parse)]
     source: Source,
     #[command(flatten)]
@@ -118,10 +118,10 @@ impl PurgeFlags {
 pub(super) struct RescheduleFlags {
     #[arg(value_parser = name)]
     queue: String,
-    /// A delayed message, by its id
+    /// ID of the delayed message
     #[arg(value_parser = id)]
     id: String,
-    /// It is due so long from now
+    /// New delay, counted from now
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     delay: i32,
 }

@@ -1,4 +1,4 @@
-//! `tertulia cluster …`: which nodes there are, and which of them are members.
+//! `tertulia cluster`: shows the nodes and changes the membership.
 
 use super::broker::RemoteBroker;
 use super::parsers::id;
@@ -30,37 +30,38 @@ const MEMBER_COLUMNS: &[Column] = &[
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Show the nodes as the one that answers sees them, and what is wrong; then the exit code is 1
+    /// Show the nodes and any health issues; exits with 1 if the cluster is unhealthy
     Status,
     #[command(flatten)]
     Change(ChangeCommand),
-    /// Make one member's copy a cluster of its own, when most of the others are lost for good
+    /// Recover a single-node cluster from one member after a majority is permanently lost
     Recover(Box<RecoverFlags>),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ChangeCommand {
-    /// Put a new node in the place of a member, as when a disk is lost
+    /// Replace a member with a new node, for example after a disk failure
     Replace(ReplaceFlags),
-    /// Make a new node one more member
+    /// Add a new node as a member
     Join(JoinFlags),
-    /// Have a member hand over all it has, and leave
+    /// Move all data off a member and remove it from the cluster
     Drain(LeaveFlags),
-    /// Give a lost member up; the others copy from each other what it had
+    /// Remove a lost member and re-replicate its data from the remaining members
     Remove(LeaveFlags),
-    /// Have a member keep more or less than the others
+    /// Set a member's weight, which determines its share of the data
     SetWeight(SetWeightFlags),
-    /// Have the others keep all copies while a member is away
+    /// Exclude an offline member and re-replicate its data to the remaining members
     Exclude(ExcludeFlags),
 }
 
-/// How a member may leave.
+/// Options for changes that remove a member.
 #[derive(Debug, Args)]
 struct LeaveOptions {
-    /// Give up messages that only the leaving node had, or it and other lost members that leave
+    /// Accept the loss of messages that are stored only on the leaving node, or on it and other
+    /// lost members that are leaving
     #[arg(long)]
     accept_loss: bool,
-    /// Only tell what would happen
+    /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
 }
@@ -75,10 +76,10 @@ Examples:
   tertulia cluster replace 5f0c1d2e3a4b5c6d 8a1b2c3d4e5f6071
   tertulia cluster replace 5f0c1d2e3a4b5c6d 8a1b2c3d4e5f6071 --dry-run")]
 pub(super) struct ReplaceFlags {
-    /// The id of the member that leaves, alive or not
+    /// ID of the member to replace, whether online or offline
     #[arg(value_parser = id)]
     node: String,
-    /// The id of the node that takes its place
+    /// ID of the replacement node
     #[arg(value_parser = id)]
     new_node: String,
     #[command(flatten)]
@@ -94,13 +95,13 @@ the data. For a member that is leaving, this command cancels the removal.
 Example:
   tertulia cluster join 8a1b2c3d4e5f6071")]
 pub(super) struct JoinFlags {
-    /// The id of the new node
+    /// ID of the new node
     #[arg(value_parser = id)]
     node: String,
-    /// How much it keeps, beside the others
+    /// Share of the data, relative to the other members
     #[arg(long, default_value_t = 1, value_parser = parse_weight)]
     weight: u8,
-    /// Only tell what would happen
+    /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
 }
@@ -114,7 +115,7 @@ command cancels the join.
 Example:
   tertulia cluster drain 5f0c1d2e3a4b5c6d")]
 pub(super) struct LeaveFlags {
-    /// The id of the member
+    /// ID of the member
     #[arg(value_parser = id)]
     node: String,
     #[command(flatten)]
@@ -126,13 +127,13 @@ pub(super) struct LeaveFlags {
 Example:
   tertulia cluster set-weight 5f0c1d2e3a4b5c6d 2")]
 pub(super) struct SetWeightFlags {
-    /// The id of the member
+    /// ID of the member
     #[arg(value_parser = id)]
     node: String,
-    /// How much it keeps, beside the others
+    /// Share of the data, relative to the other members
     #[arg(value_parser = parse_weight)]
     weight: u8,
-    /// Only tell what would happen
+    /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
 }
@@ -145,10 +146,10 @@ layout change is in progress. When the member returns, it copies its share of th
 Example:
   tertulia cluster exclude 5f0c1d2e3a4b5c6d")]
 pub(super) struct ExcludeFlags {
-    /// The id of the member
+    /// ID of the member
     #[arg(value_parser = id)]
     node: String,
-    /// Only tell what would happen
+    /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
 }
@@ -159,7 +160,6 @@ fn parse_weight(text: &str) -> Result<u8, String> {
 }
 
 impl ChangeCommand {
-    /// The request.
     pub(super) fn into_request(self) -> CliRequest {
         let body = match self {
             Self::Replace(ReplaceFlags { node, new_node, options }) => json!({
@@ -191,7 +191,7 @@ impl LeaveFlags {
     }
 }
 
-/// A change, in words.
+/// Formats a layout change and its progress.
 fn format_change(change: &Value) -> String {
     let (node, phase) = (format_value(&change["node"]), format_value(&change["phase"]));
     let mut text = match change["kind"].as_str() {
@@ -210,7 +210,8 @@ fn format_change(change: &Value) -> String {
     text
 }
 
-/// Where nobody can be logged in any more, a node still says why it is not ready.
+/// Prepends the node's readiness error to `original`. `/readyz` still works when authentication is
+/// unavailable.
 async fn add_readiness_error(broker: &mut RemoteBroker, original: CliError) -> CliError {
     let call = Call::new(Method::GET, "/readyz", Bytes::new());
     match broker.call(&call, true, Duration::ZERO).await {
@@ -221,7 +222,7 @@ async fn add_readiness_error(broker: &mut RemoteBroker, original: CliError) -> C
     }
 }
 
-/// `tertulia cluster status`.
+/// Runs `tertulia cluster status`.
 pub(super) async fn status(broker: &mut RemoteBroker) -> Result<(), CliError> {
     let request = CliRequest::new(Method::GET, "/v1/cluster".to_owned(), |_, cluster| {
         let members = cluster["members"].as_array().map_or(&[][..], Vec::as_slice);

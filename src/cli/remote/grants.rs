@@ -1,4 +1,4 @@
-//! Who may do what with a queue or a topic.
+//! The `grant`, `revoke` and `grants` subcommands of queues and topics.
 
 use super::parsers::{grantee, name};
 use super::request::CliRequest;
@@ -11,45 +11,45 @@ use serde_json::json;
 const COLUMNS: &[Column] =
     &[("USER", "/username"), ("PERMISSIONS", "/permissions"), ("GRANTED BY", "/granted_by")];
 
-/// What one may do.
+/// A permission on a queue or topic.
 #[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Permission {
-    /// Send into a queue
+    /// Send messages to a queue
     Send,
-    /// Receive from a queue, and settle
+    /// Receive and settle messages from a queue
     Receive,
-    /// Look at a queue's messages
+    /// Browse the messages of a queue
     Browse,
-    /// Publish on a topic
+    /// Publish to a topic
     Publish,
     /// Subscribe to a topic
     Subscribe,
-    /// Change its settings
+    /// Change the settings
     Manage,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum GrantCommand {
-    /// Let somebody use it, with these rights and no others
+    /// Grant permissions to a user, replacing any existing grant
     Grant {
         #[arg(value_parser = name)]
         name: String,
-        /// A user, or '*' for every user
+        /// Username, or '*' for all users
         #[arg(value_parser = grantee)]
         user: String,
         #[arg(value_name = "PERMISSION", required = true, value_delimiter = ',')]
         permissions: Vec<Permission>,
     },
-    /// Take somebody's rights away
+    /// Revoke a user's permissions
     Revoke {
         #[arg(value_parser = name)]
         name: String,
-        /// A user, or '*' for what every user was granted
+        /// Username, or '*' for the grant to all users
         #[arg(value_parser = grantee)]
         user: String,
     },
-    /// List who may use it, beside its owner
+    /// List the permissions granted to users other than the owner
     Grants {
         #[arg(value_parser = name)]
         name: String,
@@ -57,7 +57,7 @@ pub(super) enum GrantCommand {
 }
 
 impl GrantCommand {
-    /// `kind`: `queues` or `topics`.
+    /// Builds the request. `kind` is `queues` or `topics`.
     pub(super) fn into_request(self, kind: &str) -> CliRequest {
         match self {
             Self::Grant { name, user, permissions } => {

@@ -1,6 +1,8 @@
-//! What `receive` showed last on a terminal, so that `tertulia ack orders` needs no receipt.
+//! Saves the receipts that `receive` last printed on a terminal, so that `tertulia ack orders`
+//! works without a receipt.
 //!
-//! Scripts have to name their receipts: two of them may run at once, and one would acknowledge the other's message.
+//! Scripts must pass receipts explicitly: with two scripts running concurrently, one could
+//! acknowledge the other's message.
 
 use super::parsers::Source;
 use serde::{Deserialize, Serialize};
@@ -9,12 +11,12 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use tertulia_node::data_dir;
 
-/// The file beside the profile; `None`: there is no place for a profile.
+/// The receipts file, next to the profile. `None` if the profile has no path.
 pub(super) struct LastReceived(Option<PathBuf>);
 
 #[derive(Serialize, Deserialize)]
 struct SavedReceipts {
-    /// The terminal's session.
+    /// The session id of the terminal.
     session: i32,
     source: String,
     receipts: Vec<String>,
@@ -29,15 +31,16 @@ impl LastReceived {
         Self(profile.map(|path| path.with_extension("received")))
     }
 
-    /// Called before each receive: what it gets may not be shown, and is the last all the same.
+    /// Deletes the saved receipts. Called before each receive, which supersedes them even if its
+    /// messages are not printed on a terminal.
     pub(super) fn clear(&self) {
         if let Some(path) = &self.0 {
-            // Mostly there is none.
+            // The file usually does not exist.
             let _ = std::fs::remove_file(path);
         }
     }
 
-    /// Remembers the receipts of messages that were printed, if a person has seen them. If that fails, `ack` asks for
+    /// Saves the receipts if standard output is a terminal. Errors are ignored: `ack` then requires
     /// a receipt.
     pub(super) fn save(&self, source: &Source, receipts: Vec<String>) {
         let Some(path) = self.0.as_ref().filter(|_| std::io::stdout().is_terminal()) else {
@@ -49,8 +52,8 @@ impl LastReceived {
         let _ = data_dir::replace(path, &serde_json::to_vec(&saved).unwrap_or_default(), 0o600);
     }
 
-    /// The receipts that this terminal was shown last, if they are of that source and a person asks: `xargs` with no
-    /// input also names no receipt.
+    /// Returns the receipts last printed in this terminal session, if they belong to `source`.
+    /// Standard input must be a terminal, because `xargs` with empty input also passes no receipt.
     pub(super) fn receipts(&self, source: &Source) -> Option<Vec<String>> {
         std::io::stdin().is_terminal().then_some(())?;
         let saved: SavedReceipts =

@@ -1,4 +1,4 @@
-//! `tertulia send --lines` and `--json-lines`: each line is a message, and many go in one request.
+//! `tertulia send --lines` and `--json-lines`: sends each input line as a message, in batches.
 
 use super::broker::RemoteBroker;
 use super::progress::progress_bar;
@@ -14,25 +14,25 @@ use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tertulia_base::limits::{BODY_BYTES_MAX, SEND_BATCH_MAX};
 use tokio::sync::mpsc;
 
-/// Bytes of lines after which a request takes no further one.
+/// A batch is closed once its lines reach this size.
 const BATCH_BYTES: usize = 512 << 10;
-/// Failed lines that are named; the others are only counted.
+/// The maximum number of failed lines that are reported individually. The rest are only counted.
 const REPORTED_MAX: u64 = 20;
 
-/// How lines become messages.
+/// Describes how lines are converted to messages.
 pub(super) struct LineFormat {
-    /// Each line is a message as the API takes it; else it is a body.
+    /// Whether each line is a JSON message in the API's format rather than a plain body.
     pub is_json: bool,
-    /// The fields that every message gets, unless its line has them.
+    /// Default fields for every message. A JSON line can override them.
     pub fields: Value,
-    /// Names the input: line `n` is sent under this name and `n`.
+    /// The idempotency key of the input. Line `n` gets the `dedup_id` `{key}/{n}`.
     pub key: Option<String>,
 }
 
-/// A message, and the number of its line.
+/// A line number and the message of that line.
 type NumberedMessage = (u64, Value);
 
-/// The lines that were sent so far.
+/// Sends batches and counts the results.
 struct LineSender<'a> {
     broker: &'a mut RemoteBroker,
     path: &'a str,
@@ -41,7 +41,7 @@ struct LineSender<'a> {
     failed: u64,
 }
 
-/// Sends the lines of a file, or of standard input. Empty lines are left out.
+/// Sends the lines of a file or of standard input. Empty lines are skipped.
 pub(super) async fn send(
     broker: &mut RemoteBroker,
     path: &str,
@@ -61,7 +61,7 @@ pub(super) async fn send(
         failed: 0,
     };
     let (mut number, mut read_bytes) = (0, 0);
-    // A request takes the lines that are there: one that comes alone does not wait for others.
+    // Batch only the lines that are already available, so that slow input is not delayed.
     while let Some(first) = lines.recv().await {
         let (mut batch, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some(line) = next {
@@ -86,7 +86,7 @@ pub(super) async fn send(
     if failed == 0 { Ok(()) } else { Err(anyhow!("{failed} lines were not stored").into()) }
 }
 
-/// Reads lines on a thread of its own, so that a slow writer holds nothing up.
+/// Reads lines on a dedicated thread, so that slow input does not block the runtime.
 fn spawn_reader(file: Option<File>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (sender, lines) = mpsc::channel(SEND_BATCH_MAX);
     let read_loop = async move {
@@ -115,7 +115,7 @@ fn spawn_reader(file: Option<File>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
 }
 
 impl LineFormat {
-    /// The message of a line; `None`: the line is empty.
+    /// Converts a line to a message. Returns `None` for an empty line.
     fn to_message(&self, number: u64, line: Vec<u8>) -> Result<Option<Value>, String> {
         let line =
             line.strip_suffix(b"\n").map_or(&line[..], |it| it.strip_suffix(b"\r").unwrap_or(it));
@@ -147,7 +147,8 @@ impl LineSender<'_> {
         }
     }
 
-    /// Stores a batch. One that is refused for a mistake in some line is split, until that line is alone.
+    /// Sends a batch. If it is rejected because of an invalid message, it is bisected to isolate
+    /// that line.
     async fn store(&mut self, batch: &[NumberedMessage]) -> Result<(), CliError> {
         let mut chunks = vec![batch];
         while let Some(chunk) = chunks.pop().filter(|chunk| !chunk.is_empty()) {

@@ -1,4 +1,5 @@
-//! `tertulia login` and `tertulia logout`: a session, and the profile that remembers it.
+//! `tertulia login` and `tertulia logout`: create or revoke a session, and save or delete the
+//! profile.
 
 use super::access::{AccessFlags, Output, RemoteAccess};
 use super::broker::RemoteBroker;
@@ -18,7 +19,7 @@ use std::time::Duration;
 use tertulia_client::{Call, Endpoint};
 use zeroize::Zeroizing;
 
-/// Nodes in a profile, as far as nobody names more: one of them is there.
+/// Discovery stops adding endpoints to a profile at this count, which is enough for failover.
 const ENDPOINTS_MAX: usize = 5;
 
 #[derive(Debug, Args)]
@@ -32,19 +33,19 @@ Examples:
   tertulia login alice --endpoint https://broker1.example.com:7420 --ca ca.pem
   tertulia login alice --password-file - <password")]
 pub(super) struct LoginFlags {
-    /// Who you are [default: who logged in last]
+    /// Username [default: the user of the last login]
     #[arg(value_parser = name)]
     name: Option<String>,
-    /// A file with the password; `-` reads it from standard input; without, it is asked for
-    /// [env: TERTULIA_PASSWORD]
+    /// Read the password from a file, or from standard input with `-`, instead of prompting [env:
+    /// TERTULIA_PASSWORD]
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// How long the session lives [default: 12h]
+    /// Lifetime of the session [default: 12h]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     ttl: Option<i32>,
 }
 
-/// `tertulia login`.
+/// Runs `tertulia login`.
 pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(), CliError> {
     let path = access.profile_path()?;
     let resolved = access.resolve_for_login()?;
@@ -60,7 +61,7 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     if let Some(ttl) = flags.ttl {
         body["ttl_seconds"] = json!(ttl);
     }
-    // A second session harms nobody and ends by itself.
+    // A retry is safe: a duplicate session is harmless and expires.
     let result = broker.call_json(Method::POST, "/v1/sessions", Some(&body), true).await;
     let (_, mut session) = result?;
     let Value::String(token) = session["token"].take() else {
@@ -73,7 +74,7 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     discover_endpoints(&mut broker, &mut endpoints).await;
     Profile { endpoints, ca, username: name, token }.write(&path)?;
     if let Some(fields) = session.as_object_mut() {
-        // It is in the profile, and nowhere else.
+        // The token is saved in the profile and never printed.
         fields.remove("token");
     }
     broker.print(&session, |session| {
@@ -86,8 +87,8 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     })
 }
 
-/// Adds the cluster's other nodes, as the node that answers knows them. Where that fails, all works
-/// as long as one of the known ones does.
+/// Adds the cluster's other nodes to `endpoints`. Errors are ignored, because one working endpoint
+/// is enough.
 async fn discover_endpoints(broker: &mut RemoteBroker, endpoints: &mut Vec<Endpoint>) {
     let Ok((_, cluster)) = broker.call_json(Method::GET, "/v1/cluster", None, true).await else {
         return;
@@ -103,14 +104,14 @@ async fn discover_endpoints(broker: &mut RemoteBroker, endpoints: &mut Vec<Endpo
     }
 }
 
-/// `tertulia logout`.
+/// Runs `tertulia logout`.
 pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
     let path = access.profile_path()?;
     let Some(profile) = Profile::read(&path)? else {
         return print_status(access.output, "not logged in");
     };
     let result = revoke_session(access, &profile).await;
-    // Whatever the broker says, the token is not to lie about.
+    // Delete the token even if the broker could not revoke it.
     remove_profile(&path)?;
     result.map_err(|failure| CliError {
         error: failure
@@ -132,7 +133,7 @@ async fn revoke_session(access: &AccessFlags, profile: &Profile) -> Result<(), C
     let call = Call::new(Method::DELETE, "/v1/sessions/current", Bytes::new());
     match broker.call(&call, true, Duration::ZERO).await {
         Ok(_) => Ok(()),
-        // It was over before.
+        // The session has already expired or been revoked.
         Err(error) if error.code() == "unauthenticated" => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -1,9 +1,9 @@
-//! The verbs by which people and scripts use a broker: any node of any cluster, over HTTPS.
+//! The client commands, which connect to any node of a cluster over HTTPS.
 //!
-//! They know the REST API as it is written down, and nothing of the broker's inside. Most are one
-//! request and the way its answer is told ([`request::TargetFirst`]); sending, receiving and logging in are
-//! more than that. Whatever they ask goes to the next node when one does not answer
-//! ([`broker::Broker`]), and is asked twice only where that is as good as once.
+//! They use only the documented REST API and must not know the broker's internals. Most commands
+//! are a single request plus a formatter for its response ([`request::CliRequest`]); sending,
+//! receiving and logging in need more. Requests fail over to the next node
+//! ([`broker::RemoteBroker`]), and are retried only when that is safe.
 
 mod access;
 mod api_keys;
@@ -38,7 +38,7 @@ use broker::RemoteBroker;
 use clap::{Args, Subcommand};
 use cluster::ClusterCommand;
 
-/// What a verb asks, and whom.
+/// A command's own flags plus the connection options.
 #[derive(Debug, Args)]
 pub(super) struct RemoteArgs<T: Args> {
     #[command(flatten)]
@@ -47,7 +47,7 @@ pub(super) struct RemoteArgs<T: Args> {
     access: AccessFlags,
 }
 
-/// The same, where there are verbs below the verb.
+/// Like [`RemoteArgs`], for a command with subcommands.
 #[derive(Debug, Args)]
 pub(super) struct RemoteSubcommand<T: Subcommand> {
     #[command(subcommand)]
@@ -62,15 +62,15 @@ pub(super) struct NoFlags {}
 #[derive(Debug, Subcommand)]
 #[expect(private_interfaces, reason = "only `dispatch` uses the flags of a command")]
 pub(super) enum RemoteCommand {
-    /// Log in, and remember it
+    /// Log in and save the session
     Login(RemoteArgs<login::LoginFlags>),
-    /// Log out, and forget it
+    /// Log out and delete the saved session
     Logout(RemoteArgs<NoFlags>),
-    /// Register, show, change and delete users
+    /// Manage users
     #[command(after_help = "Examples:\n  tertulia user create alice\n  \
                             tertulia user delete bob --owned transfer --new-owner alice")]
     User(RemoteSubcommand<users::UserCommand>),
-    /// Create, show, change, share and delete queues
+    /// Manage queues
     #[command(
         after_help = "Examples:\n  tertulia queue create orders --lease 2m --max-failures 5\n  \
                             tertulia queue grant orders bob send,receive\n  \
@@ -81,43 +81,43 @@ pub(super) enum RemoteCommand {
     Send(RemoteArgs<send::SendFlags>),
     /// Receive messages from a queue or a subscription
     Receive(RemoteArgs<receive::ReceiveFlags>),
-    /// Acknowledge messages: their work is done
+    /// Acknowledge processed messages
     Ack(RemoteArgs<settle::AckFlags>),
-    /// Give messages back
+    /// Release leased messages for redelivery
     Release(RemoteArgs<settle::ReleaseFlags>),
-    /// Keep messages for longer
+    /// Extend the leases of messages
     Extend(RemoteArgs<settle::ExtendFlags>),
-    /// Look at messages without taking them
+    /// List messages without leasing them
     Browse(RemoteArgs<browse::BrowseFlags>),
-    /// Bring dead messages back to where they died
+    /// Return dead letters to their source queue or subscription
     Redrive(RemoteArgs<redrive::RedriveFlags>),
-    /// Give a delayed message another time
+    /// Change the delivery time of a delayed message
     Reschedule(RemoteArgs<browse::RescheduleFlags>),
-    /// Print the names that may come next on a command line, for the completions of shells
+    /// Print queue or topic names for shell completion
     #[command(hide = true)]
     Names(RemoteArgs<names::NamesFlags>),
-    /// Delete all messages of a queue or a subscription
+    /// Delete all messages in a queue or a subscription
     Purge(RemoteArgs<browse::PurgeFlags>),
-    /// Create, show, change, share and delete topics
+    /// Manage topics
     #[command(after_help = "Examples:\n  tertulia topic create news --retention 7d\n  \
                             tertulia topic grant news '*' subscribe")]
     Topic(RemoteSubcommand<topics::TopicCommand>),
-    /// Subscribe to topics
+    /// Manage subscriptions
     #[command(
         after_help = "Examples:\n  tertulia subscription create news chess --filter '*.chess'\n  \
                             tertulia receive news/chess --wait 20s\n  \
                             tertulia subscription create news archive --deliver-to news-archive"
     )]
     Subscription(RemoteSubcommand<topics::SubscriptionCommand>),
-    /// Publish a message on a topic
+    /// Publish a message to a topic
     Publish(RemoteArgs<send::PublishFlags>),
-    /// Create, list and delete API keys
+    /// Manage API keys
     ApiKey(RemoteSubcommand<api_keys::ApiKeyCommand>),
-    /// Look at the cluster, and change which nodes are members
+    /// Show the cluster status and manage members
     Cluster(RemoteSubcommand<cluster::ClusterCommand>),
 }
 
-/// Does what the verb says.
+/// Runs a client command.
 pub(super) fn run(command: RemoteCommand) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

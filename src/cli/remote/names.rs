@@ -6,7 +6,7 @@ use crate::cli::process::print;
 use clap::Args;
 use clap_complete::Shell;
 
-/// For bash. It wraps the function that completes verbs and flags.
+/// Wraps the generated bash function, which completes subcommands and flags.
 const BASH: &str = r#"
 _tertulia_names() {
     local word=${COMP_WORDS[COMP_CWORD]} names
@@ -26,7 +26,8 @@ const FISH: &str = r#"
 complete -c tertulia -a '(tertulia names --word=(commandline -ct) -- (commandline -opc)[2..] 2>/dev/null)'
 "#;
 
-/// What a shell's completions need beside the verbs and flags, to complete names.
+/// Returns the script that adds name completion for `shell`, or an empty string if the shell is not
+/// supported.
 pub(in crate::cli) fn completion_script(shell: Shell) -> &'static str {
     match shell {
         Shell::Bash => BASH,
@@ -38,14 +39,14 @@ pub(in crate::cli) fn completion_script(shell: Shell) -> &'static str {
 
 #[derive(Debug, Args)]
 pub(super) struct NamesFlags {
-    /// What is typed of the name so far
+    /// The partial name to complete
     #[arg(long, default_value = "", allow_hyphen_values = true)]
     word: String,
-    /// The words of the command line before it
+    /// The preceding arguments on the command line
     before: Vec<String>,
 }
 
-/// `tertulia names`: prints the names that may come next on a command line.
+/// Runs `tertulia names`, which prints the names that can complete a command line.
 pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Result<(), CliError> {
     let before: Vec<&str> = flags.before.iter().map(String::as_str).collect();
     let kind = match before[..] {

@@ -1,7 +1,8 @@
-//! Standard output, and whether its reader has taken what was written.
+//! Writes to standard output and detects when the reader has consumed the output.
 //!
-//! A pipe holds what is written into it whether or not anybody reads it. So a message counts as shown only when
-//! the pipe is empty again, and the next one is written after that: `head -3` takes three, and no more.
+//! A pipe buffers data even if it is never read. A message therefore counts as printed only once
+//! the pipe is empty again, and only then is the next one written, so that `head -3` consumes
+//! exactly three messages.
 
 use crate::cli::exit::{CliError, FAILURE};
 use crate::cli::process::print;
@@ -12,12 +13,13 @@ use std::time::Duration;
 use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tokio::sync::mpsc;
 
-/// How often `--follow` looks whether somebody still reads.
+/// How often `--follow` checks whether standard output has been closed.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The first and the longest pause between two looks at a pipe, in ns; each next one is twice as long.
+/// The initial and the maximum delay between two checks of a pipe. The delay doubles each time.
 const BACKOFF_NS: (i64, i64) = (20_000, 20_000_000);
 
-/// Whether the reader has closed its end, now or within so many ns. A file has no other end.
+/// Returns whether the reader has closed its end, waiting up to `timeout_ns` for that. Always false
+/// for a file.
 fn is_closed(timeout_ns: i64) -> bool {
     let stdout = io::stdout();
     let mut fds = [PollFd::new(&stdout, PollFlags::empty())];
@@ -25,7 +27,7 @@ fn is_closed(timeout_ns: i64) -> bool {
     is_polled && fds[0].revents().contains(PollFlags::ERR)
 }
 
-/// Returns when nobody can read any more what is printed: `head` has seen enough, say.
+/// Waits until the reader closes standard output, for example because `head` has exited.
 pub(super) async fn stdout_closed() {
     let mut interval = tokio::time::interval(CLOSE_POLL_INTERVAL);
     while !is_closed(0) {
@@ -33,7 +35,7 @@ pub(super) async fn stdout_closed() {
     }
 }
 
-/// Prints, and into a pipe waits until its reader has taken all of it.
+/// Prints `text`. If standard output is a pipe, also waits until the reader has consumed all of it.
 pub(super) fn print_and_drain(text: &[u8]) -> Result<(), CliError> {
     print(text)?;
     let stdout = io::stdout();
@@ -50,7 +52,8 @@ pub(super) fn print_and_drain(text: &[u8]) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Shows texts on a thread of its own, which nobody waits for at the end. Tells of each, up to the first failure.
+/// Prints `texts` on a dedicated thread that is not joined at exit. The channel yields one result
+/// per text, up to the first error.
 pub(super) fn spawn_printer(texts: Vec<Vec<u8>>) -> mpsc::Receiver<Result<(), CliError>> {
     let (sender, receiver) = mpsc::channel(texts.len().max(1));
     let print_all = async move {

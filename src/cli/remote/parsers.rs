@@ -1,9 +1,9 @@
-//! What people type, as values: times, pairs, where messages come from, who gets a right.
+//! Parsers for argument values: durations, attributes, message sources, names and ids.
 
 use std::fmt;
 use tertulia_base::names::{NameError, QueueName, SubscriptionName, TopicName, UserName};
 
-/// Seconds of `90`, `90s`, `5m`, `2h` or `14d`.
+/// Parses a duration such as `90`, `90s`, `5m`, `2h` or `14d` into seconds.
 pub(super) fn seconds(text: &str) -> Result<i32, &'static str> {
     const FORMAT_HINT: &str = "expected a duration such as 90s, 5m, 2h or 14d";
     let (number, unit) = match text.char_indices().last() {
@@ -20,7 +20,7 @@ pub(super) fn seconds(text: &str) -> Result<i32, &'static str> {
     number.checked_mul(unit).ok_or("the duration is too long")
 }
 
-/// The two sides of `table=4`.
+/// Parses an attribute such as `table=4` into its key and value.
 pub(super) fn pair(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as table=4")?;
     Ok((key.to_owned(), value.to_owned()))
@@ -45,7 +45,7 @@ impl Source {
         Ok(Self { text: text.to_owned(), path })
     }
 
-    /// The path of what it has, like `leases`.
+    /// Returns the URL path of a subresource, such as `leases`.
     pub(super) fn path(&self, resource: &str) -> String {
         format!("{}/{resource}", self.path)
     }
@@ -57,12 +57,12 @@ impl fmt::Display for Source {
     }
 }
 
-/// The name of a queue, topic, subscription or user: it fits into a path as it is.
+/// Validates the name of a queue, topic, subscription or user. A valid name is URL-safe.
 pub(super) fn name(text: &str) -> Result<String, NameError> {
     Ok(QueueName::parse(text)?.to_string())
 }
 
-/// An id that the broker gave: it fits into a path as it is.
+/// Validates an id that the broker assigned. A valid id is URL-safe.
 pub(super) fn id(text: &str) -> Result<String, &'static str> {
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     if text.is_empty() || !text.bytes().all(is_valid) {
@@ -71,12 +71,13 @@ pub(super) fn id(text: &str) -> Result<String, &'static str> {
     Ok(text.to_owned())
 }
 
-/// Who gets a right: a user, or `*` for all.
+/// Parses the recipient of a grant: a username, or `*` for all users.
 pub(super) fn grantee(text: &str) -> Result<String, NameError> {
     if text == "*" { Ok(text.to_owned()) } else { Ok(UserName::parse(text)?.to_string()) }
 }
 
-/// A query of what was said, with its `?`; values are names and words, which need no escaping.
+/// Builds a query string, including the `?`, from the parameters that are set. Values are not
+/// escaped, so they must be URL-safe.
 pub(super) fn query(parameters: &[(&str, Option<&str>)]) -> String {
     let pairs = parameters.iter().filter_map(|(key, value)| Some(format!("{key}={}", (*value)?)));
     let pairs: Vec<String> = pairs.collect();

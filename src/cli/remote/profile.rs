@@ -1,7 +1,7 @@
-//! What `login` remembers: the nodes, the certificate to trust, the session's token.
+//! The profile that `login` saves: the endpoints, the CA certificate and the session token.
 //!
-//! The certificate is kept itself, not its path: it holds from every folder, and a file that
-//! somebody else puts in its place later is not trusted.
+//! The profile contains the certificate itself rather than its path. It therefore works from any
+//! directory, and replacing the file later does not change which CA is trusted.
 
 use crate::cli::env::PROFILE_VARIABLE;
 use crate::cli::secrets::env_var;
@@ -17,9 +17,9 @@ use zeroize::Zeroizing;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Profile {
-    /// At least one.
+    /// Never empty.
     pub endpoints: Vec<Endpoint>,
-    /// The certificate to trust, as PEM; absent: those that the system trusts.
+    /// The CA certificate as PEM. `None` selects the system's CA bundle.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
     pub username: String,
@@ -40,7 +40,8 @@ fn deserialize_token<'de, D: Deserializer<'de>>(
     String::deserialize(deserializer).map(Zeroizing::new)
 }
 
-/// Where the profile is: what the flag or the variable says, or the user's folder for settings.
+/// Returns the profile path from the flag, the environment variable or the user's config directory,
+/// in that order.
 pub(super) fn resolve_path(flag: Option<&Path>) -> anyhow::Result<PathBuf> {
     if let Some(path) = flag {
         return Ok(path.to_owned());
@@ -48,7 +49,7 @@ pub(super) fn resolve_path(flag: Option<&Path>) -> anyhow::Result<PathBuf> {
     if let Some(path) = env_var(PROFILE_VARIABLE) {
         return Ok(path.into());
     }
-    // A relative folder there is to be ignored, as its specification says.
+    // The XDG specification requires relative paths to be ignored.
     let config_dir = env_var("XDG_CONFIG_HOME").map(PathBuf::from).filter(|p| p.is_absolute());
     let config_dir = config_dir.or_else(|| Some(PathBuf::from(env_var("HOME")?).join(".config")));
     let config_dir = config_dir.ok_or_else(|| {
@@ -58,8 +59,8 @@ pub(super) fn resolve_path(flag: Option<&Path>) -> anyhow::Result<PathBuf> {
 }
 
 impl Profile {
-    /// Reads it; `None` where there is no file. One that others can read is refused: it holds a
-    /// session.
+    /// Reads the profile, or returns `None` if the file does not exist. Rejects a file that other
+    /// users can access, because it contains a session token.
     pub(super) fn read(path: &Path) -> anyhow::Result<Option<Self>> {
         let mut file = match File::open(path) {
             Ok(file) => file,
@@ -75,7 +76,7 @@ impl Profile {
         let mut text = Zeroizing::new(String::new());
         file.read_to_string(&mut text).with_context(|| display_path.to_string())?;
         let profile: Self = serde_json::from_str(&text).map_err(|error| {
-            // What it says of a value could be the token.
+            // The parser's message could quote the token.
             anyhow!("line {} of profile {display_path} is invalid; log in again", error.line())
         })?;
         if profile.endpoints.is_empty() {
@@ -84,7 +85,7 @@ impl Profile {
         Ok(Some(profile))
     }
 
-    /// Writes it, for its owner alone: a reader sees the old one or the whole new one.
+    /// Writes the profile atomically, readable only by its owner.
     pub(super) fn write(&self, path: &Path) -> anyhow::Result<()> {
         if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             let result = DirBuilder::new().recursive(true).mode(0o700).create(parent);

@@ -1,4 +1,4 @@
-//! `tertulia queue`.
+//! `tertulia queue`: manages queues.
 
 use super::grants::GrantCommand;
 use super::parsers::name;
@@ -34,45 +34,45 @@ const FIELDS: &[&str] = &[
     "config/*",
 ];
 
-/// What becomes of the messages of a queue that is deleted.
+/// What to do with the messages of a deleted queue.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum DeleteMode {
-    /// They are gone at once and for good
+    /// Delete the messages immediately and permanently
     Discard,
-    /// The queue takes no more, and is deleted when the last one is settled
+    /// Reject new messages, and delete the queue once the last one is settled
     Drain,
-    /// The queue is deleted only if it is empty
+    /// Delete the queue only if it is empty
     IfEmpty,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum QueueCommand {
-    /// Create a queue, or find that it is there already
+    /// Create a queue; succeeds if an identical one exists
     Create {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
         settings: SettingFlags<QueueChange, true>,
     },
-    /// List the queues that you may use, and how many messages they have
+    /// List the queues you can access, with their message counts
     List(ListFlags),
-    /// Show a queue: its messages in numbers, its settings
+    /// Show a queue's stats and settings
     Show {
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Change settings; what is not said stays
+    /// Update a queue's settings; omitted settings are unchanged
     Update {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
         settings: SettingFlags<QueueChange, false>,
     },
-    /// Delete a queue with its messages
+    /// Delete a queue and its messages
     Delete {
         #[arg(value_parser = name)]
         name: String,
-        /// What becomes of its messages
+        /// What to do with the queue's messages
         #[arg(long, value_enum, default_value = "discard")]
         messages: DeleteMode,
         #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `tertulia receive`: once, or on and on.
+//! `tertulia receive`: receives messages once, or continuously with `--follow`.
 
 use super::access::Output;
 use super::broker::{RemoteBroker, RequestError};
@@ -25,15 +25,15 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Seconds that one request of `--follow` waits for a message.
+/// The long-poll time of `--follow`.
 const FOLLOW_WAIT_SECONDS: i32 = 20;
-/// Seconds of a lease of `--follow`, which is extended as long as it goes on.
+/// The default lease of `--follow`. Leases are extended for as long as the command runs.
 const FOLLOW_LEASE_SECONDS: i32 = 60;
-/// Messages of one request of `--follow`.
+/// The default number of messages per request of `--follow`.
 const FOLLOW_BATCH: i32 = 10;
-/// The pause of `--follow` while no node answers.
+/// How long `--follow` waits before retrying while the broker is unavailable.
 const RECONNECT_DELAY: Duration = Duration::from_secs(2);
-/// How long a reader may take for what is being printed when `--follow` is told to end.
+/// How long the reader has to consume pending output after `--follow` is interrupted.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 const FIELDS: &[&str] = &[
@@ -60,34 +60,34 @@ Examples:
   tertulia receive orders --follow --ack
   tertulia receive news/sports --max 10 -o json | jq -r '.messages[].body'")]
 pub(super) struct ReceiveFlags {
-    /// A queue, or a subscription as TOPIC/NAME
+    /// Queue name, or subscription as TOPIC/NAME
     #[arg(value_parser = Source::parse)]
     source: Source,
-    /// Messages at most [default: 1, with --follow 10 at a time]
+    /// Maximum number of messages [default: 1, or 10 per request with --follow]
     #[arg(long, value_name = "N")]
     max: Option<i32>,
-    /// How long to wait for the first one, at most 30s [default: 0s]
+    /// How long to wait for the first message, up to 30s [default: 0s]
     #[arg(long, value_name = "DURATION", value_parser = seconds, conflicts_with = "follow")]
     wait: Option<i32>,
-    /// How long they are yours [default: as the queue says]
+    /// Lease duration [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     lease: Option<i32>,
-    /// Go on until Ctrl-C. What is shown stays yours until then, and is given back if you have not
-    /// acknowledged it; with `-o json` each message is a line
+    /// Keep receiving until Ctrl-C. Printed messages stay leased until then, and are released
+    /// unless acknowledged. With `-o json`, prints one message per line
     #[arg(long, short)]
     follow: bool,
-    /// Acknowledge messages once they are printed; into a pipe, once its reader has taken them
+    /// Acknowledge each message once it is printed or, with a pipe, once it has been read
     #[arg(long)]
     ack: bool,
-    /// Print bodies alone, as they were sent; with --max or --follow a line feed after each
+    /// Print only the raw message bodies; with --max or --follow, each is followed by a newline
     #[arg(long, requires = "ack")]
     body: bool,
-    /// Receive dead messages
+    /// Receive dead letters
     #[arg(long)]
     dead: bool,
 }
 
-/// `tertulia receive`.
+/// Runs `tertulia receive`.
 pub(super) async fn receive(
     broker: &mut RemoteBroker,
     flags: ReceiveFlags,
@@ -126,7 +126,8 @@ pub(super) async fn receive(
     Ok(())
 }
 
-/// Asks for messages. A lost answer is asked for again, under the same key, and costs no lease.
+/// Leases messages. Retries use the same idempotency key, so a lost response does not waste a
+/// lease.
 async fn request_leases(
     broker: &mut RemoteBroker,
     flags: &ReceiveFlags,
@@ -140,7 +141,7 @@ async fn request_leases(
     let key = random_key();
     let call = Call::new(Method::POST, &path, Bytes::from(body.to_string()));
     let call = Call { idempotency_key: Some(&key), ..call };
-    // A longer wait is refused at once.
+    // The broker rejects a longer wait immediately.
     let wait = Duration::from_secs(wait.min(limits::WAIT_SECONDS_MAX.unsigned_abs().into()));
     let response = broker.call(&call, true, wait).await?;
     Ok(serde_json::from_slice(&response.body).unwrap_or_default())
@@ -151,8 +152,8 @@ fn receipts(messages: &[Value]) -> Vec<String> {
     messages.iter().filter_map(receipt).collect()
 }
 
-/// Prints texts, each of so many messages, and acknowledges those if that is wanted. Messages that nobody has
-/// read are given back.
+/// Prints `chunks`, each a text and the number of messages in it. With `--ack`, acknowledges the
+/// printed messages. Messages that were not read are requeued.
 async fn print_and_settle(
     broker: &mut RemoteBroker,
     flags: &ReceiveFlags,
@@ -174,7 +175,7 @@ async fn print_and_settle(
     result
 }
 
-/// Acknowledges what was printed; returns why not all of it is.
+/// Acknowledges printed messages. Returns an error if any of them could not be acknowledged.
 async fn acknowledge(
     broker: &mut RemoteBroker,
     source: &Source,
@@ -191,8 +192,7 @@ async fn acknowledge(
     })
 }
 
-/// Gives messages back as if they had never been handed out. Those that were settled meanwhile are
-/// no matter.
+/// Releases messages without counting a failure. Messages that are already settled are ignored.
 async fn requeue(
     broker: &mut RemoteBroker,
     source: &Source,
@@ -205,7 +205,7 @@ async fn requeue(
     Ok(())
 }
 
-/// Receives until it is told to end.
+/// Receives messages until a signal arrives or standard output is closed.
 async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), CliError> {
     let fail = |error: std::io::Error| CliError::new(FAILURE, error);
     let mut terminate = signal(SignalKind::terminate()).map_err(fail)?;
@@ -240,14 +240,14 @@ async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), C
     }
 }
 
-/// The messages that `--follow` has shown and nobody has settled: their leases are extended, so that
-/// each is shown once. At most as many as one request can extend.
+/// The leases of messages that `--follow` has printed and that are still unsettled. They are
+/// extended so that each message is printed only once. Their number is limited to what one request
+/// can extend.
 struct ActiveLeases {
     receipts: Vec<String>,
-    /// How many messages were shown in all.
     printed_count: usize,
     lease_seconds: i32,
-    /// When their leases are extended next: a third of the time is over then.
+    /// When the leases are next extended, which is after a third of their duration.
     extend_at: Instant,
 }
 
@@ -294,7 +294,8 @@ impl ActiveLeases {
                 tokio::time::sleep_until(self.extend_at).await;
                 Ok(Value::Null)
             };
-            // What is here already is shown; a request that still waits is closed, and leases nothing.
+            // Prefer a response that has already arrived. A pending long poll is canceled and
+            // leases nothing.
             let response = tokio::select! {
                 biased;
                 response = poll => response,
@@ -317,7 +318,7 @@ impl ActiveLeases {
         }
     }
 
-    /// Shows messages. Whoever reads them may be slow: they stay ours meanwhile.
+    /// Prints messages, and keeps extending their leases while a slow reader consumes them.
     async fn print_batch(
         &mut self,
         broker: &mut RemoteBroker,
@@ -350,7 +351,7 @@ impl ActiveLeases {
                     Some(Err(failure)) => result = Err(failure),
                     None => break,
                 },
-                // Those that nobody has read to the end are given back.
+                // Messages that were not fully read are requeued later.
                 () = &mut stop_deadline => break,
                 () = tokio::time::sleep_until(self.extend_at) => self.extend(broker, flags).await,
             }
@@ -366,7 +367,7 @@ impl ActiveLeases {
         result
     }
 
-    /// Extends all leases, and forgets those that are over.
+    /// Extends all leases and drops the ones that are no longer valid.
     async fn extend(&mut self, broker: &mut RemoteBroker, flags: &ReceiveFlags) {
         self.extend_at = Instant::now() + self.period();
         if self.receipts.is_empty() {
@@ -376,7 +377,7 @@ impl ActiveLeases {
         let body = json!({ "extend": per_receipt(&self.receipts, &lease) });
         match post_settlements(broker, &flags.source, &body).await {
             Ok(response) => {
-                // The others were settled meanwhile, or are somebody else's now.
+                // A lost lease means that the message was settled or leased to another consumer.
                 let results = response["results"].as_array().map_or(&[][..], Vec::as_slice);
                 let is_lost =
                     |it: &&Value| matches!(it["status"].as_str(), Some("lost" | "invalid"));
@@ -389,7 +390,7 @@ impl ActiveLeases {
 }
 
 impl ReceiveFlags {
-    /// A message for people, or its body alone.
+    /// Formats a message for display, or returns only its body with `--body`.
     fn format_message(&self, message: &Value) -> Vec<u8> {
         if !self.body {
             return describe(message, !self.ack).into_bytes();
@@ -402,7 +403,7 @@ impl ReceiveFlags {
     }
 }
 
-/// A message's body as it was sent.
+/// Returns the raw bytes of a message's body.
 fn decode_body(message: &Value) -> Vec<u8> {
     match message["body_base64"].as_str() {
         Some(bytes) => STANDARD.decode(bytes).unwrap_or_default(),
@@ -410,7 +411,7 @@ fn decode_body(message: &Value) -> Vec<u8> {
     }
 }
 
-/// A message for people: its body, then what else is known of it.
+/// Formats a message for display: the body, followed by the metadata.
 pub(super) fn describe(message: &Value, with_receipt: bool) -> String {
     let mut text = match message["body"].as_str() {
         Some(text) => escape_controls(text, &['\n', '\t']),

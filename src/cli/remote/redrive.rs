@@ -1,4 +1,4 @@
-//! `tertulia redrive`: dead letters go back to where they died, batch after batch.
+//! `tertulia redrive`: returns dead letters to their source, in batches.
 
 use super::broker::RemoteBroker;
 use super::parsers::{Source, id};
@@ -10,7 +10,7 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Messages of one request.
+/// The maximum number of messages per request.
 const BATCH_MAX: u64 = 100;
 
 #[derive(Debug, Args)]
@@ -24,21 +24,21 @@ Examples:
   tertulia redrive orders-dead --rate 50
   tertulia redrive orders-dead 01JEXAMPLE")]
 pub(super) struct RedriveFlags {
-    /// A queue, or a subscription as TOPIC/NAME
+    /// Queue name, or subscription as TOPIC/NAME
     #[arg(value_parser = Source::parse)]
     source: Source,
-    /// Only these messages [default: all]
+    /// IDs of the messages to redrive [default: all]
     #[arg(value_name = "ID", value_parser = id, conflicts_with_all = ["max", "rate"])]
     ids: Vec<String>,
-    /// Messages at most, the oldest first [default: all]
+    /// Maximum number of messages, oldest first [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
-    /// Messages a second at most [default: as fast as it goes]
+    /// Maximum messages per second [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
 }
 
-/// `tertulia redrive`.
+/// Runs `tertulia redrive`.
 pub(super) async fn redrive(
     broker: &mut RemoteBroker,
     flags: RedriveFlags,
@@ -52,7 +52,7 @@ pub(super) async fn redrive(
             [] => json!({ "max_messages": batch.min(total - moved) }),
             ids => json!({ "message_ids": ids }),
         };
-        // A message that is ready again is no dead letter: a second try leaves it alone.
+        // A retry is safe: a redriven message is no longer a dead letter, so it is skipped.
         let result = broker.call_json(Method::POST, &path, Some(&body), true).await;
         let (_, response) = result.map_err(|failure| match moved {
             0 => failure,
@@ -63,7 +63,8 @@ pub(super) async fn redrive(
         })?;
         let count = |field: &str| response[field].as_u64().unwrap_or_default();
         moved += count("moved_count");
-        // Messages that die again meanwhile must not keep this going for ever.
+        // Never raise the total, or messages that are dead-lettered again would keep the loop
+        // running.
         total = total.min(moved + count("remaining_count"));
         bar.set_length(total);
         bar.set_position(moved);

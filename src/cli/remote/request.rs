@@ -1,4 +1,4 @@
-//! Most verbs are one request, and a way to tell its answer.
+//! The request type for commands that send one request and print its response.
 
 use super::broker::RemoteBroker;
 use super::table::{Column, format_record, format_table};
@@ -7,12 +7,12 @@ use hyper::Method;
 use serde_json::{Value, json};
 use std::io::IsTerminal as _;
 
-/// Items that are asked for at once, counted as they are; all pages are fetched.
+/// The number of items requested per page. All pages are fetched.
 const PAGE_SIZE: usize = 100;
 
 type Formatter = Box<dyn Fn(u16, &Value) -> String>;
 
-/// One request, and how its answer is told.
+/// A request and the formatter for its response.
 pub(super) struct CliRequest {
     method: Method,
     path: String,
@@ -20,19 +20,19 @@ pub(super) struct CliRequest {
     is_retryable: bool,
     is_list: bool,
     formatter: Formatter,
-    /// What a person at a terminal has to agree to first.
+    /// The confirmation prompt to show first, if running on a terminal.
     prompt: Option<String>,
 }
 
-/// The flag of verbs that destroy messages.
+/// The `--yes` flag of commands that delete messages.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct ConfirmFlags {
-    /// Do not ask; without a terminal nobody is asked anyway
+    /// Skip the confirmation prompt, which appears only on a terminal
     #[arg(long, short)]
     yes: bool,
 }
 
-/// Asks the person at the terminal, if there is one, and fails unless the answer is yes.
+/// Prompts for confirmation if running on a terminal, and fails unless the user confirms.
 fn confirm(prompt: &str) -> anyhow::Result<()> {
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Ok(());
@@ -48,14 +48,14 @@ fn confirm(prompt: &str) -> anyhow::Result<()> {
 }
 
 impl CliRequest {
-    /// A request whose answer, by its status, is told by `formatter`.
+    /// Creates a request. `formatter` turns the status and the body of the response into text.
     pub(super) fn new(
         method: Method,
         path: String,
         formatter: impl Fn(u16, &Value) -> String + 'static,
     ) -> Self {
-        // A PUT comes to the same when it is made twice. What was deleted may have been made anew meanwhile:
-        // a second DELETE would take that.
+        // PUT is idempotent. DELETE is not safe to retry: the resource may have been recreated in
+        // between, and the retry would delete the new one.
         let is_retryable = !matches!(method, Method::POST | Method::DELETE);
         Self {
             method,
@@ -68,12 +68,12 @@ impl CliRequest {
         }
     }
 
-    /// A request that is told by these words once it is done.
+    /// Creates a request that prints `message` on success.
     pub(super) fn with_message(method: Method, path: String, message: String) -> Self {
         Self::new(method, path, move |_, _| format!("{message}\n"))
     }
 
-    /// Creates a thing, or finds that it is there as it is wanted.
+    /// Creates a PUT request that creates a resource, or succeeds if an identical one exists.
     pub(super) fn create(path: String, resource: String, body: Value) -> Self {
         let formatter = move |status, _: &Value| match status {
             201 => format!("{resource} created\n"),
@@ -82,18 +82,20 @@ impl CliRequest {
         Self::new(Method::PUT, path, formatter).with_body(body)
     }
 
-    /// Makes a thing that has no name yet; never twice.
+    /// Creates a POST request for a resource whose id the broker assigns. The request is not
+    /// retryable.
     pub(super) fn post(path: &str, fields: &'static [&'static str], body: Value) -> Self {
         Self::new(Method::POST, path.to_owned(), move |_, response| format_record(fields, response))
             .with_body(body)
     }
 
-    /// Looks at one thing, field by field.
+    /// Creates a GET request that prints the given fields of one resource.
     pub(super) fn get(path: String, fields: &'static [&'static str]) -> Self {
         Self::new(Method::GET, path, move |_, response| format_record(fields, response))
     }
 
-    /// Looks at all items of a list; the path may have a query.
+    /// Creates a GET request that prints all pages of a list as a table. `path` may include a query
+    /// string.
     pub(super) fn list(path: &str, columns: &'static [Column]) -> Self {
         let separator = if path.contains('?') { '&' } else { '?' };
         let formatter = move |_, response: &Value| {
@@ -109,17 +111,18 @@ impl CliRequest {
         Self { body: Some(body), ..self }
     }
 
-    /// Whether it may be made again though it may have had its effect, whatever the method says.
+    /// Sets whether the request is retried when its outcome is unknown, overriding the default of
+    /// its method.
     pub(super) fn retryable(self, is_retryable: bool) -> Self {
         Self { is_retryable, ..self }
     }
 
-    /// Has a person at a terminal agree first, unless the flag says so already.
+    /// Requires confirmation on a terminal, unless `--yes` was given.
     pub(super) fn with_confirmation(self, confirm_flags: ConfirmFlags, prompt: String) -> Self {
         Self { prompt: (!confirm_flags.yes).then_some(prompt), ..self }
     }
 
-    /// Asks, and prints the answer; returns it.
+    /// Sends the request, then prints and returns the response.
     pub(super) async fn execute(self, broker: &mut RemoteBroker) -> Result<Value, CliError> {
         let Self { method, path, body, is_retryable, is_list, formatter, prompt } = self;
         prompt.as_deref().map_or(Ok(()), confirm)?;
@@ -133,7 +136,7 @@ impl CliRequest {
     }
 }
 
-/// The items of this page and of all after it.
+/// Returns the items of the `first` page and of all following pages.
 async fn fetch_all_pages(
     broker: &mut RemoteBroker,
     path: &str,
@@ -144,7 +147,7 @@ async fn fetch_all_pages(
         if let Some(Value::Array(more)) = page.get_mut("items").map(Value::take) {
             items.extend(more);
         }
-        // A cursor is a word that needs no escaping.
+        // Cursors are URL-safe.
         let Some(cursor) = page["next_cursor"].as_str() else {
             return Ok(json!({ "items": items }));
         };

@@ -1,5 +1,5 @@
-//! `tertulia send` and `tertulia publish`: a message on its way in, stored once however often it has
-//! to be sent.
+//! `tertulia send` and `tertulia publish`. Requests carry an idempotency key, so retries do not
+//! create duplicates.
 
 use super::broker::RemoteBroker;
 use super::lines::LineFormat;
@@ -15,42 +15,43 @@ use std::io::{IsTerminal as _, Read};
 use std::path::PathBuf;
 use tertulia_base::limits;
 
-/// Lines of a body from which on a person is told that they are one message.
+/// A body with at least this many lines triggers a hint about `--lines`.
 const MANY_LINES: usize = 100;
 
 #[derive(Debug, Args)]
 pub(super) struct MessageFlags {
-    /// The message as text; `-` reads it from standard input, as it is
+    /// Message body; `-` reads it verbatim from standard input
     #[arg(required_unless_present_any = ["file", "lines", "json_lines"])]
     body: Option<String>,
-    /// The file that is the message, as it is
+    /// Read the message body verbatim from a file
     #[arg(long, value_name = "FILE", conflicts_with = "body")]
     file: Option<PathBuf>,
-    /// Each line of standard input or of --file is a message. With --key, the same input may be sent again
+    /// Send each line of standard input or --file as a message. With --idempotency-key, the same
+    /// input can be resent safely
     #[arg(long, conflicts_with = "json_lines")]
     lines: bool,
-    /// Like --lines, and each line is a message as the API takes it: {"body": "…", "group": "…"}
+    /// Like --lines, but each line is a JSON message: {"body": "…", "group_id": "…"}
     #[arg(long)]
     json_lines: bool,
-    /// Your own words about it; may be repeated
+    /// Message attribute; can be repeated
     #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
-    /// Words joined by dots, by which subscriptions choose
+    /// Dot-separated routing key that subscriptions filter on
     #[arg(long, value_name = "KEY")]
     routing_key: Option<String>,
-    /// What it is [default: text/plain, or application/octet-stream if it is no text]
+    /// Content type [default: text/plain, or application/octet-stream for binary data]
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// Your name for this message: sent again under it, it is stored once
+    /// Idempotency key; a message that is resent with the same key is stored only once
     #[arg(long, allow_hyphen_values = true)]
     idempotency_key: Option<String>,
-    /// How long it waits before it may be received [default: as the queue says]
+    /// Delay before the message can be received [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     delay: Option<i32>,
-    /// How long it is kept at most [default: as the queue says]
+    /// Time to live [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     ttl: Option<i32>,
-    /// Its group, where the queue is ordered by group
+    /// Message group, for queues that are ordered by group
     #[arg(long)]
     group_id: Option<String>,
 }
@@ -81,11 +82,11 @@ pub(super) struct PublishFlags {
     message: MessageFlags,
 }
 
-/// `tertulia send`.
+/// Runs `tertulia send`.
 pub(super) async fn send(broker: &mut RemoteBroker, flags: SendFlags) -> Result<(), CliError> {
     let SendFlags { queue, message } = flags;
     let path = format!("/v1/queues/{queue}/messages");
-    // Without a name of its own it is a duplicate only of a try whose answer was lost.
+    // With a generated key, a duplicate can only come from a retry after a lost response.
     let has_key = message.idempotency_key.is_some();
     store(broker, &path, message, |result| {
         let id = result["id"].as_str().unwrap_or_default();
@@ -97,7 +98,7 @@ pub(super) async fn send(broker: &mut RemoteBroker, flags: SendFlags) -> Result<
     .await
 }
 
-/// `tertulia publish`.
+/// Runs `tertulia publish`.
 pub(super) async fn publish(
     broker: &mut RemoteBroker,
     flags: PublishFlags,
@@ -159,7 +160,7 @@ async fn store(
 }
 
 impl MessageFlags {
-    /// The fields of a message beside its body.
+    /// Returns the message fields other than the body.
     fn fields(&self) -> Value {
         let mut message = json!({});
         if !self.attributes.is_empty() {
@@ -195,7 +196,7 @@ fn read_body(body: Option<String>, file: Option<PathBuf>) -> anyhow::Result<Vec<
     }
 }
 
-/// All of it, as far as any queue takes so much.
+/// Reads all of `reader`. Fails if it exceeds the largest message size that any queue accepts.
 fn read_limited(reader: impl Read) -> anyhow::Result<Vec<u8>> {
     let max_bytes = limits::MESSAGE_BYTES_MAX.unsigned_abs();
     let mut bytes = Vec::new();

@@ -10,7 +10,8 @@ use std::time::Duration;
 use tertulia_base::rng::{Rng, SystemRng};
 use tertulia_client::Call;
 
-/// Sends messages under a key. One that the user has not chosen is left out where the queue takes none.
+/// Sends messages with an idempotency key. If the queue has deduplication off and the key was
+/// generated rather than explicit, sends them again without it.
 pub(super) async fn post(
     broker: &mut RemoteBroker,
     path: &str,
@@ -21,14 +22,14 @@ pub(super) async fn post(
     let keyed = Call { idempotency_key: Some(key), ..Call::new(Method::POST, path, body) };
     let mut result = broker.call(&keyed, true, Duration::ZERO).await;
     if !is_explicit && result.as_ref().is_err_and(RequestError::is_dedup_disabled) {
-        // So a second try could store it twice.
+        // Without a key, a retry could store the messages twice.
         let unkeyed = Call { idempotency_key: None, ..keyed };
         result = broker.call(&unkeyed, false, Duration::ZERO).await;
     }
     Ok(serde_json::from_slice(&result?.body).unwrap_or_default())
 }
 
-/// A message that is this body: as text if it is text.
+/// Builds a message with `body` if the bytes are valid UTF-8, and with `body_base64` otherwise.
 pub(super) fn message_from_bytes(bytes: Vec<u8>) -> Value {
     match String::from_utf8(bytes) {
         Ok(text) => json!({ "body": text }),
@@ -36,7 +37,7 @@ pub(super) fn message_from_bytes(bytes: Vec<u8>) -> Value {
     }
 }
 
-/// A random idempotency key.
+/// Returns a random idempotency key.
 pub(super) fn random_key() -> String {
     URL_SAFE_NO_PAD.encode((&SystemRng as &dyn Rng).bytes::<16>())
 }

@@ -1,4 +1,4 @@
-//! What queues, topics and subscriptions have in common: how they are listed, and their settings.
+//! Flags shared by queues, topics and subscriptions: list filters and settings.
 
 use super::parsers::{name, query, seconds};
 use super::request::CliRequest;
@@ -11,19 +11,19 @@ use serde_json::{Map, Value};
 use std::marker::PhantomData;
 use tertulia_protocol::settings::{self, Change, Kind, Setting, Unit};
 
-/// Which queues or topics are listed.
+/// Filters for listing queues or topics.
 #[derive(Debug, Args)]
 pub(super) struct ListFlags {
-    /// Only this user's; `me`: yours
+    /// Filter by owner; `me` is the current user
     #[arg(long, value_name = "USER", value_parser = name)]
     owner: Option<String>,
-    /// Only names that begin so
+    /// Filter by name prefix
     #[arg(long, value_parser = name)]
     prefix: Option<String>,
 }
 
 impl ListFlags {
-    /// `kind`: `queues` or `topics`.
+    /// Builds the request. `kind` is `queues` or `topics`.
     pub(super) fn to_request(&self, kind: &str, columns: &'static [Column]) -> CliRequest {
         let (owner, prefix) = (self.owner.as_deref(), self.prefix.as_deref());
         let params = [("include", Some("stats")), ("owner", owner), ("prefix", prefix)];
@@ -43,7 +43,7 @@ impl<C: Change, const CREATE: bool> SettingFlags<C, CREATE> {
         C::SETTINGS.iter().filter(|setting| CREATE || !setting.immutable)
     }
 
-    /// A request body with the settings that were given.
+    /// Returns a request body with the settings that were given.
     pub(super) fn body(self) -> Value {
         Value::Object(self.values)
     }
@@ -72,8 +72,8 @@ impl<C: Change, const CREATE: bool> FromArgMatches for SettingFlags<C, CREATE> {
     }
 }
 
-/// The flag of a setting, such as `--backoff-min TIME` for `backoff_min_seconds`. It parses to the JSON value.
-/// Ranges are left to the broker, which may be a newer version.
+/// Builds the flag for a setting, such as `--backoff-min DURATION` for `backoff_min_seconds`. The
+/// flag parses to the JSON value. Ranges are left to the broker, which may be a newer version.
 fn setting_arg(setting: &Setting) -> Arg {
     let default = match (setting.kind, setting.default_value()) {
         (Kind::Integer { unit: Unit::Seconds, .. }, Some(settings::Value::Integer(n))) => {
@@ -118,7 +118,7 @@ fn setting_arg(setting: &Setting) -> Arg {
     }
 }
 
-/// Seconds in the largest unit that divides them, such as `30m`.
+/// Formats seconds in the largest unit that divides them, such as `30m`.
 fn format_duration(seconds: i64) -> String {
     let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
     let unit = units.into_iter().find(|(length, _)| seconds > 0 && seconds % length == 0);

@@ -1,7 +1,7 @@
-//! `tertulia ack`, `release` and `extend`: what becomes of messages that were received.
+//! `tertulia ack`, `release` and `extend`: settle received messages or extend their leases.
 //!
-//! All go by the route that takes many receipts in its body: so no receipt is in a URL, which
-//! proxies write into their logs.
+//! All three use the batch route, which takes the receipts in the body. That keeps receipts out of
+//! URLs, which proxies log.
 
 use super::broker::RemoteBroker;
 use super::last_received::LastReceived;
@@ -14,11 +14,11 @@ use serde_json::{Value, json};
 
 #[derive(Debug, Args)]
 pub(super) struct Receipts {
-    /// A queue, or a subscription as TOPIC/NAME
+    /// Queue name, or subscription as TOPIC/NAME
     #[arg(value_parser = Source::parse)]
     source: Source,
-    /// What `receive` showed with the message; `-` reads receipts from standard input, one a line [default: all
-    /// that the last `receive` showed on this terminal]
+    /// Receipts from `receive`; `-` reads them from standard input, one per line [default: all that
+    /// the last `receive` printed on this terminal]
     #[arg(value_name = "RECEIPT")]
     receipts: Vec<String>,
 }
@@ -43,19 +43,20 @@ Examples:
 pub(super) struct ReleaseFlags {
     #[command(flatten)]
     receipts: Receipts,
-    /// End the lease on the message with this id, whoever holds it; needs the right `manage`
+    /// Force-release the message with this ID, regardless of its lease holder; requires the
+    /// `manage` permission
     #[arg(long, value_name = "ID", conflicts_with = "receipts", allow_hyphen_values = true, value_parser = id)]
     id: Option<String>,
-    /// The work failed: counts towards the queue's --max-failures
+    /// Count the delivery as a failure toward the queue's --max-failures
     #[arg(long, conflicts_with = "poison")]
     failed: bool,
-    /// The message is dead at once
+    /// Dead-letter the message immediately
     #[arg(long)]
     poison: bool,
-    /// Why; a dead message tells it
+    /// Reason for the release, recorded if the message is dead-lettered
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// How long until it may be received again
+    /// Delay before the message is redelivered
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     delay: Option<i32>,
 }
@@ -65,12 +66,12 @@ pub(super) struct ReleaseFlags {
 pub(super) struct ExtendFlags {
     #[command(flatten)]
     receipts: Receipts,
-    /// The lease ends so long from now
+    /// New lease duration, counted from now
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     lease: i32,
 }
 
-/// `tertulia ack`.
+/// Runs `tertulia ack`.
 pub(super) async fn ack(
     broker: &mut RemoteBroker,
     flags: AckFlags,
@@ -80,7 +81,7 @@ pub(super) async fn ack(
     settle(broker, &source, json!({ "ack": receipts }), "acknowledged").await
 }
 
-/// `tertulia release`.
+/// Runs `tertulia release`.
 pub(super) async fn release(
     broker: &mut RemoteBroker,
     flags: ReleaseFlags,
@@ -100,7 +101,7 @@ pub(super) async fn release(
     }
     if let Some(id) = flags.id {
         let path = flags.receipts.source.path(&format!("messages/{id}/releases"));
-        // Asked again, it could end the lease of the next consumer.
+        // Not retryable: a retry could release the lease of the next consumer.
         broker.call_json(Method::POST, &path, Some(&release), false).await?;
         return broker.print(&json!({ "id": id }), |_| "1 message released\n".to_owned());
     }
@@ -109,7 +110,7 @@ pub(super) async fn release(
         .await
 }
 
-/// `tertulia extend`.
+/// Runs `tertulia extend`.
 pub(super) async fn extend(
     broker: &mut RemoteBroker,
     flags: ExtendFlags,
@@ -120,7 +121,7 @@ pub(super) async fn extend(
     settle(broker, &source, json!({ "extend": per_receipt(&receipts, &lease) }), "extended").await
 }
 
-/// The same wish for each receipt.
+/// Returns one copy of `template` per receipt, with its `receipt` field set.
 pub(super) fn per_receipt(receipts: &[String], template: &Value) -> Vec<Value> {
     let request = |receipt: &String| {
         let mut request = template.clone();
@@ -155,7 +156,7 @@ impl Receipts {
     }
 }
 
-/// Settles, and prints the verdicts. One that is not `action` is a failure.
+/// Sends the settlements and prints how many succeeded. Fails if any status is not `done`.
 async fn settle(
     broker: &mut RemoteBroker,
     source: &Source,
@@ -173,7 +174,8 @@ async fn settle(
     summarize_failures(results).map_or(Ok(()), |error| Err(error.into()))
 }
 
-/// The broker's verdict on each receipt. Asked twice it says the same.
+/// Sends a batch of settlements and returns the response, which has one result per receipt. The
+/// request is idempotent.
 pub(super) async fn post_settlements(
     broker: &mut RemoteBroker,
     source: &Source,
@@ -183,7 +185,8 @@ pub(super) async fn post_settlements(
     Ok(broker.call_json(Method::POST, &path, Some(body), true).await?.1)
 }
 
-/// What is to be said of the receipts that are not `action`: how many, and why the first.
+/// Returns an error with the number of results that are not `done` and the reason for the first, or
+/// `None` if all succeeded.
 pub(super) fn summarize_failures(results: &[Value]) -> Option<anyhow::Error> {
     let mut failures = results.iter().filter(|result| result["status"] != "done");
     let first = failures.next()?;

@@ -1,13 +1,13 @@
-//! Answers as text for people: aligned, plain, and without the power to move a terminal's cursor.
+//! Formats responses as aligned plain text, with terminal control characters escaped.
 
 use serde_json::Value;
 use std::io::Write as _;
 use tabwriter::TabWriter;
 
-/// A column: its head, and where its values are in an item.
+/// A column header and the JSON pointer to its value in an item.
 pub(super) type Column = (&'static str, &'static str);
 
-/// The items of a list, a line each.
+/// Formats a list as a table with one row per item.
 pub(super) fn format_table(columns: &[Column], items: &[Value]) -> String {
     let header = columns.iter().map(|(header, _)| (*header).to_owned()).collect();
     let cells = |item: &Value| {
@@ -18,8 +18,8 @@ pub(super) fn format_table(columns: &[Column], items: &[Value]) -> String {
     align(std::iter::once(header).chain(items.iter().map(cells)).collect())
 }
 
-/// The fields of one thing, a line each, but for empty ones. `stats/ready` is a field within a field,
-/// `config/*` all of them.
+/// Formats the non-empty fields of an object, one per line. `stats/ready` selects a nested field,
+/// and `config/*` all fields of a nested object.
 pub(super) fn format_record(fields: &[&str], object: &Value) -> String {
     let mut rows = Vec::new();
     for field in fields {
@@ -39,7 +39,8 @@ pub(super) fn format_record(fields: &[&str], object: &Value) -> String {
     align(rows)
 }
 
-/// Cells contain no tabs or newlines, because [`format_value`] escapes control characters.
+/// Aligns the columns. Cells contain no tabs or newlines, because [`format_value`] escapes control
+/// characters.
 fn align(rows: Vec<Vec<String>>) -> String {
     let mut writer = TabWriter::new(Vec::new()).minwidth(0).padding(2);
     for row in rows {
@@ -49,7 +50,7 @@ fn align(rows: Vec<Vec<String>>) -> String {
     String::from_utf8_lossy(&bytes).lines().flat_map(|line| [line.trim_end(), "\n"]).collect()
 }
 
-/// A value in a cell.
+/// Formats a value for a table cell.
 pub(super) fn format_value(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -65,8 +66,8 @@ pub(super) fn format_value(value: &Value) -> String {
     }
 }
 
-/// The text with control characters written out, but for the `allowed` ones: what somebody sent must
-/// not steer the terminal of who looks at it.
+/// Escapes all control characters except the `allowed` ones, so that message content cannot control
+/// the user's terminal.
 pub(super) fn escape_controls(text: &str, allowed: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {

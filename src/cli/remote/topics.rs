@@ -53,28 +53,28 @@ const SUBSCRIPTION_FIELDS: &[&str] = &[
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TopicCommand {
-    /// Create a topic, or find that it is there already
+    /// Create a topic; succeeds if an identical one exists
     Create {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
         settings: SettingFlags<TopicChange, true>,
     },
-    /// List the topics that you may use
+    /// List the topics you can access
     List(ListFlags),
-    /// Show a topic: what it keeps, its settings
+    /// Show a topic's stats and settings
     Show {
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Change settings; what is not said stays
+    /// Update a topic's settings; omitted settings are unchanged
     Update {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
         settings: SettingFlags<TopicChange, false>,
     },
-    /// Delete a topic with its subscriptions and what they had not settled
+    /// Delete a topic, its subscriptions and their unsettled messages
     Delete {
         #[arg(value_parser = name)]
         name: String,
@@ -113,29 +113,29 @@ impl TopicCommand {
     }
 }
 
-/// Where a subscription begins.
+/// Where a subscription starts.
 #[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 enum Start {
-    /// With what is published from now on
+    /// Start with messages published from now on
     New,
-    /// With what is still kept for another subscription
+    /// Start with messages still retained for other subscriptions
     Earliest,
 }
 
-/// What is fixed once the subscription exists.
+/// The options of a new subscription, including the immutable ones.
 #[derive(Debug, Args)]
 pub(super) struct NewSubscription {
-    /// Only messages with such a routing key: '*' is one word, '#' any number of words
+    /// Filter by routing key; '*' matches one segment, '#' any number of segments
     #[arg(long, value_name = "PATTERN")]
     filter: Option<String>,
-    /// Only messages with this attribute; may be repeated, and then all must hold
+    /// Filter by attribute; can be repeated, and all must match
     #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
-    /// Have its messages moved into this queue [default: they are received from TOPIC/NAME]
+    /// Deliver messages to this queue [default: receive them from TOPIC/NAME]
     #[arg(long, value_name = "QUEUE", value_parser = name)]
     deliver_to: Option<String>,
-    /// Where it begins [default: new]
+    /// Where the subscription starts [default: new]
     #[arg(long, value_enum)]
     start: Option<Start>,
     #[command(flatten)]
@@ -144,7 +144,7 @@ pub(super) struct NewSubscription {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SubscriptionCommand {
-    /// Subscribe to a topic, or find that you are subscribed already
+    /// Create a subscription; succeeds if an identical one exists
     Create {
         #[arg(value_parser = name)]
         topic: String,
@@ -153,19 +153,19 @@ pub(super) enum SubscriptionCommand {
         #[command(flatten)]
         new: Box<NewSubscription>,
     },
-    /// List the subscriptions of a topic that you may see
+    /// List the subscriptions of a topic that you can access
     List {
         #[arg(value_parser = name)]
         topic: String,
     },
-    /// Show a subscription: its messages in numbers, its settings
+    /// Show a subscription's stats and settings
     Show {
         #[arg(value_parser = name)]
         topic: String,
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Change settings; what is not said stays
+    /// Update a subscription's settings; omitted settings are unchanged
     Update {
         #[arg(value_parser = name)]
         topic: String,
@@ -174,7 +174,7 @@ pub(super) enum SubscriptionCommand {
         #[command(flatten)]
         settings: SettingFlags<DeliveryChange, false>,
     },
-    /// Delete a subscription with what it had not settled
+    /// Delete a subscription and its unsettled messages
     Delete {
         #[arg(value_parser = name)]
         topic: String,

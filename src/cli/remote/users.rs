@@ -1,4 +1,4 @@
-//! `tertulia user`.
+//! `tertulia user`: manages users.
 
 use super::broker::RemoteBroker;
 use super::parsers::{name, query};
@@ -23,55 +23,56 @@ const COLUMNS: &[Column] = &[
 const FIELDS: &[&str] =
     &["username", "roles", "disabled", "quotas", "usage", "created_at", "updated_at"];
 
-/// What becomes of what a deleted user owns.
+/// What to do with the queues and topics of a deleted user.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum OwnedResources {
-    /// The user stays while there is any
+    /// Fail if the user owns any queues or topics
     Fail,
-    /// It is deleted with the user
+    /// Delete them with the user
     Delete,
-    /// It goes to --new-owner (administrators)
+    /// Transfer them to --new-owner (administrators only)
     Transfer,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum UserCommand {
-    /// Register a user; the first one on the broker's own machine becomes its administrator
+    /// Create a user; the first one created from the broker's own machine becomes the administrator
     #[command(
         after_help = "Prompts for the password unless --password-file or TERTULIA_PASSWORD is set."
     )]
     Create {
         #[arg(value_parser = name)]
         name: String,
-        /// A file with the password; `-` reads it from standard input [env: TERTULIA_PASSWORD]
+        /// Read the password from a file, or from standard input with `-` [env: TERTULIA_PASSWORD]
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
-        /// The file setup-token of a node's data folder: makes the first administrator from anywhere
+        /// The setup-token file from a node's data directory, for creating the first administrator
+        /// remotely
         #[arg(long, value_name = "FILE")]
         setup_token_file: Option<PathBuf>,
     },
-    /// List all users (administrators)
+    /// List all users (administrators only)
     List {
-        /// Only names that begin so
+        /// Filter by name prefix
         #[arg(long, value_parser = name)]
         prefix: Option<String>,
     },
-    /// Show a user [default: you]
+    /// Show a user [default: the current user]
     Show {
         #[arg(value_parser = name, default_value = "me", hide_default_value = true)]
         name: String,
     },
-    /// Change your password; your other sessions and your API keys end
+    /// Change your password, which revokes your other sessions and your API keys
     #[command(after_help = "Prompts for any password that is not provided.")]
     Password(PasswordFlags),
-    /// Change what a user is (administrators)
+    /// Update a user's role, status or quotas (administrators only)
     Update {
         #[arg(value_parser = name)]
         name: String,
         /// Whether the user is an administrator
         #[arg(long, value_name = "BOOL")]
         admin: Option<bool>,
-        /// Whether the user may no longer log in, nor use any session or API key
+        /// Whether the user is disabled, which blocks logins, sessions and API keys
         #[arg(long, value_name = "BOOL")]
         disabled: Option<bool>,
         #[command(flatten)]
@@ -81,10 +82,10 @@ pub(super) enum UserCommand {
     Delete {
         #[arg(value_parser = name)]
         name: String,
-        /// What becomes of the user's queues and topics
+        /// What to do with the user's queues and topics
         #[arg(long, value_enum, default_value = "fail")]
         owned: OwnedResources,
-        /// Who gets them
+        /// New owner of the queues and topics
         #[arg(long, value_name = "USER", value_parser = name,
               required_if_eq("owned", "transfer"))]
         new_owner: Option<String>,
@@ -93,13 +94,13 @@ pub(super) enum UserCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct PasswordFlags {
-    /// A file with the password until now [env: TERTULIA_PASSWORD]
+    /// Read the current password from a file [env: TERTULIA_PASSWORD]
     #[arg(long, value_name = "FILE")]
     current_file: Option<PathBuf>,
-    /// A file with the new one
+    /// Read the new password from a file
     #[arg(long, value_name = "FILE")]
     new_file: Option<PathBuf>,
-    /// Your API keys stay valid
+    /// Keep your API keys valid
     #[arg(long)]
     keep_api_keys: bool,
 }
@@ -107,22 +108,22 @@ pub(super) struct PasswordFlags {
 #[derive(Debug, Args, serde::Serialize)]
 #[command(next_help_heading = "Quotas (0 removes a quota)")]
 pub(super) struct Quotas {
-    /// Messages in all queues and topics that the user owns
+    /// Maximum number of messages across the user's queues and topics
     #[arg(long = "max-messages", value_name = "N")]
     messages: Option<u64>,
-    /// Bytes of these messages
+    /// Maximum total size of those messages, in bytes
     #[arg(long = "max-bytes", value_name = "N")]
     bytes: Option<u64>,
-    /// Queues and topics that the user owns
+    /// Maximum number of queues and topics that the user can own
     #[arg(long = "max-queues", value_name = "N")]
     queues: Option<u64>,
-    /// Requests in a second, at each node
+    /// Maximum requests per second on each node
     #[arg(long = "max-requests-per-second", value_name = "N")]
     requests_per_second: Option<u64>,
 }
 
 impl Quotas {
-    /// Those that were given, as the API takes them; `None`: none was.
+    /// Returns the specified quotas in the API's format, or `None` if there are none.
     fn to_json(&self) -> Option<Value> {
         let Value::Object(mut fields) = json!(self) else { return None };
         fields.retain(|_, value| !value.is_null());
@@ -131,7 +132,7 @@ impl Quotas {
 }
 
 impl PasswordFlags {
-    /// The request by which this user changes from one to the other.
+    /// Reads both passwords and builds the request that changes the password of `user`.
     fn into_request(self, user: &str) -> anyhow::Result<CliRequest> {
         let current =
             match secret_from_file_or_env(self.current_file.as_deref(), PASSWORD_VARIABLE)? {
@@ -144,7 +145,7 @@ impl PasswordFlags {
         };
         let change = json!({ "password": *new, "current_password": *current, "keep_api_keys": self.keep_api_keys });
         let message = "password changed".to_owned();
-        // A second time the password until now would be another.
+        // A retry would fail, because the current password would no longer match.
         let request = CliRequest::with_message(Method::PATCH, format!("/v1/users/{user}"), message);
         Ok(request.with_body(change).retryable(false))
     }

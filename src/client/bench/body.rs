@@ -1,9 +1,9 @@
-//! The text of a message: its name, when it was due, and filling.
+//! Benchmark message bodies, which consist of a name, the scheduled send time and padding.
 
 use super::ledger::MessageNumber;
 use std::ops::Range;
 
-/// Characters of a run's name.
+/// The length of a run's name.
 const RUN_CHARS: usize = 8;
 const PRODUCER_CHARS: usize = 5;
 const SEQ_CHARS: usize = 12;
@@ -12,29 +12,30 @@ const PRODUCER: Range<usize> = RUN_CHARS + 1..RUN_CHARS + 1 + PRODUCER_CHARS;
 const SEQ: Range<usize> = PRODUCER.end + 1..PRODUCER.end + 1 + SEQ_CHARS;
 const TIME: Range<usize> = SEQ.end + 1..SEQ.end + 1 + TIME_CHARS;
 
-/// Bytes of the smallest message: `run.producer.number time`.
+/// The size of the smallest body: `run.producer.number time`.
 pub const SIZE_BYTES_MIN: usize = TIME.end;
-/// Producers that have a name.
+/// The maximum number of producers.
 pub const PRODUCERS_MAX: usize = 10_000;
 
-/// The body of a send: as JSON prepared once, in which only digits change.
+/// The JSON body of a send request. It is built once, and only its digits change between sends.
 pub struct BodyTemplate {
     json: Vec<u8>,
-    /// Where the text of the first message begins.
+    /// The offset of the first message body.
     first_offset: usize,
-    /// From one text to the next.
+    /// The distance between consecutive message bodies, in bytes.
     stride: usize,
     batch: usize,
 }
 
-/// A run's name from 32 random bits.
+/// Builds a run name from 32 random bits.
 #[must_use]
 pub fn run_name(random: u32) -> String {
     format!("{random:08x}")
 }
 
 impl BodyTemplate {
-    /// A send of `batch` messages of `size_bytes` (at least [`SIZE_BYTES_MIN`]) of a producer.
+    /// Creates a producer's template for `batch` messages of `size_bytes` each, which must be at
+    /// least [`SIZE_BYTES_MIN`].
     #[must_use]
     pub fn new(run: &str, producer: usize, batch: usize, size_bytes: usize) -> Self {
         let mut text = format!("{run}.{producer:05}.{:012} {:016}", 0, 0);
@@ -49,7 +50,7 @@ impl BodyTemplate {
         Self { json: json.into_bytes(), first_offset, stride: item.len() + 1, batch }
     }
 
-    /// The JSON with messages numbered from `first_seq`, all due at `due_ns`.
+    /// Returns the JSON with the messages numbered from `first_seq` and scheduled at `due_ns`.
     pub fn fill(&mut self, first_seq: u64, due_ns: u64) -> &[u8] {
         for (i, seq) in (0..self.batch).zip(first_seq..) {
             let offset = self.first_offset + i * self.stride;
@@ -63,19 +64,20 @@ impl BodyTemplate {
 /// Writes a number with leading zeros.
 fn write_digits(out: &mut [u8], mut number: u64) {
     for digit in out.iter_mut().rev() {
-        // A remainder of ten is one digit.
+        // The remainder is a single digit.
         *digit = b'0' + (number % 10) as u8;
         number /= 10;
     }
 }
 
-/// The name of a message in a history: `run.producer.number`.
+/// Returns the name of a message in the history: `run.producer.number`.
 #[must_use]
 pub fn message_name(run: &str, number: MessageNumber) -> String {
     format!("{run}.{:05}.{:012}", number.producer, number.seq)
 }
 
-/// The number and the due time in a body; `None` where it is not of this run.
+/// Parses the message number and the scheduled time from a body. Returns `None` if the body is not
+/// from this run.
 #[must_use]
 pub fn parse(run: &str, body: &str) -> Option<(MessageNumber, u64)> {
     let is_well_formed = body.get(..RUN_CHARS) == Some(run)

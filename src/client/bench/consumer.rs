@@ -1,4 +1,4 @@
-//! A receiver: one connection, receive and acknowledge in turn.
+//! A consumer, which alternates between receiving and acknowledging on one connection.
 
 use super::body::{message_name, parse};
 use super::history::{HistoryOp, Span};
@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long a receive waits for a message, in seconds.
+/// The long-poll time of a receive.
 const WAIT_SECONDS: u64 = 5;
-/// Characters of a foreign body that name it in a history.
+/// In the history, a foreign message is named by at most this many characters of its body.
 const NAME_CHARS_MAX: usize = 64;
 
 #[derive(Deserialize)]
@@ -26,7 +26,7 @@ struct ReceiveResponse<'a> {
 
 #[derive(Deserialize)]
 struct BenchMessage<'a> {
-    /// Empty for one of bytes: that is none of ours.
+    /// Empty for a binary message, which the benchmark never sends.
     #[serde(borrow, default)]
     body: Cow<'a, str>,
     receipt: &'a str,
@@ -44,7 +44,8 @@ struct AckResult<'a> {
     status: &'a str,
 }
 
-/// Receives and acknowledges until `stop` is true. An acknowledgement that has begun is ended.
+/// Receives and acknowledges messages until `stop` is true. An acknowledgment in progress is
+/// completed first.
 pub(super) async fn consume(
     run: Arc<Run>,
     process: usize,
@@ -87,8 +88,8 @@ pub(super) async fn consume(
     }
 }
 
-/// Enters what was received; returns what is to be acknowledged: numbers and receipts. What nobody
-/// of this run sent is left alone.
+/// Records deliveries, and returns the numbers and receipts of the messages to acknowledge.
+/// Messages that are not from this run are not acknowledged.
 fn record_deliveries<'a>(
     run: &Run,
     span: Span,
@@ -140,7 +141,7 @@ async fn acknowledge(
             call_with_retries(run, connection, RequestKind::Ack, request, REQUEST_TIMEOUT).await
         }
         _ => {
-            // Receipts are base64url: they need no escaping.
+            // Receipts are base64url, so they need no escaping.
             let receipts: Vec<&str> = to_ack.iter().map(|(_, receipt)| *receipt).collect();
             let body = Bytes::from(format!("{{\"ack\":[\"{}\"]}}", receipts.join("\",\"")));
             let path = format!("{}/settlements", run.queue_path);
@@ -166,7 +167,7 @@ async fn acknowledge(
     run.history.record(span, ops);
 }
 
-/// What became of each acknowledgement: `done`, `lost` or `unknown`.
+/// Returns the outcome of each acknowledgment: `done`, `lost` or `unknown`.
 fn ack_outcomes(result: &Result<Response, TransportError>, count: usize) -> Vec<&'static str> {
     match result {
         Ok(response) if response.status == 204 && count == 1 => vec!["done"],

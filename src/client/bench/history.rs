@@ -1,63 +1,64 @@
-//! The history of a run, as clients saw it: what the checkers of `tests/common/check.rs` read.
+//! The history of a run as the clients observed it, which is the input for the checkers in
+//! `tests/common/check.rs`.
 //!
-//! One JSON object a line, one line an operation on one message, written when the operation ended:
+//! Each line is a JSON object for one operation on one message, written when the operation
+//! completes:
 //!
-//! | field | what it says |
+//! | field | meaning |
 //! | --- | --- |
 //! | `op` | `send`, `receive` or `ack` |
-//! | `process` | the client; it does one thing at a time |
-//! | `invoked_ns`, `returned_ns` | when it was begun and ended, on one clock; without `returned_ns` it never ended |
+//! | `process` | the client, which runs one operation at a time |
+//! | `invoked_ns`, `returned_ns` | start and completion time on a shared clock; no `returned_ns` means it never completed |
 //! | `message` | the message's name, unique in the history |
 //! | `outcome` | send: `stored`, `not_stored`, `unknown`; receive: `delivered`; ack: `done`, `lost`, `unknown` |
-//! | `fencing_token` | receive: the lease's |
+//! | `fence` | receive only: the fencing token of the lease |
 //!
-//! Lines stand in no order.
+//! The lines are unordered.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 
-/// Something a client did.
+/// A client operation.
 #[derive(Clone, Copy, Debug)]
 pub enum HistoryOp {
-    /// A send, with its outcome's word.
+    /// A send, with its outcome.
     Send(&'static str),
-    /// A delivery, with its fence.
+    /// A delivery, with its fencing token.
     Receive(i64),
-    /// An acknowledgement, with its outcome's word.
+    /// An acknowledgment, with its outcome.
     Ack(&'static str),
 }
 
-/// When an operation of whom began and ended.
+/// The client and the time span of an operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
-    /// The client.
+    /// The index of the client.
     pub process: usize,
-    /// When it began, in nanoseconds since the run's start.
+    /// The start time, relative to the start of the run.
     pub invoked_ns: u64,
-    /// When it ended.
+    /// The completion time, relative to the start of the run.
     pub returned_ns: u64,
 }
 
 struct Sink {
     out: Box<dyn Write + Send>,
-    /// The first thing that went wrong; nothing is written after it.
+    /// The first write error. Nothing is written after it.
     error: Option<io::Error>,
     line: String,
 }
 
-/// Where a history is written; or nowhere.
+/// The history writer, which does nothing if it has no output.
 pub struct History(Option<Mutex<Sink>>);
 
 impl History {
-    /// Writes to `out`, which should be buffered; `None` writes nothing.
+    /// Creates a history that writes to `out`, which should be buffered. `None` disables it.
     #[must_use]
     pub fn new(out: Option<Box<dyn Write + Send>>) -> Self {
         Self(out.map(|out| Mutex::new(Sink { out, error: None, line: String::new() })))
     }
 
-    /// Writes what was done with each of the messages in one go. The names are made only if they
-    /// are written.
+    /// Writes one line per operation. `ops` is not evaluated if the history is disabled.
     pub fn record(&self, span: Span, ops: impl Iterator<Item = (HistoryOp, String)>) {
         let Some(sink) = &self.0 else { return };
         let mut sink = sink.lock().unwrap_or_else(PoisonError::into_inner);
@@ -72,10 +73,10 @@ impl History {
         }
     }
 
-    /// Ends the history.
+    /// Flushes the history.
     ///
     /// # Errors
-    /// The first error there was: the history is cut off there.
+    /// Returns the first write error. The history is truncated at that point.
     pub fn finish(&self) -> io::Result<()> {
         let Some(sink) = &self.0 else { return Ok(()) };
         let mut sink = sink.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,33 +1,34 @@
-//! What was sent and what came back: the bench trusts nothing that the broker says of itself.
+//! Tracks sent and received messages on the client side, without relying on the broker's own stats.
 //!
-//! A message is a number of its producer, so that three bits remember it for the whole run.
+//! A message is identified by its producer and a sequence number, so it takes only three bits to
+//! track.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// Names a message of this run.
+/// Identifies a message of this run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageNumber {
-    /// Whose message.
+    /// The index of the producer.
     pub producer: usize,
-    /// Which of it, from 0 without gaps.
+    /// The producer's sequence number, which starts at 0 and has no gaps.
     pub seq: u64,
 }
 
-/// What became of a send, as far as its answer says.
+/// The outcome of a send according to its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendOutcome {
-    /// On disk: it must come.
+    /// The message is durable and must be delivered.
     Stored,
-    /// Refused for certain: it must not come.
+    /// The message was definitely rejected and must not be delivered.
     NotStored,
-    /// It may come.
+    /// The message may or may not be delivered.
     Unknown,
 }
 
 impl SendOutcome {
-    /// Its word in a history.
+    /// Returns the label used in the history.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -38,23 +39,23 @@ impl SendOutcome {
     }
 }
 
-/// What a delivery was.
+/// The classification of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// It came for the first time.
+    /// The first delivery of the message.
     First,
-    /// It had come before.
+    /// The message was delivered before.
     Duplicate,
-    /// Nobody sent it.
+    /// This run did not send the message.
     Unexpected,
 }
 
-/// A set of numbers that are dense from 0.
+/// A set of numbers that are dense and start at 0.
 #[derive(Debug, Default)]
 struct BitSet(Vec<u64>);
 
 impl BitSet {
-    /// Adds a number; tells whether it was new.
+    /// Adds a number and returns whether it was new.
     fn insert(&mut self, n: u64) -> bool {
         let word = usize::try_from(n / 64).unwrap_or(usize::MAX);
         if word >= self.0.len() {
@@ -75,7 +76,8 @@ impl BitSet {
         self.0.iter().map(|bits| u64::from(bits.count_ones())).sum()
     }
 
-    /// How many numbers are in `keep` and, as `is_in_other` says, in `other` or not.
+    /// Returns the size of the intersection with `other` if `is_in_other` is set, and of the
+    /// difference otherwise.
     fn count_with(&self, other: &Self, is_in_other: bool) -> u64 {
         let other = other.0.iter().copied().chain(std::iter::repeat(0));
         let select = |(bits, other): (&u64, u64)| bits & if is_in_other { other } else { !other };
@@ -92,37 +94,37 @@ struct ProducerState {
     received: BitSet,
 }
 
-/// What a whole run comes to.
+/// The message counts of a whole run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Messages that a send was begun for.
+    /// Messages for which a send was started.
     pub attempted: u64,
-    /// Acknowledged to their producers.
+    /// Messages acknowledged to their producers.
     pub stored: u64,
-    /// Refused for certain.
+    /// Messages that were definitely rejected.
     pub not_stored: u64,
-    /// Different messages that came.
+    /// Distinct messages received.
     pub received: u64,
-    /// Stored and never received.
+    /// Messages that were stored but never received.
     pub lost: u64,
-    /// Received without being acknowledged or refused: legal.
+    /// Messages received after a send with an unknown outcome, which is allowed.
     pub recovered: u64,
-    /// Received although refused for certain.
+    /// Messages received although they were definitely rejected.
     pub rejected_but_received: u64,
 }
 
-/// The accounts of all producers: three bits a message.
+/// The send and delivery state of every message of a run.
 #[derive(Debug)]
 pub struct MessageLedger {
     producers: Vec<Mutex<ProducerState>>,
-    /// Stored and not received yet.
+    /// The number of messages that are stored but not yet received.
     missing: AtomicI64,
-    /// Rung when nothing is missing any more.
+    /// Notified when `missing` drops to 0.
     complete: Notify,
 }
 
 impl MessageLedger {
-    /// Empty accounts.
+    /// Creates an empty ledger.
     #[must_use]
     pub fn new(producer_count: usize) -> Self {
         let producers = (0..producer_count).map(|_| Mutex::default()).collect();
@@ -133,8 +135,8 @@ impl MessageLedger {
         self.producers[producer].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the next `count` numbers of a producer; returns the first. To be called before the
-    /// send begins.
+    /// Allocates a producer's next `count` sequence numbers and returns the first. Must be called
+    /// before the send starts.
     pub fn allocate(&self, producer: usize, count: u64) -> u64 {
         let mut state = self.state(producer);
         let first = state.attempted;
@@ -142,7 +144,7 @@ impl MessageLedger {
         first
     }
 
-    /// Notes how a send ended.
+    /// Records the outcome of a send.
     pub fn record_send(&self, number: MessageNumber, outcome: SendOutcome) {
         let mut state = self.state(number.producer);
         match outcome {
@@ -158,7 +160,7 @@ impl MessageLedger {
         }
     }
 
-    /// Notes a delivery.
+    /// Records and classifies a delivery.
     pub fn record_delivery(&self, number: MessageNumber) -> Arrival {
         if number.producer >= self.producers.len() {
             return Arrival::Unexpected;
@@ -176,13 +178,14 @@ impl MessageLedger {
         Arrival::First
     }
 
-    /// Messages stored and not received yet.
+    /// Returns the number of messages that are stored but not yet received.
     #[must_use]
     pub fn missing(&self) -> u64 {
         u64::try_from(self.missing.load(Ordering::Acquire)).unwrap_or(0)
     }
 
-    /// Returns when all that was stored has come. To be called when nothing is sent any more.
+    /// Waits until every stored message has been received. Call this only after sending has
+    /// stopped.
     pub async fn completed(&self) {
         loop {
             let notified = self.complete.notified();
@@ -193,7 +196,7 @@ impl MessageLedger {
         }
     }
 
-    /// The sum of all accounts.
+    /// Returns the totals over all producers.
     #[must_use]
     pub fn totals(&self) -> Totals {
         let mut sum = Totals::default();
@@ -227,7 +230,7 @@ mod tests {
             producer: usize,
             count: u64,
         },
-        /// Ends the send of an attempted message that has no answer yet, if that is one.
+        /// Completes the send of a message, if it was attempted and has no outcome yet.
         Respond {
             producer: usize,
             seq: u64,

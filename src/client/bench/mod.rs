@@ -1,13 +1,13 @@
-//! A load for a running broker: sends to a queue and receives from it over HTTPS, and checks that
-//! what was acknowledged comes.
+//! A load generator. It sends to a queue of a running broker and receives from it over HTTPS, and
+//! verifies that every acknowledged message is delivered.
 //!
-//! Knows: the REST API as any client does, its own messages, clocks and figures.
-//! Must not know: anything of the broker's inside; it shares no state with a node.
-//! Way in: [`run`] with a [`Plan`]. Way out: `client`, `base::env`.
+//! It uses only the public REST API and shares no state with a node. The entry point is [`run`],
+//! which takes a [`Plan`].
 //!
-//! It shares its machine with the broker, often two cores, so it is cheap: bodies are JSON prepared
-//! once, answers are parsed by reference, three bits remember a message. HTTP/1.1 carries one
-//! request at a time on a connection, so *in flight* is how many connections send.
+//! The generator often shares a two-core machine with the broker, so it has to be cheap: request
+//! bodies are built once, responses are parsed without copying, and each message takes three bits
+//! to track. HTTP/1.1 allows one request at a time per connection, so *in flight* is the number of
+//! sending connections.
 
 pub mod body;
 mod consumer;

@@ -1,45 +1,45 @@
-//! When sends begin: as soon as the last one is answered, or at a rate that no answer delays.
+//! Schedules sends at a fixed rate that is independent of response times.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// The shortest sleep of the pacer: what falls due meanwhile is released in one go.
+/// The pacer's shortest sleep. Requests that become due during a sleep are released together.
 const SLEEP_MIN: Duration = Duration::from_micros(50);
-/// The longest: so soon it notices that the run was told to end.
+/// The pacer's longest sleep, which bounds how quickly it notices an interrupt.
 const SLEEP_MAX: Duration = Duration::from_millis(50);
-/// On an idle machine threads wake late, and the time it takes would count as the broker's. So a request is
-/// handed out this long before it is due, and its sender stays awake until then.
+/// The maximum lead time. Threads wake up late on an idle machine, which would count as broker
+/// latency. A request is therefore released early, and its producer spins until it is due.
 const LEAD_NS_MAX: u64 = 400_000;
-/// And at most for this part of the time between two requests: the broker needs the core.
+/// Limits the lead time to a fraction of the request interval, because the broker needs the CPU.
 const LEAD_DIVISOR: u64 = 25;
 
-/// The times at which requests are due, on one clock in nanoseconds since the run began.
+/// The scheduled times of requests, in nanoseconds since the start of the run.
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
-    /// Messages per second, all producers together.
+    /// Messages per second across all producers.
     pub rate: u64,
-    /// Messages of one request.
+    /// Messages per request.
     pub batch: u64,
-    /// How long requests fall due.
+    /// The duration of the send phase.
     pub seconds: u64,
 }
 
 impl Schedule {
-    /// When request `n` (from 0) is due.
+    /// Returns when request `n` is due, counting from 0.
     #[must_use]
     pub fn due_ns(&self, n: u64) -> u64 {
         let ns = u128::from(n) * u128::from(self.batch) * 1_000_000_000 / u128::from(self.rate);
         u64::try_from(ns).unwrap_or(u64::MAX)
     }
 
-    /// How long before it is due a request is handed out, in ns.
+    /// Returns how long before its due time a request is released.
     fn lead_ns(&self) -> u64 {
         LEAD_NS_MAX.min(self.due_ns(1) / LEAD_DIVISOR)
     }
 
-    /// How many requests are due at `now_ns` or before, within the run.
+    /// Returns how many requests of the run are due at or before `now_ns`.
     #[must_use]
     pub fn count_due(&self, now_ns: u64) -> u64 {
         let end_ns = self.seconds.saturating_mul(1_000_000_000);
@@ -55,52 +55,52 @@ impl Schedule {
     }
 }
 
-/// The clock of a run: nanoseconds since it began.
+/// A clock that counts nanoseconds since the start of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct RunClock(Instant);
 
 impl RunClock {
-    /// Begins now.
+    /// Starts the clock.
     #[must_use]
     pub fn start() -> Self {
         Self(Instant::now())
     }
 
-    /// Nanoseconds since the beginning.
+    /// Returns the nanoseconds since the start.
     #[must_use]
     pub fn now_ns(&self) -> u64 {
         u64::try_from(self.0.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// The instant of a reading.
+    /// Converts a clock reading to an instant.
     #[must_use]
     pub fn instant_at(&self, ns: u64) -> Instant {
         self.0 + Duration::from_nanos(ns)
     }
 }
 
-/// Hands out due times at a fixed rate. It has a thread: the runtime's timer counts milliseconds,
-/// which would show in every latency.
+/// Releases requests at a fixed rate. It runs on its own thread, because the millisecond resolution
+/// of the runtime's timer would distort every latency.
 pub struct Pacer {
     schedule: Schedule,
-    /// Requests that are due and not taken.
+    /// One permit for each request that is released but not yet taken.
     due: Semaphore,
-    /// How many have fallen due.
+    /// The number of requests released so far.
     released: AtomicU64,
-    /// How many were taken.
+    /// The number of requests that producers have taken.
     taken: AtomicU64,
 }
 
 impl Pacer {
-    /// Nothing is due until [`Pacer::drive`] says so.
+    /// Creates a pacer, which releases nothing until [`Pacer::drive`] runs.
     #[must_use]
     pub fn new(schedule: Schedule) -> Self {
         let (released, taken) = (AtomicU64::new(0), AtomicU64::new(0));
         Self { schedule, due: Semaphore::new(0), released, taken }
     }
 
-    /// Waits for the next request that is due; returns since when, in ns. `None` when the run has
-    /// ended.
+    /// Waits until the next request is due, and returns its scheduled time in ns. Returns `None`
+    /// once the run is over.
     pub async fn next(&self, clock: RunClock) -> Option<u64> {
         self.due.acquire().await.ok()?.forget();
         let due_ns = self.schedule.due_ns(self.taken.fetch_add(1, Ordering::Relaxed));
@@ -110,14 +110,14 @@ impl Pacer {
         Some(due_ns)
     }
 
-    /// Requests that fell due and were never made.
+    /// Returns the number of requests that were due but never sent.
     #[must_use]
     pub fn unsent(&self) -> u64 {
         let taken = self.taken.load(Ordering::Relaxed);
         self.released.load(Ordering::Relaxed).saturating_sub(taken)
     }
 
-    /// Blocks until the run ends, letting requests fall due.
+    /// Releases requests as they become due. Blocks until the run is over.
     pub fn drive(&self, clock: RunClock, end_ns: &AtomicU64) {
         let lead_ns = self.schedule.lead_ns();
         loop {
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(pacer.next(clock).await, Some(0));
         assert_eq!(pacer.next(clock).await, Some(1_000_000));
         assert!(clock.now_ns() >= 1_000_000, "nothing is sent before it is due");
-        // A run that has ended lets everything fall due and hands out nothing.
+        // Once the run is over, the pacer is closed and the remaining requests count as unsent.
         pacer.drive(RunClock::start(), &AtomicU64::new(0));
         assert_eq!(pacer.next(clock).await, None);
         assert_eq!(pacer.unsent(), 1);

@@ -1,52 +1,54 @@
-//! What a run is to do.
+//! The parameters of a benchmark run.
 
 use crate::Endpoint;
 use std::time::Duration;
 use tertulia_base::names::QueueName;
 use zeroize::Zeroizing;
 
-/// Who the bench is to the broker.
+/// How the benchmark authenticates.
 pub enum BenchLogin {
-    /// A user registered for this run and deleted after it. Works where registration is open.
+    /// Registers a temporary user and deletes it after the run. Requires open registration.
     Register,
-    /// A user: the bench opens a session, and ends it.
+    /// Logs in as an existing user, and logs out after the run.
     Password {
-        /// Its name.
+        /// The user's name.
         username: String,
-        /// Its password.
+        /// The user's password.
         password: Zeroizing<String>,
     },
-    /// The token of a session or the secret of an API key.
+    /// A session token or an API key secret.
     Token(Zeroizing<String>),
 }
 
-/// A run.
+/// The parameters of a run.
 pub struct Plan {
-    /// The brokers, at least one; connections are spread over them in turn.
+    /// The nodes, at least one. Connections are distributed over them round-robin.
     pub endpoints: Vec<Endpoint>,
     /// The certificates to trust, as PEM.
     pub ca_pem: Vec<u8>,
-    /// Who sends and receives.
+    /// The credentials of all producers and consumers.
     pub credentials: BenchLogin,
-    /// The queue: made, and deleted afterwards, if it is not there. `None`: one of a fresh name.
+    /// The queue. If it does not exist, it is created and deleted afterwards. `None` picks a random
+    /// name.
     pub queue: Option<QueueName>,
-    /// Senders, each of which numbers its messages.
+    /// The number of producers, each with its own message sequence.
     pub producers: usize,
-    /// Sends under way at once, at least one of each producer: that many connections.
+    /// The number of concurrent sends, each on its own connection. At least one per producer.
     pub in_flight: usize,
-    /// Receivers, one connection each; 0 only sends, and then nothing is checked.
+    /// The number of consumers, each on its own connection. With 0, nothing is received or
+    /// verified.
     pub consumers: usize,
-    /// Messages of one send.
+    /// Messages per send request.
     pub batch: usize,
-    /// Messages of one receive.
+    /// The maximum number of messages per receive request.
     pub receive_batch: usize,
-    /// Bytes of one message's body.
+    /// The size of a message body.
     pub size_bytes: usize,
-    /// Messages per second, all producers together, whatever the answers do; 0: each send begins
-    /// when the one before is answered.
+    /// Messages per second across all producers, regardless of response times. With 0, each send
+    /// starts as soon as the previous one completes.
     pub rate: u64,
-    /// How long is sent.
+    /// The duration of the send phase.
     pub seconds: u64,
-    /// How long is waited after that for what was acknowledged and has not come.
+    /// How long to wait after the send phase for acknowledged messages to be delivered.
     pub drain: Duration,
 }

@@ -1,4 +1,4 @@
-//! A sender: one connection, one send at a time.
+//! A producer, which sends one request at a time on one connection.
 
 use super::body::{BodyTemplate, message_name};
 use super::history::{HistoryOp, Span};
@@ -26,7 +26,7 @@ struct SendResult<'a> {
     code: Option<&'a str>,
 }
 
-/// Sends until the run's time is over; `process` names the connection.
+/// Sends messages until the send phase is over. `process` identifies the connection.
 pub(super) async fn produce(
     run: Arc<Run>,
     process: usize,
@@ -70,13 +70,13 @@ pub(super) async fn produce(
         });
         run.history.record(span, ops);
         if !record_send(&mut run.stats(), &outcomes, due_ns, span.returned_ns) {
-            // What is refused for good would else be asked as fast as it is refused.
+            // Back off, or a permanent error would cause a busy loop.
             tokio::time::sleep(ERROR_BACKOFF).await;
         }
     }
 }
 
-/// Adds a send to the figures; tells whether it stored anything.
+/// Adds a send to the measurements. Returns whether it stored any message.
 fn record_send(
     stats: &mut Measurements,
     outcomes: &[SendOutcome],
@@ -94,7 +94,7 @@ fn record_send(
     true
 }
 
-/// What became of each message of a send.
+/// Appends the outcome of each message of a send to `outcomes`, and counts the errors.
 fn classify(
     result: &Result<Response, TransportError>,
     batch: usize,
@@ -124,7 +124,8 @@ fn classify(
     stats.record_error(error_label(RequestKind::Send, result), 1);
     let outcome = match result {
         Ok(response) if Problem::parse(response).is_unknown() => SendOutcome::Unknown,
-        // Refused before anything was done. Of other failures of the server nobody knows.
+        // These statuses mean that nothing was stored. Other server errors leave the outcome
+        // unknown.
         Ok(response) if (400..500).contains(&response.status) || response.status == 503 => {
             SendOutcome::NotStored
         }
@@ -161,7 +162,7 @@ mod tests {
         let (outcomes, errors) = run_classify(&response(201, mixed), 3);
         assert_eq!(outcomes, [SendOutcome::Stored, SendOutcome::NotStored, SendOutcome::Unknown]);
         assert_eq!(errors, ["send item too-large", "send item unknown"]);
-        // An answer that cannot be believed proves nothing.
+        // A malformed response proves nothing.
         assert_eq!(run_classify(&response(201, mixed), 2).0, [SendOutcome::Unknown; 2]);
         assert_eq!(run_classify(&response(201, "{"), 1).0, [SendOutcome::Unknown]);
     }

@@ -1,4 +1,4 @@
-//! What a run comes to: as text for people, as one JSON object for programs.
+//! The report of a run, as text or as a JSON object.
 
 use super::ledger::Totals;
 use hdrhistogram::Histogram;
@@ -32,10 +32,10 @@ impl Latencies {
 }
 
 impl Quantiles {
-    /// The quantiles of a histogram; all are 0 if it is empty.
+    /// Computes the quantiles of a histogram. All are 0 if it is empty.
     #[must_use]
     pub fn from_histogram(Latencies(histogram): &Latencies) -> Self {
-        // To the microsecond: more digits would claim too much.
+        // Round up to microseconds, because more digits would overstate the precision.
         let ms = |ns: u64| ns.div_ceil(1_000) as f64 / 1_000.0;
         let quantile_ms = |quantile| ms(histogram.value_at_quantile(quantile));
         Self {
@@ -47,7 +47,7 @@ impl Quantiles {
     }
 }
 
-/// The figures of a run. Names and meanings stay; fields are added.
+/// The results of a run. The JSON format is stable, except that fields may be added.
 #[derive(Clone, Default, Serialize)]
 #[allow(missing_docs)]
 pub struct Report {
@@ -59,18 +59,18 @@ pub struct Report {
     pub batch: usize,
     pub receive_batch: usize,
     pub size_bytes: usize,
-    /// 0: as fast as answers came.
+    /// The target rate. 0 means unthrottled.
     pub rate_per_second: u64,
-    /// From the beginning to the last send that was answered.
+    /// The time from the start to the last successful send.
     pub sending_seconds: f64,
     pub attempted: u64,
-    /// Acknowledged to their producers.
+    /// Messages acknowledged to their producers.
     pub sent: u64,
     /// Messages acknowledged per second of `sending_seconds`.
     pub sends_per_second: f64,
-    /// The same in requests.
+    /// Successful send requests per second of `sending_seconds`.
     pub send_requests_per_second: f64,
-    /// From when a send was due to its answer.
+    /// Send latencies are measured from the scheduled time to the response.
     pub send_p50_ms: f64,
     pub send_p99_ms: f64,
     pub send_p999_ms: f64,
@@ -78,48 +78,48 @@ pub struct Report {
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     pub received: Option<ConsumerReport>,
     pub not_sent: u64,
-    /// Sends of a schedule that were never begun because those before took too long.
+    /// Scheduled sends that never started because earlier ones took too long.
     pub unsent_requests: u64,
-    /// Failed requests and failed items of sends, all kinds.
+    /// The total of failed requests and failed batch items.
     pub errors_total: u64,
     pub errors: BTreeMap<String, u64>,
     pub retries_total: u64,
     pub retries: BTreeMap<String, u64>,
-    /// For the person who started the run; may hold a password that is shown once.
+    /// Warnings for the user. They may contain a password that is shown only once.
     #[serde(skip)]
     pub warnings: Vec<String>,
 }
 
-/// What consumers saw; absent when there were none.
+/// The consumers' results, which are omitted for a run without consumers.
 #[derive(Clone, Debug, Default, Serialize)]
 #[allow(missing_docs)]
 pub struct ConsumerReport {
-    /// Different messages that came.
+    /// Distinct messages received.
     pub received: u64,
-    /// From the beginning to the last message that came for the first time.
+    /// The time from the start to the latest first delivery.
     pub receiving_seconds: f64,
-    /// End to end: `received` per second of `receiving_seconds`.
+    /// The end-to-end throughput: `received` per second of `receiving_seconds`.
     pub received_per_second: f64,
-    /// From when a message's send was due to its receipt by a consumer.
+    /// End-to-end latencies are measured from the scheduled send time to the first delivery.
     pub end_to_end_p50_ms: f64,
     pub end_to_end_p99_ms: f64,
     pub end_to_end_p999_ms: f64,
     pub end_to_end_max_ms: f64,
     pub acknowledged: u64,
-    /// Came again: legal after a lease has lapsed.
+    /// Redeliveries, which are allowed after a lease expires.
     pub duplicates: u64,
-    /// Came although nobody was told that they are stored, nor that they are not: legal.
+    /// Messages received after a send with an unknown outcome, which is allowed.
     pub recovered: u64,
-    /// Came although no send of this run was begun for them.
+    /// Messages received that this run did not send.
     pub unexpected: u64,
-    /// Came although their send was refused for certain: a broken promise.
+    /// Messages received although their send was definitely rejected. This violates a guarantee.
     pub refused_but_came: u64,
-    /// Acknowledged to their producers and not received by the end: a broken promise.
+    /// Messages acknowledged to their producers but never received. This violates a guarantee.
     pub lost: u64,
 }
 
 impl ConsumerReport {
-    /// Enters what the ledger says.
+    /// Copies the totals from the ledger.
     pub fn set_totals(&mut self, totals: &Totals) {
         self.received = totals.received;
         self.recovered = totals.recovered;
@@ -132,7 +132,7 @@ impl ConsumerReport {
         fmt_latency(p50, p99, self.end_to_end_p999_ms, self.end_to_end_max_ms)
     }
 
-    /// Enters the times.
+    /// Sets the end-to-end latencies.
     pub fn set_latencies(&mut self, quantiles: Quantiles) {
         self.end_to_end_p50_ms = quantiles.p50;
         self.end_to_end_p99_ms = quantiles.p99;
@@ -141,14 +141,14 @@ impl ConsumerReport {
     }
 }
 
-/// How many there were per second; 0 in no time.
+/// Returns the rate rounded to one decimal, or 0 if no time has passed.
 #[must_use]
 pub fn per_second(count: u64, seconds: f64) -> f64 {
     if seconds > 0.0 { (count as f64 / seconds * 10.0).round() / 10.0 } else { 0.0 }
 }
 
 impl Report {
-    /// Enters the times of sends.
+    /// Sets the send latencies.
     pub fn set_latencies(&mut self, quantiles: Quantiles) {
         self.send_p50_ms = quantiles.p50;
         self.send_p99_ms = quantiles.p99;
@@ -156,13 +156,13 @@ impl Report {
         self.send_max_ms = quantiles.max;
     }
 
-    /// Whether the broker broke no promise.
+    /// Returns whether the broker upheld its delivery guarantees.
     #[must_use]
     pub fn guarantees_held(&self) -> bool {
         self.received.as_ref().is_none_or(|r| r.lost == 0 && r.refused_but_came == 0)
     }
 
-    /// As one JSON object on one line.
+    /// Formats the report as one line of JSON.
     #[must_use]
     pub fn to_json(&self) -> String {
         let mut text = serde_json::to_string(self).expect("the report serializes to JSON");
@@ -170,7 +170,7 @@ impl Report {
         text
     }
 
-    /// As an aligned block.
+    /// Formats the report as aligned text.
     #[must_use]
     pub fn to_text(&self) -> String {
         let mut text = String::new();

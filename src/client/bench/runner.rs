@@ -1,4 +1,4 @@
-//! A run from its beginning to its report.
+//! Runs a benchmark from setup to report.
 
 use super::body::run_name;
 use super::consumer::consume;
@@ -22,34 +22,34 @@ use tokio::time::{Instant, Interval, interval_at, sleep_until};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Is given a line each second.
+/// A callback that receives one progress line per second.
 pub type BenchProgress = Box<dyn Fn(&str) + Send + Sync>;
 
-/// What a run gets from its process.
+/// The dependencies of a run.
 pub struct BenchDeps {
-    /// The network.
+    /// Opens the connections.
     pub net: Arc<dyn Net>,
-    /// Entropy.
+    /// Generates the run name and the temporary user's password.
     pub rng: Arc<dyn Rng>,
-    /// Tasks and threads.
+    /// Spawns tasks and threads.
     pub spawn: Arc<dyn Spawn>,
-    /// Where the history is written, buffered.
+    /// A buffered writer for the history. `None` disables the history.
     pub history: Option<Box<dyn Write + Send>>,
-    /// Where progress is shown.
+    /// `None` disables progress output.
     pub progress: Option<BenchProgress>,
-    /// The first message ends sending, the second ends waiting.
+    /// The first interrupt stops sending, and the second stops waiting for deliveries.
     pub interrupts: mpsc::Receiver<()>,
 }
 
-/// A report, and what became of its history.
+/// The output of a run.
 pub struct BenchOutput {
-    /// The figures.
+    /// The measured results.
     pub report: Report,
-    /// Whether the history is complete.
+    /// The result of writing the history. After an error, the history is incomplete.
     pub history: std::io::Result<()>,
 }
 
-/// Runs tasks and waits for all of them.
+/// A set of tasks that can be awaited together.
 struct TaskGroup {
     alive: mpsc::Sender<()>,
     finished: mpsc::Receiver<()>,
@@ -70,17 +70,17 @@ impl TaskGroup {
         }));
     }
 
-    /// Returns a receiver that ends when all tasks have.
+    /// Returns a channel that closes when all tasks have finished.
     fn into_completion(self) -> mpsc::Receiver<()> {
         self.finished
     }
 }
 
-/// Loads the broker as planned. What it makes on the broker (a user, a session, a queue) it takes
-/// away again, whatever happens.
+/// Runs the benchmark. The user, session and queue that it creates are deleted afterwards, even
+/// after errors.
 ///
 /// # Errors
-/// [`BenchError`] when the run could not begin. What goes wrong later is in the report.
+/// Returns a [`BenchError`] if the run cannot start. Later errors are counted in the report.
 pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError> {
     let BenchDeps { net, rng, spawn, history, progress, mut interrupts } = deps;
     let client = Client::new(net, spawn.clone(), plan.endpoints.clone(), &plan.ca_pem)?;
@@ -109,8 +109,8 @@ pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError>
     Ok(BenchOutput { report, history: run.history.finish() })
 }
 
-/// Sends, receives, and waits for what is missing; returns how many requests were due and never
-/// made.
+/// Runs the producers and consumers, then waits for outstanding deliveries. Returns the number of
+/// scheduled requests that were never sent.
 async fn generate_load(
     run: &Arc<Run>,
     spawn: &Arc<dyn Spawn>,
@@ -147,12 +147,13 @@ async fn generate_load(
         drain(run, &mut ticker, interrupts).await;
     }
     stop.send_replace(true);
-    // Each ends its last acknowledgement, which has a deadline.
+    // Each consumer completes its last acknowledgment, which has a timeout.
     let _ = consumers.into_completion().recv().await;
     pacer.map_or(0, |pacer| pacer.unsent())
 }
 
-/// Waits until all that was acknowledged has come, or time is up.
+/// Waits until all acknowledged messages have been delivered, the drain time expires, or an
+/// interrupt arrives.
 async fn drain(run: &Run, ticker: &mut Ticker, interrupts: &mut mpsc::Receiver<()>) {
     let deadline = Instant::now() + run.plan.drain;
     loop {
@@ -177,7 +178,7 @@ fn start_pacer(run: &Arc<Run>, spawn: &Arc<dyn Spawn>) -> Arc<Pacer> {
     pacer
 }
 
-/// Shows each second what has happened in it.
+/// Reports the throughput once per second.
 struct Ticker {
     run: Arc<Run>,
     progress: Option<BenchProgress>,

@@ -1,4 +1,4 @@
-//! What a run needs on the broker and takes away again: a user, a session, a queue.
+//! Creates and deletes the resources that a run needs: a user, a session and a queue.
 
 use super::plan::BenchLogin;
 use crate::{
@@ -12,41 +12,41 @@ use tertulia_base::names::QueueName;
 use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
-/// Pauses between tries when the broker says "later".
+/// The maximum number of attempts while the broker returns 429 or 503.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// Why a run could not begin.
+/// An error that prevents a run from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
-    /// There is no client.
+    /// The HTTP client could not be created.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// A token that fits no header.
+    /// The token is not a valid header value.
     #[error("the token contains invalid characters")]
     Token,
-    /// The broker was not reached.
+    /// The broker did not respond.
     #[error("{action}: {error}; check that the broker is running and that --ca matches it")]
     Unreachable {
-        /// What was tried.
+        /// The step that failed.
         action: &'static str,
-        /// How it ended.
+        /// The cause of the failure.
         error: TransportError,
     },
-    /// The broker said no.
+    /// The broker returned an error response.
     #[error("{action}: {status} {code}: {detail}")]
     Rejected {
-        /// What was tried.
+        /// The step that failed.
         action: &'static str,
-        /// The HTTP status.
+        /// The HTTP status code.
         status: u16,
-        /// The problem's code.
+        /// The machine-readable error code.
         code: String,
-        /// The problem in words.
+        /// The human-readable description.
         detail: String,
     },
 }
 
-/// What was made for the run.
+/// The broker resources that a run uses, and which of them it created.
 pub(super) struct Fixture {
     connection: Connection,
     pub authorization: Authorization,
@@ -54,11 +54,11 @@ pub(super) struct Fixture {
     created_queue: bool,
     created_session: bool,
     created_user: Option<String>,
-    /// What the person who started the run should know.
+    /// Warnings to print after the run.
     pub warnings: Vec<String>,
 }
 
-/// Makes a request, a few times if the broker says "later".
+/// Sends a request, and retries a few times after a 429 or 503.
 async fn call_with_retries(
     connection: &mut Connection,
     action: &'static str,
@@ -98,11 +98,11 @@ fn expect_status(
 }
 
 impl Fixture {
-    /// Logs in (registers first, if told to) and sees to the queue. What was made is taken away
-    /// again if a later step fails.
+    /// Logs in, after registering a user if required, and makes sure that the queue exists. If a
+    /// step fails, the resources created so far are deleted.
     ///
     /// # Errors
-    /// [`BenchError`] of the step that failed.
+    /// Returns the [`BenchError`] of the step that failed.
     pub async fn set_up(
         connection: Connection,
         credentials: &BenchLogin,
@@ -180,7 +180,7 @@ impl Fixture {
         self.created_user = Some(username.to_owned());
         let roles = user["roles"].as_array();
         if roles.is_some_and(|roles| roles.iter().any(|role| role == "admin")) {
-            // The last administrator stays: whoever runs the bench must be able to log in as it.
+            // The last administrator cannot be deleted, so the operator needs its password.
             self.created_user = None;
             self.warnings.push(format!(
                 "the broker had no users, so {username} became its administrator and was not deleted; \
@@ -210,7 +210,7 @@ impl Fixture {
             201 => self.created_queue = true,
             200 => {}
             409 => {
-                // Somebody else's: enough if he shared it.
+                // The queue belongs to another user, which is fine if it is shared with this one.
                 let shared = call_with_retries(
                     &mut self.connection,
                     action,
@@ -226,14 +226,14 @@ impl Fixture {
         Ok(())
     }
 
-    /// Takes away what was made; what stays is a remark.
+    /// Deletes the resources that the run created. Failures become warnings.
     pub async fn tear_down(&mut self) {
         if self.created_queue {
             let path = format!("/v1/queues/{}", self.queue.as_str());
             self.delete("deleting the queue", &path).await;
         }
         if let Some(username) = self.created_user.take() {
-            // The session goes with it.
+            // Deleting the user also revokes its session.
             self.delete("deleting the user", &format!("/v1/users/{username}")).await;
         } else if self.created_session {
             self.delete("logging out", "/v1/sessions/current").await;
@@ -245,7 +245,7 @@ impl Fixture {
             call_with_retries(&mut self.connection, action, Method::DELETE, path, &Value::Null)
                 .await;
         match result {
-            // 404: somebody deleted it meanwhile.
+            // A 404 means that the resource is already deleted.
             Ok(response) if matches!(response.status, 204 | 404) => {}
             Ok(response) => self.warnings.push(rejection(action, &response).to_string()),
             Err(error) => self.warnings.push(error.to_string()),

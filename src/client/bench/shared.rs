@@ -1,4 +1,4 @@
-//! What the tasks of a run share, and a request with its retries.
+//! State shared by the tasks of a run, and the retry loop for requests.
 
 use super::history::History;
 use super::ledger::MessageLedger;
@@ -11,61 +11,61 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A refused request is made at most that often.
+/// The maximum number of attempts per request.
 const ATTEMPTS_MAX: u32 = 10;
-/// The pause after what failed for good, before the next is asked.
+/// The delay before the next request after one has failed permanently.
 pub(super) const ERROR_BACKOFF: Duration = Duration::from_millis(100);
-/// For how long after the end of sending a refused send is tried again, in ns.
+/// How long a rejected send is still retried after the send phase is over.
 const GRACE_NS: u64 = 5_000_000_000;
 
-/// Counts and times that all tasks add to.
+/// Counters and latencies that all tasks update.
 #[derive(Default)]
 pub(super) struct Measurements {
-    /// Time from when a send was due to its answer, for sends that stored something.
+    /// The latency from a send's scheduled time to its response, for sends that stored a message.
     pub send: Latencies,
-    /// Time from when a message's send was due to its first receipt by a consumer.
+    /// The latency from a message's scheduled send time to its first delivery.
     pub end_to_end: Latencies,
-    /// Sends that stored something.
+    /// Send requests that stored at least one message.
     pub requests: u64,
     /// Messages acknowledged to producers.
     pub stored: u64,
-    /// Messages that came for the first time.
+    /// First deliveries.
     pub received: u64,
-    /// Messages that came again.
+    /// Redeliveries.
     pub duplicates: u64,
-    /// Messages that nobody of this run sent.
+    /// Deliveries of messages that this run did not send.
     pub unexpected: u64,
-    /// Messages whose acknowledgement was answered.
+    /// Acknowledgments that the broker confirmed.
     pub acked: u64,
-    /// Requests that failed for good, and refused items of a batch, by kind.
+    /// Permanently failed requests and rejected batch items, by kind.
     pub errors: BTreeMap<String, u64>,
-    /// Requests that were refused or found no connection and were made again, by kind.
+    /// Retried requests, by kind of error.
     pub retries: BTreeMap<String, u64>,
-    /// When the last send was answered that stored something, in ns.
+    /// When the last successful send completed.
     pub last_stored_ns: u64,
-    /// When the last message came for the first time, in ns.
+    /// When the latest first delivery arrived.
     pub last_received_ns: u64,
 }
 
 impl Measurements {
-    /// Counts errors of a kind.
+    /// Adds `count` errors of the given kind.
     pub fn record_error(&mut self, kind: impl Into<String>, count: u64) {
         *self.errors.entry(kind.into()).or_default() += count;
     }
 }
 
-/// What the tasks of a run share.
+/// The state shared by the tasks of a run.
 pub(super) struct Run {
     pub plan: Plan,
-    /// Its name, part of every message.
+    /// The run's name, which is part of every message body.
     pub name: String,
-    /// The queue's path.
+    /// The URL path of the queue.
     pub queue_path: String,
     pub client: Arc<Client>,
     pub clock: RunClock,
     pub ledger: MessageLedger,
     pub history: History,
-    /// When sending ends. Moves only to earlier.
+    /// When the send phase is over. The value only ever decreases.
     pub end_ns: AtomicU64,
     pub stats: Mutex<Measurements>,
 }
@@ -80,19 +80,20 @@ impl Run {
     }
 }
 
-/// What a request is for, as far as its retries go.
+/// The operation of a request, which determines its retry policy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestKind {
-    /// May be made again only if it had no effect.
+    /// Retried only if it had no effect.
     Send,
-    /// Likewise; what a lost answer leased comes back by itself.
+    /// Retried only if it had no effect. Messages in a lost response are redelivered when their
+    /// leases expire.
     Receive,
-    /// May be made again whatever happened.
+    /// Always safe to retry.
     Ack,
 }
 
 impl RequestKind {
-    /// Its word in reports.
+    /// Returns the label used in reports.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Send => "send",
@@ -102,7 +103,7 @@ impl RequestKind {
     }
 }
 
-/// The kind of an error answer, like `send 503 overloaded`.
+/// Returns the label of an error in reports, such as `send 503 overloaded`.
 pub(super) fn error_label(
     request_kind: RequestKind,
     result: &Result<Response, TransportError>,
@@ -116,7 +117,7 @@ pub(super) fn error_label(
     }
 }
 
-/// Makes a request until it is answered otherwise than by "later", within bounds.
+/// Sends a request, and retries transient errors a bounded number of times.
 pub(super) async fn call_with_retries(
     run: &Run,
     connection: &mut Connection,

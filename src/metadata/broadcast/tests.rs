@@ -1,4 +1,4 @@
-//! Members that exchange and compare their records.
+//! Tests of record sync and comparison between members.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
@@ -31,7 +31,7 @@ fn alice() -> (RecordKey, Arc<Record>) {
     (RecordKey::new(Kind::User, "alice"), Arc::new(record))
 }
 
-/// Returns once this node has compared its records with those of all others.
+/// Waits until this node has compared its records with those of all other members.
 async fn wait_until_fresh(registers: &Registers) {
     let fresh = async {
         while !registers.is_fresh() {
@@ -43,7 +43,8 @@ async fn wait_until_fresh(registers: &Registers) {
         .expect("all other members should respond");
 }
 
-/// No node sends the record as news. Only a comparison finds it, and the regular one is due in a minute.
+/// The record is in no changelog. Only a comparison can find it, and the periodic one is not due
+/// for a minute.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gossiped_digest_mismatch_finds_missed_record() {
     let nodes = TestCluster::default();
@@ -82,7 +83,8 @@ async fn persistent_mismatch_triggers_one_comparison() {
     assert!(!mismatch.is_due(None));
 }
 
-/// The new node was no member when alice was deleted, so it was not asked before her name was forgotten.
+/// The new node was not a member when alice was deleted, so it had no part in collecting her
+/// tombstone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f28_new_member_drops_user_collected_by_others() {
     let nodes = TestCluster::default();
@@ -101,7 +103,7 @@ async fn f28_new_member_drops_user_collected_by_others() {
     assert_eq!(new_node.catalog().live(&key), None);
 }
 
-/// The homes are asked before the queue is made, and their answers are read after that.
+/// The acceptors respond before the queue is created, but their responses are processed afterward.
 #[tokio::test]
 async fn r41_record_created_during_quorum_read_stays_live() {
     let nodes = TestCluster::default();
@@ -109,7 +111,7 @@ async fn r41_record_created_during_quorum_read_stays_live() {
     let (key, draft) = queue("q");
     let mut read = Box::pin(node2.confirm(&key));
     assert!(poll!(read.as_mut()).is_pending());
-    // Later requests have been answered by now, so the answers to the first one have arrived, too.
+    // Once later requests have completed, the responses to the first one have arrived too.
     for _ in 0..3 {
         node2.confirm(&key).await.unwrap();
     }
@@ -124,8 +126,8 @@ async fn r41_record_created_during_quorum_read_stays_live() {
     assert!(node2.catalog().live(&key).is_some());
 }
 
-/// The caller decides again by the record in the conflict, and answers "not found" when the queue is gone
-/// [R41]. The node itself knows only that the queue was deleted, and not that it was made again.
+/// The caller retries based on the record in the conflict, and responds "not found" if the queue is
+/// deleted [R41]. The local node has seen the deletion, but not the re-creation.
 #[tokio::test]
 async fn r41_conflict_returns_latest_decided_record() {
     let nodes = TestCluster::default();

@@ -1,17 +1,17 @@
-//! Walks over the records of a kind, in the order of names. The lock is released between strides, so a long walk
-//! holds up no change.
+//! Iteration over the records of one kind, in name order. The lock is released between batches, so
+//! a long scan does not block changes.
 
 use super::Catalog;
 use std::ops::Bound;
 use std::sync::Arc;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState};
 
-/// Records looked at under one hold of the lock.
+/// Number of records visited per lock acquisition.
 const BATCH_SIZE: usize = 256;
 
 impl Catalog {
-    /// Shows every live record of a kind to `visit`, without copying any. The lock is held while `visit` runs, so it
-    /// must not read the catalog.
+    /// Calls `visit` for every live record of a kind, without copying it. `visit` runs under the
+    /// lock, so it must not read the catalog.
     pub fn for_each_live(&self, kind: Kind, mut visit: impl FnMut(&RecordKey, &Record)) {
         let mut from = Bound::Included(RecordKey::new(kind, ""));
         loop {
@@ -28,9 +28,9 @@ impl Catalog {
         }
     }
 
-    /// Up to `limit` live records of a kind whose names begin with `prefix` and lie after `after`, in the
-    /// order of names, of those that `filter` accepts. The lock is not held while `filter` runs, so it may read
-    /// the catalog itself.
+    /// Returns up to `limit` live records of a kind that match `filter` and whose names start with
+    /// `prefix` and sort after `after`, in name order. `filter` runs without the lock, so it may
+    /// read the catalog.
     #[must_use]
     pub fn page(
         &self,

@@ -150,7 +150,7 @@ async fn one_concurrent_change_wins_and_losers_see_it_durable() {
         async move {
             let result =
                 registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, n))).await;
-            // Both after a success and a conflict, the winner's record is in the catalog by now.
+            // After either a success or a conflict, the winning record is already in the catalog.
             (result, registers.catalog().get(&key).unwrap())
         }
     };
@@ -198,7 +198,7 @@ async fn canceled_change_still_completes() {
     assert_eq!(catalog.get(&key).unwrap().value, queue(1, 7));
 }
 
-/// On a node alone, a new queue costs one fsync for the promise, the acceptance and the record.
+/// On a single node, a new queue costs one fsync for the promise, the acceptance and the record.
 #[tokio::test]
 async fn single_node_decides_in_one_commit() {
     let (store, registers, _) = open();
@@ -337,7 +337,7 @@ async fn page_lists_live_records_by_kind_and_prefix_in_order() {
     assert!(names("a", Some("b"), 3, &accept_all).is_empty());
     assert!(names("c", None, 3, &accept_all).is_empty());
     assert_eq!(names("", None, 1_000, &accept_all).len(), 600);
-    // The search goes on through more than one stride, and the filter may use the catalog meanwhile.
+    // The scan spans more than one batch, and the filter may read the catalog.
     let late_names =
         |key: &RecordKey, _: &Record| catalog.live(key).is_some() && key.name >= b"a550".to_vec();
     assert_eq!(names("a", None, 2, &late_names), ["a550", "a551"]);
@@ -355,12 +355,13 @@ async fn credentials_of_deleted_user_are_swept() {
     assert!(catalog.expired_credentials(10).is_empty());
     free(&registers, &ana).await;
     assert_eq!(catalog.expired_credentials(10), [session_key.clone(), api_key_name]);
-    // A session that began after its user was deleted.
+    // This session was created after its user was deleted.
     put(&registers, &key(Kind::Session, "t"), session(2, 1, 5, 1_000)).await;
     assert_eq!(catalog.expired_credentials(10).len(), 3);
     free(&registers, &session_key).await;
     assert_eq!(catalog.expired_credentials(10).len(), 2);
-    // Records arrive in any order, so the user's may come last: then the session ends at its own time.
+    // Records arrive in any order. If the user's record comes last, the session gets its own expiry
+    // time back.
     put(&registers, &ana, user(1, false)).await;
     assert!(catalog.expired_credentials(10).is_empty());
     assert_eq!(catalog.expired_credentials(1_000), [key(Kind::Session, "t")]);
@@ -423,7 +424,7 @@ fn r9_deletions_may_use_the_reserve() {
     assert_eq!(rows::decode(Kind::Queue, &row).unwrap(), granted);
 }
 
-/// Writes the next version of a record, under the generation `n`.
+/// Writes the next version of a record with generation `n`.
 async fn write_version(
     registers: &Registers,
     key: &RecordKey,

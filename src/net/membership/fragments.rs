@@ -1,23 +1,23 @@
-//! Messages in pieces: chitchat makes them up to 64 KiB long, and a datagram that IP has to split
-//! is lost with any of its parts.
+//! Message fragmentation. chitchat messages can be up to 64 KiB, and a datagram that IP has to
+//! fragment is lost if any of its fragments is lost.
 
 use std::collections::{BTreeMap, VecDeque};
 use tertulia_base::limits;
 use tertulia_security::{DATAGRAM_OVERHEAD_BYTES, DatagramSender};
 
-/// Number of the message, number of the piece, how many pieces.
+/// Size of a fragment header: message id, fragment index and fragment count.
 const HEADER_BYTES: usize = 4 + 1 + 1;
-/// Bytes of a message in one piece.
+/// Maximum payload of one fragment.
 const FRAGMENT_BYTES: usize = limits::DATAGRAM_BYTES_MAX - DATAGRAM_OVERHEAD_BYTES - HEADER_BYTES;
 
-/// Cuts messages of one sender.
+/// Splits the messages of one sender into fragments.
 #[derive(Default)]
 pub(super) struct Fragmenter {
     next_id: u32,
 }
 
 impl Fragmenter {
-    /// The pieces of a message; none when it is too long for 255 of them.
+    /// Splits a message into fragments. Returns an empty list if it would need more than 255.
     pub(super) fn split(&mut self, message: &[u8]) -> Vec<Vec<u8>> {
         let count = message.len().div_ceil(FRAGMENT_BYTES).max(1);
         let Ok(count) = u8::try_from(count) else { return Vec::new() };
@@ -34,16 +34,16 @@ impl Fragmenter {
 
 type MessageKey = (DatagramSender, u32);
 
-/// Puts messages of all senders together.
+/// Reassembles the messages of all senders.
 #[derive(Default)]
 pub(super) struct Reassembler {
     partial: BTreeMap<MessageKey, Vec<Option<Vec<u8>>>>,
-    /// Those in `partial`, the oldest first; at most [`limits::PARTIAL_MESSAGES_MAX`].
+    /// The keys of `partial`, oldest first. Holds at most [`limits::PARTIAL_MESSAGES_MAX`] entries.
     arrival_order: VecDeque<MessageKey>,
 }
 
 impl Reassembler {
-    /// The message that this piece completes.
+    /// Adds a fragment and returns its message if that is now complete.
     pub(super) fn push(&mut self, sender: DatagramSender, fragment: &[u8]) -> Option<Vec<u8>> {
         let (header, payload) = fragment.split_first_chunk::<HEADER_BYTES>()?;
         let [a, b, c, d, index, count] = *header;
@@ -128,7 +128,7 @@ mod tests {
         for malformed in [&b""[..], &[0; 5], &[0, 0, 0, 1, 0, 0], &[0, 0, 0, 1, 2, 2]] {
             assert!(reassembler.push(SENDER_2, malformed).is_none());
         }
-        // A piece that counts otherwise than the first one did.
+        // The second fragment claims a different fragment count than the first.
         assert!(reassembler.push(SENDER_2, &[0, 0, 0, 1, 0, 3]).is_none());
         assert!(reassembler.push(SENDER_2, &[0, 0, 0, 1, 1, 2]).is_none());
     }

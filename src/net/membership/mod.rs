@@ -1,11 +1,14 @@
-//! Which nodes seem alive, and at which addresses.
+//! Tracks which nodes appear to be alive, and their addresses.
 //!
-//! Knows: gossip (chitchat, which no other module names) over sealed datagrams; the few facts that
-//! each node tells of itself; that a node started again is the same node.
-//! Must not know: which nodes are members by right (`layout`), how calls are made (`rpc`). What it says is
-//! a hint about which node to call first, never a fact to decide by.
-//! Way in: `node` starts it. Way out: whole snapshots in a `watch`; datagrams of
-//! `base::env::Net`.
+//! This module runs gossip over encrypted datagrams, and is the only one that uses chitchat. Each
+//! node publishes a few key-value entries about itself. A restarted node is recognized as the same
+//! node.
+//!
+//! It must not know which nodes belong to the layout (`layout`) or how calls are made (`rpc`). Its
+//! output is a hint about which node to call first, never an input to a decision.
+//!
+//! `node` starts it. It publishes complete snapshots through a `watch` channel and sends datagrams
+//! through `base::env::Net`.
 
 mod fragments;
 mod transport;
@@ -35,63 +38,65 @@ const RECORDS: &str = "records";
 const REPLACES: &str = "replaces";
 const HEALTH: &str = "ails";
 
-/// What is wrong with a node, as it says itself.
+/// A node's self-reported health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Health {
-    /// Its disk is full up to its reserve: it stores nothing that is sent.
+    /// The disk is full except for the reserve, so the node stores no new messages.
     pub is_disk_full: bool,
-    /// Its disk is full, or will be soon.
+    /// The disk is full or nearly full.
     pub is_disk_low: bool,
-    /// Rows about users, names or the node itself were found damaged on its disk since it started.
+    /// Corrupt rows about users, names or the node itself were found since the node started.
     pub had_corrupt_metadata: bool,
-    /// Queues and topics that are damaged on its disk.
+    /// Number of queues and topics that are corrupt on this node's disk.
     pub corrupt_streams: u64,
-    /// Messages that were found damaged on its disk. Not told by gossip: only the node itself knows.
+    /// Number of corrupt messages found on disk. It is not gossiped, so only the node itself knows
+    /// it.
     pub corrupt_messages: u64,
-    /// Queues and topics that it has to keep by the last change of the layout, and has not copied yet.
+    /// Number of replicas that the last layout change assigned to this node and that it has not
+    /// copied yet.
     pub replicas_pending: u64,
-    /// Queues and topics that its scrubber's current pass has not read yet; 0 between passes.
+    /// Number of queues and topics that the current scrub pass has not read yet, or 0 between
+    /// passes.
     pub scrub_remaining: u64,
-    /// When its scrubber finished the last pass, Unix time in ms; 0: never.
+    /// When the last scrub pass finished, as Unix time in ms, or 0 if none has.
     pub last_scrub_ms: u64,
-    /// How far its wall clock is ahead of the cluster's; below 0: how far it is behind. Small differences are
-    /// none.
+    /// Offset of the node's wall clock from the cluster clock, positive if it is ahead. Small
+    /// offsets are reported as 0.
     pub clock_offset_seconds: i64,
 }
 
-/// Returns what changes in a node's facts about itself: the digest of all records that it has, and what is
-/// wrong with it.
+/// Returns the changing part of a node's gossip state: the digest of all its records, and its
+/// health.
 pub type StatusProvider = Box<dyn Fn() -> (u64, Health) + Send + Sync>;
 
-/// A node as gossip knows it: the latest start of it that was heard of.
+/// The gossiped state of a node's latest known incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its boot.
     pub incarnation: Incarnation,
-    /// Where other nodes connect.
+    /// The address that other nodes connect to.
     pub rpc: Option<SocketAddr>,
-    /// The host and port where clients connect.
+    /// The host and port that clients connect to.
     pub http: String,
-    /// Where its machine stands, if it says so.
+    /// The node's zone, if it reports one.
     pub zone: Option<Zone>,
-    /// Its release.
+    /// The software version.
     pub version: String,
-    /// The layout that it goes by; `None` when it says nothing that is understood.
+    /// The node's active layout, or `None` if the entry is missing or malformed.
     pub layout: Option<ViewId>,
-    /// The digest of all records that it had a moment ago; `None` when it says nothing that is understood.
+    /// A recent digest of all the node's records, or `None` if the entry is missing or malformed.
     pub records: Option<u64>,
-    /// The member whose damaged store it has set aside, and whose place it wants.
+    /// The member that this node wants to replace, after moving that member's corrupt store aside.
     pub replaces: Option<NodeId>,
-    /// What is wrong with it.
     pub health: Health,
-    /// Whether it seems alive.
+    /// Whether the failure detector considers the node alive.
     pub is_alive: bool,
 }
 
-/// All nodes that gossip knows of, this one among them.
+/// All nodes known through gossip, including the local node.
 pub type Members = BTreeMap<NodeId, Member>;
 
-/// The nodes whose disks are full up to the reserve: the others as they have reported it, `me` as `is_full` says.
+/// Returns the nodes whose disks are full. Uses `is_full` for the local node and gossip for all
+/// others.
 #[must_use]
 pub fn full_disks(members: &Members, local_node: NodeId, is_full: bool) -> BTreeSet<NodeId> {
     let full =
@@ -99,30 +104,29 @@ pub fn full_disks(members: &Members, local_node: NodeId, is_full: bool) -> BTree
     full.map(|(node, _)| *node).chain(is_full.then_some(local_node)).collect()
 }
 
-/// What gossip is started with.
+/// The arguments of [`Membership::start`].
 pub struct MembershipDeps {
-    /// This node.
+    /// The local node's id.
     pub node: NodeId,
-    /// What it tells of itself: `rpc` is where gossip reaches it too.
+    /// The state to advertise. Its `rpc` address is also the gossip address.
     pub local: Member,
-    /// The cluster's name: nodes of other clusters are ignored.
+    /// Nodes with a different cluster name are ignored.
     pub cluster_name: String,
     /// The hosts and ports of the other seeds.
     pub seeds: Vec<String>,
-    /// The socket.
     pub socket: Box<dyn DatagramSocket>,
-    /// Seals what goes over it.
+    /// Encrypts and decrypts the datagrams.
     pub cipher: DatagramCipher,
-    /// Gives `records` and `health` anew for each round of gossip.
+    /// Supplies the current `records` and `health` for each gossip round.
     pub status: StatusProvider,
 }
 
-/// Why there is no gossip.
+/// Gossip could not be started.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to start gossip: {0}")]
 pub struct GossipError(String);
 
-/// The nodes that seem alive; none before gossip is started.
+/// A handle to the gossiped member list, which is empty until gossip starts.
 #[derive(Clone, Default)]
 pub struct Membership {
     members_tx: watch::Sender<Members>,
@@ -130,10 +134,11 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Starts gossip; it ends with the tasks of `spawn`.
+    /// Starts gossip, which runs until the tasks of `spawn` are stopped.
     ///
     /// # Errors
-    /// [`GossipError`].
+    /// Returns [`GossipError`] if the node has no address, its gossip state is too large, or
+    /// chitchat fails to start.
     pub async fn start(&self, deps: MembershipDeps, spawn: &dyn Spawn) -> Result<(), GossipError> {
         let to_error = |error: anyhow::Error| GossipError(error.to_string());
         let Some(addr) = deps.local.rpc else {
@@ -161,14 +166,14 @@ impl Membership {
         Ok(())
     }
 
-    /// All known nodes; a new snapshot whenever something changes.
+    /// Returns a receiver that gets a new snapshot of all known nodes on every change.
     #[must_use]
     pub fn members(&self) -> watch::Receiver<Members> {
         self.members_tx.subscribe()
     }
 
-    /// Cancelled when gossip has ended by itself: then the node must end too, since it would be
-    /// taken for dead while it is not.
+    /// Returns a token that is cancelled if gossip stops unexpectedly. The node must then exit,
+    /// because its peers would consider it dead while it is still running.
     #[must_use]
     pub fn failed(&self) -> CancellationToken {
         self.failed.clone()
@@ -188,7 +193,8 @@ fn config(
         gossip_interval,
         listen_addr,
         seed_nodes,
-        // Dead after about eight mean intervals; a young node's mean is taken for this at first.
+        // A node is declared dead after about eight mean intervals. `initial_interval` seeds the
+        // mean for a new node.
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: 8.0,
             sampling_window_size: 1_000,
@@ -202,9 +208,9 @@ fn config(
     }
 }
 
-/// Worker: publishes what gossip knows, and finds out when it has ended.
+/// The task that publishes the member list and detects when gossip stops.
 struct GossipMonitor {
-    /// Gossip ends when this is dropped.
+    /// Dropping the handle stops gossip.
     handle: ChitchatHandle,
     members_tx: watch::Sender<Members>,
     status: StatusProvider,
@@ -223,7 +229,8 @@ impl GossipMonitor {
         self.failed.cancel();
     }
 
-    /// Returns when gossip does not answer.
+    /// Updates the local entries and publishes the member list every round. Returns if gossip
+    /// becomes unresponsive.
     async fn publish_loop(&self) {
         let mut period = tokio::time::interval(limits::GOSSIP_INTERVAL);
         loop {
@@ -255,7 +262,7 @@ impl GossipMonitor {
     }
 }
 
-/// The latest start of each node; chitchat remembers earlier ones beside it.
+/// Returns the latest incarnation of each node. chitchat also retains earlier ones.
 fn collect_members(chitchat: &Chitchat) -> Members {
     let mut members = Members::new();
     let local_id = chitchat.self_chitchat_id();

@@ -1,4 +1,4 @@
-//! Nodes that gossip over real sockets.
+//! Gossip tests over real sockets.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
@@ -14,7 +14,7 @@ use tokio::task::AbortHandle;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Spawns tasks that a test can end.
+/// Spawns tasks that the test can abort.
 #[derive(Default)]
 struct AbortableSpawn(std::sync::Mutex<Vec<AbortHandle>>);
 
@@ -161,7 +161,7 @@ async fn node_with_different_secret_is_ignored() {
     assert!(!members.contains_key(&NodeId(9)));
 }
 
-/// Each node keeps these facts about every other one, and sends changes twice a second.
+/// Every node stores these entries for every other node, and gossips changes twice a second.
 #[test]
 fn r38_gossip_state_is_small() {
     let typical = Member {

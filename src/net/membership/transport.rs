@@ -1,4 +1,4 @@
-//! chitchat's messages over sealed datagrams.
+//! A chitchat transport over encrypted datagrams.
 
 use super::fragments::{Fragmenter, Reassembler};
 use async_trait::async_trait;
@@ -11,14 +11,14 @@ use tertulia_base::env::DatagramSocket;
 use tertulia_base::limits;
 use tertulia_security::DatagramCipher;
 
-/// The pause after a read that failed: an error that stays must not keep a core busy.
+/// Delay after a failed read, so that a persistent error does not cause a busy loop.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Hands chitchat the one socket there is.
+/// A transport that gives chitchat a single, already bound socket.
 pub struct EncryptedTransport(Mutex<Option<EncryptedSocket>>);
 
 impl EncryptedTransport {
-    /// Over this socket; what comes in is opened by the sealer.
+    /// Wraps `socket`, encrypting and decrypting its datagrams with `cipher`.
     #[must_use]
     pub fn new(socket: Box<dyn DatagramSocket>, cipher: DatagramCipher) -> Self {
         Self(Mutex::new(Some(EncryptedSocket {
@@ -43,9 +43,10 @@ struct EncryptedSocket {
     socket: Box<dyn DatagramSocket>,
     cipher: DatagramCipher,
     fragmenter: Fragmenter,
-    /// Kept here, not in `recv`, which is cancelled whenever another event comes first.
+    /// Not a local of `recv`, because `recv` is cancelled whenever another event completes first.
     reassembler: Reassembler,
-    /// One byte more than a datagram may have, so that a longer one is not taken for its beginning.
+    /// One byte longer than the largest valid datagram, so that an oversized one is not mistaken
+    /// for its prefix.
     buffer: Vec<u8>,
 }
 
@@ -72,7 +73,7 @@ impl Socket for EncryptedSocket {
         message.serialize(&mut plaintext);
         for fragment in self.fragmenter.split(&plaintext) {
             let ciphertext = self.cipher.encrypt(&fragment);
-            // The far end is down or unreachable: the message counts as lost.
+            // The peer is down or unreachable, so treat the message as lost.
             if let Err(error) = self.socket.send(&ciphertext, to).await {
                 tracing::debug!(%error, %to, "failed to send datagram");
                 return Ok(());
@@ -81,7 +82,8 @@ impl Socket for EncryptedSocket {
         Ok(())
     }
 
-    /// Never fails, as an error would end gossip for good. Datagrams that do not open are skipped.
+    /// Receives the next message, skipping datagrams that fail to decrypt. Never fails, because an
+    /// error would stop gossip permanently.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             match self.socket.receive(&mut self.buffer).await {
@@ -91,7 +93,7 @@ impl Socket for EncryptedSocket {
                     }
                 }
                 Err(error) => {
-                    // The answer of a far end that does not listen comes in this way too.
+                    // A "port unreachable" response from a peer also surfaces here.
                     tracing::debug!(%error, "failed to receive datagram");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }

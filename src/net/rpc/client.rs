@@ -1,4 +1,4 @@
-//! The calling end.
+//! The client side of a connection.
 
 use super::frame::FrameCodec;
 use super::{Class, Frame, RpcClient, RpcError, write_frames};
@@ -17,17 +17,17 @@ use tokio::time::Instant;
 use tokio_util::codec::Framed;
 use tokio_util::sync::CancellationToken;
 
-/// Frames waiting to be written.
+/// Maximum number of frames waiting to be written.
 const OUTBOX_CAPACITY: usize = 256;
 
 type Frames = Framed<Box<dyn ByteStream>, FrameCodec>;
 type ReplySender = oneshot::Sender<Result<Bytes, RpcError>>;
 
-/// What a connection is waiting for.
+/// The calls on a connection that are waiting for a response.
 #[derive(Default)]
 struct InFlightCalls {
     calls: BTreeMap<u64, ReplySender>,
-    /// Since when calls wait and nothing at all was read.
+    /// Since when calls have been waiting without any frame being received.
     silent_since: Option<Instant>,
 }
 
@@ -37,7 +37,7 @@ impl InFlightCalls {
     }
 }
 
-/// `None` once the connection is gone: what still waits is lost.
+/// Holds `None` once the connection is closed, which fails all pending calls.
 #[derive(Clone)]
 struct PendingCalls(Arc<Mutex<Option<InFlightCalls>>>);
 
@@ -47,21 +47,22 @@ impl PendingCalls {
     }
 }
 
-/// Calls over one connection. When it is gone every call fails; a new client takes over.
+/// Makes calls over one connection. Once the connection closes, every call fails and a new client
+/// is needed.
 pub struct PeerClient {
     class: Class,
-    /// Bounds the repair calls under way; further ones wait for their turn.
+    /// Limits in-flight repair calls. Further calls wait for a permit.
     permits: Semaphore,
     outbox: mpsc::Sender<Frame>,
     pending: PendingCalls,
     next_id: AtomicU64,
-    /// The far end's last beat.
+    /// The clock reading in the peer's last heartbeat.
     heartbeat_ms: Arc<AtomicU64>,
-    /// Cancelled when the connection is gone; cancelling it ends the connection.
+    /// Cancelled when the connection closes. Cancelling it closes the connection.
     closed: CancellationToken,
 }
 
-/// Takes the call off the list when its caller goes away, and tells the far end.
+/// Unregisters a call when its caller is dropped, and sends a cancellation to the peer.
 struct CallGuard<'a> {
     id: u64,
     client: &'a PeerClient,
@@ -77,7 +78,7 @@ impl Drop for CallGuard<'_> {
     }
 }
 
-/// Ends the connection with the task that has this, however it ends.
+/// Closes the connection when the owning task exits for any reason.
 struct ConnectionGuard {
     pending: PendingCalls,
     closed: CancellationToken,
@@ -91,7 +92,7 @@ impl Drop for ConnectionGuard {
 }
 
 impl PeerClient {
-    /// A client on a connected stream, for calls of one class.
+    /// Creates a client for one class of calls on a connected stream.
     #[must_use]
     pub fn new(stream: Box<dyn ByteStream>, class: Class, spawn: &dyn Spawn) -> Self {
         let (sink, frames) = Framed::new(stream, FrameCodec::new()).split();
@@ -108,27 +109,29 @@ impl PeerClient {
         Self { class, permits, outbox, pending, next_id: AtomicU64::new(0), heartbeat_ms, closed }
     }
 
-    /// Whether calls can still be made.
+    /// Returns whether the connection is still open.
     #[must_use]
     pub fn is_open(&self) -> bool {
         !self.closed.is_cancelled()
     }
 
-    /// Returns when the connection is gone.
+    /// Waits until the connection is closed.
     pub async fn closed(&self) {
         self.closed.cancelled().await;
     }
 
-    /// Whether calls wait and nothing at all was read for [`limits::PEER_UNRESPONSIVE_AFTER`].
+    /// Returns whether calls have been waiting for [`limits::PEER_UNRESPONSIVE_AFTER`] without any
+    /// frame being received, or the connection is closed.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.pending.with(|state| state.as_ref().is_none_or(InFlightCalls::is_silent))
     }
 
-    /// Calls the far end.
+    /// Sends a call and waits up to `deadline` for the response.
     ///
     /// # Errors
-    /// [`RpcError`]; `NotSent` and `Refused(Overloaded)` mean that nothing was done.
+    /// Returns [`RpcError`]. `NotSent` and `Rejected(Overloaded)` guarantee that the call was not
+    /// executed.
     pub async fn call(
         &self,
         kind: u16,
@@ -136,7 +139,7 @@ impl PeerClient {
         deadline: Duration,
     ) -> Result<Bytes, RpcError> {
         let expires_at = Instant::now() + deadline;
-        // Many receivers may cause comparisons at once: their calls wait here instead of failing.
+        // Many consumers can trigger repairs concurrently, so these calls wait instead of failing.
         let _permit = match self.class {
             Class::Repair => {
                 match tokio::time::timeout_at(expires_at, self.permits.acquire()).await {
@@ -159,10 +162,11 @@ impl PeerClient {
         })?;
         let _guard = CallGuard { id, client: self };
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
-        // Read before the call waits for the outbox, so that its age is never underrated [R54].
+        // Read this before waiting for the outbox, so that the call's age is never
+        // underestimated [R54].
         let heartbeat_ms = self.heartbeat_ms.load(Ordering::Relaxed);
         let frame = Frame::Call { id, kind, deadline_ms, heartbeat_ms, body };
-        // A call that found no place in the outbox has certainly not left.
+        // A call that got no outbox slot was definitely not sent.
         match tokio::time::timeout_at(expires_at, self.outbox.reserve()).await {
             Ok(Ok(slot)) => slot.send(frame),
             Ok(Err(_)) => return Err(RpcError::NotSent),
@@ -180,7 +184,8 @@ impl PeerClient {
         }
     }
 
-    /// Drops the connection to a far end that went silent, by a partition or a power cut.
+    /// Closes the connection if the peer has gone silent, for example after a partition or power
+    /// loss.
     fn close_if_silent(&self) {
         if self.is_silent() {
             self.closed.cancel();
@@ -222,10 +227,10 @@ async fn write_loop(
     }
 }
 
-/// Receives beats, and sends them back.
+/// Records heartbeats and echoes them to the server.
 struct HeartbeatEcho {
     heartbeat_ms: Arc<AtomicU64>,
-    /// Weak: the reading task alone does not keep the connection.
+    /// Weak, so that the read task alone does not keep the connection open.
     outbox: mpsc::WeakSender<Frame>,
 }
 
@@ -233,7 +238,7 @@ impl HeartbeatEcho {
     fn receive(&self, at_ms: u64) {
         self.heartbeat_ms.fetch_max(at_ms, Ordering::Relaxed);
         if let Some(outbox) = self.outbox.upgrade() {
-            // With a full outbox other frames show that this end is alive.
+            // If the outbox is full, the queued frames already show that this side is alive.
             let _ = outbox.try_send(Frame::Heartbeat { at_ms });
         }
     }

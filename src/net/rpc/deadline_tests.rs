@@ -1,4 +1,4 @@
-//! Calls that lay in a buffer [R54].
+//! Tests of calls that are delayed in a buffer [R54].
 #![allow(clippy::unwrap_used)]
 
 use super::{CallRejection, Class, Handler, PeerClient, RpcError, serve};
@@ -15,7 +15,7 @@ use tertulia_base::limits;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::time::{Instant, sleep};
 
-/// Stops the bytes on a connection for a while.
+/// Suspends and resumes reads on a connection.
 #[derive(Clone, Default)]
 struct Freezer {
     is_frozen: Arc<AtomicBool>,
@@ -35,7 +35,7 @@ impl Freezer {
     }
 }
 
-/// The answering end of a connection that can be frozen.
+/// The server side of a connection that can be frozen.
 struct FreezableStream(DuplexStream, Freezer);
 
 impl AsyncRead for FreezableStream {
@@ -70,7 +70,8 @@ impl AsyncWrite for FreezableStream {
     }
 }
 
-/// A client, the switch that freezes its connection, and how many of its calls were begun.
+/// Returns a client, the freezer for its connection, and a count of the calls that the server has
+/// started.
 fn connect() -> (PeerClient, Freezer, Arc<AtomicUsize>) {
     let (client_stream, server_stream) = tokio::io::duplex(1 << 16);
     let (freezer, calls_started) = (Freezer::default(), Arc::new(AtomicUsize::new(0)));
@@ -105,7 +106,7 @@ async fn r54_call_delayed_past_its_deadline_never_starts() {
     );
     sleep(second).await;
     freezer.thaw();
-    // All that was sent before this call has been read.
+    // Once this call returns, the server has read all earlier frames.
     assert!(call(&client, second).await.is_ok());
     assert_eq!(calls_started.load(Ordering::SeqCst), 2, "the delayed call should not have started");
 }

@@ -1,4 +1,4 @@
-//! Reaching another node: address, connection, TLS, greeting.
+//! Outbound connections to other nodes: address lookup, connection, TLS and the RPC handshake.
 
 use super::handshake::{Handshake, HandshakeError, LocalIdentity};
 use super::{Class, PeerClient};
@@ -13,63 +13,53 @@ use tertulia_base::limits;
 use tertulia_security::{PeerTls, node_id_of};
 use tokio::sync::watch;
 
-/// Why a node was not reached.
+/// The ways in which connecting to a node can fail.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// Its address is not known.
     #[error("the node's address is unknown")]
     NoAddress,
-    /// No connection, or no TLS over it.
+    /// The connection or the TLS handshake failed.
     #[error("{addr}: {error}")]
-    Unreachable {
-        /// Where it should be.
-        addr: SocketAddr,
-        /// What is wrong.
-        error: io::Error,
-    },
-    /// The greeting failed: another node may answer there.
+    Unreachable { addr: SocketAddr, error: io::Error },
+    /// The RPC handshake failed. A different node may be listening at the address.
     #[error("{addr}: {error}")]
-    Handshake {
-        /// Where it should be.
-        addr: SocketAddr,
-        /// What is wrong.
-        error: HandshakeError,
-    },
+    Handshake { addr: SocketAddr, error: HandshakeError },
 }
 
-/// A node's address, and its last start: a node that was started again is dialed at once.
+/// A node's address and incarnation. A change of incarnation means that the node restarted, and
+/// triggers an immediate redial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
-    /// Where other nodes connect.
+    /// The address that other nodes connect to.
     pub addr: SocketAddr,
-    /// Its last start that is known of; 0: none.
+    /// The latest known incarnation, or 0 if none is known.
     pub incarnation: Incarnation,
 }
 
-/// Makes connections to other nodes.
+/// Opens connections to other nodes.
 pub trait Dial: Send + Sync {
-    /// One attempt; ends in bounded time.
+    /// Makes one connection attempt, which finishes in bounded time.
     fn dial(&self, node: NodeId, class: Class) -> BoxFuture<'_, Result<PeerClient, DialError>>;
-    /// Where nodes are; attempts are made anew when it changes.
+    /// Returns the known node addresses. A change triggers a new connection attempt.
     fn addresses(&self) -> watch::Receiver<BTreeMap<NodeId, PeerAddress>>;
 }
 
 /// Dials over the network.
 pub struct Dialer {
-    /// The network.
     pub net: Arc<dyn Net>,
-    /// Runs the connections.
+    /// Runs the connection tasks.
     pub spawn: Arc<dyn Spawn>,
-    /// Where nodes are.
+    /// The known node addresses.
     pub addresses: watch::Receiver<BTreeMap<NodeId, PeerAddress>>,
-    /// TLS; `None` in a simulation.
+    /// The TLS configuration, or `None` in a simulation.
     pub tls: Option<PeerTls>,
-    /// What this node says of itself.
+    /// The identity that this node sends in handshakes.
     pub local: LocalIdentity,
 }
 
 impl Dialer {
-    /// Connects; answers also which node its certificate shows (`None` without TLS).
+    /// Connects to `addr`. Also returns the node id in the peer's certificate, or `None` without
+    /// TLS.
     async fn connect(&self, addr: SocketAddr) -> io::Result<(Box<dyn ByteStream>, Option<NodeId>)> {
         let stream = self.net.connect(addr).await?;
         let Some(tls) = &self.tls else { return Ok((stream, None)) };
@@ -81,7 +71,7 @@ impl Dialer {
         Ok((Box::new(stream), Some(cert)))
     }
 
-    /// Connects to an address and greets; `expected` is the node that it has to be, if that is known.
+    /// Connects and performs the handshake. If `expected` is set, the peer must be that node.
     async fn establish(
         &self,
         addr: SocketAddr,
@@ -108,10 +98,10 @@ impl Dialer {
         Ok((PeerClient::new(stream, class, &*self.spawn), peer))
     }
 
-    /// Finds out which node is at an address; ends in bounded time.
+    /// Connects to `addr` to find out which node is listening there. Finishes in bounded time.
     ///
     /// # Errors
-    /// [`DialError`].
+    /// Returns [`DialError`] if the connection or the handshake fails.
     pub async fn probe(&self, addr: SocketAddr) -> Result<(PeerClient, Handshake), DialError> {
         self.establish(addr, Class::Control, None).await
     }

@@ -1,4 +1,4 @@
-//! What goes over a connection, one after the other.
+//! RPC frames and their wire encoding.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -6,47 +6,47 @@ use std::io;
 use tertulia_base::limits::FRAME_BYTES_MAX;
 use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
 
-/// Bytes of a frame beside its body, at most: its numbers at their longest.
+/// Maximum size of a frame without its body, with all varints at their longest.
 const HEADER_BYTES_MAX: usize = 48;
 
-/// One frame. Only appended to.
+/// One message on a connection. Only append new variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Frame<Body = Bytes> {
-    /// Answer this within the deadline.
+    /// A request that must be handled within its deadline.
     Call {
-        /// Names the call on its connection; no two calls under way share one.
+        /// Unique among the in-flight calls of a connection.
         id: u64,
-        /// Which handler it is for.
+        /// Selects the handler.
         kind: u16,
-        /// How long its caller waits, in ms.
+        /// How long the caller waits for the response.
         deadline_ms: u32,
-        /// The last beat that was heard before this left; 0: none.
+        /// The clock reading in the last heartbeat received before this call was sent, or 0 if
+        /// there was none.
         heartbeat_ms: u64,
-        /// What the handler gets.
+        /// The handler's input.
         body: Body,
     },
-    /// The caller does not wait for that answer any more.
+    /// The caller is no longer waiting for the response.
     Cancel {
-        /// The call.
+        /// The id of the call.
         id: u64,
     },
-    /// The answer.
+    /// The response to a call.
     Response {
-        /// The call.
+        /// The id of the call.
         id: u64,
-        /// What the handler answered.
+        /// The handler's output, or the reason why there is none.
         body: Result<Body, CallRejection>,
     },
-    /// How long the answering end has served this connection, by its own clock; the caller sends
-    /// it back.
+    /// Sent periodically by the server, and echoed by the client.
     Heartbeat {
-        /// In ms.
+        /// The age of the connection on the server's clock.
         at_ms: u64,
     },
 }
 
 impl Frame {
-    /// Appends the frame's bytes, without the length before them.
+    /// Appends the encoded frame to `out`, without a length prefix.
     pub fn encode(&self, out: &mut BytesMut) {
         let body_len = match self {
             Self::Call { body: body_len, .. } | Self::Response { body: Ok(body_len), .. } => {
@@ -59,7 +59,8 @@ impl Frame {
             .expect("encoding a frame into a growable buffer cannot fail");
     }
 
-    /// The frame that these bytes are; `None` when they are none. Its body is a part of them, not a copy.
+    /// Decodes a frame, or returns `None` if it is malformed. The body is a slice of `bytes`, not a
+    /// copy.
     #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let slice = |body| bytes.slice_ref(body);
@@ -74,7 +75,8 @@ impl Frame {
     }
 }
 
-/// Frames on a byte stream, each behind its length. A body is copied once, straight into the stream's buffer.
+/// A codec for length-prefixed frames. It copies a body only once, directly into the stream's
+/// buffer.
 pub(super) struct FrameCodec(LengthDelimitedCodec);
 
 impl FrameCodec {
@@ -111,19 +113,19 @@ impl Decoder for FrameCodec {
     }
 }
 
-/// Why the far end did not answer a call.
+/// An error that the server returns instead of a response body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CallRejection {
-    /// It has too many calls under way; nothing was done.
+    /// The peer has too many calls in flight. The call was not executed.
     #[error("the peer is overloaded")]
     Overloaded,
-    /// It knows no such kind of call; nothing was done.
+    /// The peer has no handler for this kind. The call was not executed.
     #[error("the peer does not support this kind of call")]
     UnknownKind,
-    /// It began and could not finish: whether it was done is not known.
+    /// The handler started but did not finish. The call may or may not have taken effect.
     #[error("the call failed on the peer")]
     Failed,
-    /// It came too late; nothing was done.
+    /// The call arrived after its deadline and was not executed.
     #[error("the call arrived after its deadline")]
     Late,
 }

@@ -1,5 +1,5 @@
-//! The greeting at the start of each connection: the node, its cluster, and the protocols that it speaks.
-//! The connecting end sends its greeting first.
+//! The handshake at the start of each connection, in which both sides exchange their node id,
+//! cluster id and supported protocol versions. The client sends first.
 
 use super::Class;
 use serde::{Deserialize, Serialize};
@@ -9,88 +9,82 @@ use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// The oldest and the newest protocol that this release speaks.
+/// The minimum and maximum protocol version that this release supports.
 const PROTOCOL_VERSIONS: (u16, u16) = (13, 13);
-/// What a greeting begins with.
+/// The first bytes of a handshake.
 const MAGIC: [u8; 4] = *b"TTLA";
-/// Stands for the cluster of a node that is in none yet. Such a node may only ask, on a connection of the
-/// class `Control`, what others know of the founding of the cluster.
+/// The cluster id of a node that has not joined a cluster yet. Such a node may only open `Control`
+/// connections, to query the bootstrap state of other nodes.
 pub const NO_CLUSTER: [u8; 32] = [0; 32];
 
-/// What each end says of itself. Only appended to: an older release skips what it does not know.
+/// The handshake message that each side sends. Only append new fields: older releases ignore
+/// trailing bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handshake {
-    /// The oldest protocol that it speaks.
+    /// The oldest protocol version that the sender supports.
     pub min_version: u16,
-    /// The newest.
+    /// The newest protocol version that the sender supports.
     pub max_version: u16,
-    /// The hash of the cluster's first layout, or [`NO_CLUSTER`].
+    /// The hash of the cluster's initial layout, or [`NO_CLUSTER`].
     pub cluster: [u8; 32],
-    /// The node.
     pub node: NodeId,
-    /// Its boot.
     pub incarnation: Incarnation,
-    /// What the connection is for; the connecting end decides.
+    /// The class of the connection, chosen by the client.
     pub class: Class,
-    /// The node that the connecting end looks for, if it looks for one. So the accepting end can refuse a
-    /// connection that is meant for another node, before it replaces a good one.
+    /// The node that the client wants to reach, if any. It lets the server reject a misdirected
+    /// connection before that replaces a valid one.
     pub target: Option<NodeId>,
 }
 
-/// What a node says of itself on all its connections.
+/// The identity that a node sends in all its handshakes.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalIdentity {
-    /// The hash of the cluster's first layout, or [`NO_CLUSTER`].
+    /// The hash of the cluster's initial layout, or [`NO_CLUSTER`].
     pub cluster: [u8; 32],
-    /// This node.
     pub node: NodeId,
-    /// Its boot.
     pub incarnation: Incarnation,
 }
 
-/// Why a connection is refused at the greeting.
+/// The ways in which a handshake can fail.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
-    /// It went away.
+    /// The connection broke.
     #[error("connection lost during the handshake: {0}")]
     Io(#[from] io::Error),
-    /// It took too long.
     #[error("the handshake timed out")]
     Timeout,
-    /// It does not speak this protocol at all.
+    /// The peer does not speak this protocol.
     #[error("the peer sent a malformed handshake")]
     Malformed,
-    /// It speaks other versions of the protocol.
+    /// The two nodes have no protocol version in common.
     #[error(
         "the peer supports protocol versions {min_version} to {max_version}, but this node supports none of them"
     )]
     VersionMismatch {
-        /// The oldest that it speaks.
+        /// The oldest version that the peer supports.
         min_version: u16,
-        /// The newest.
+        /// The newest version that the peer supports.
         max_version: u16,
     },
-    /// It is in no cluster yet.
     #[error("the peer has not joined a cluster yet")]
     NoCluster,
-    /// It is of another cluster.
     #[error("the peer belongs to another cluster")]
     ClusterMismatch,
-    /// It says that it is another node than its certificate shows, or than was looked for.
+    /// The peer's node id differs from the one in its certificate, or from the node that was
+    /// dialed.
     #[error("peer identity mismatch: expected node {expected}, got {actual}")]
     IdentityMismatch {
-        /// What it says.
+        /// The id that the peer claims.
         actual: NodeId,
-        /// What it has to be.
         expected: NodeId,
     },
-    /// It looks for another node: this one has begun anew at that node's address.
+    /// The peer dialed a different node, whose address this node has taken over.
     #[error("the peer tried to reach node {target}, which is not at this address")]
     WrongTarget {
-        /// The node that it looks for.
+        /// The node that the peer dialed.
         target: NodeId,
     },
-    /// It is this node itself, or has its identity.
+    /// The peer is this node itself, or has the same id.
     #[error("the peer has the same node id as this node")]
     DuplicateIdentity,
 }
@@ -102,10 +96,10 @@ impl LocalIdentity {
         Handshake { min_version, max_version, cluster, node, incarnation, class, target }
     }
 
-    /// Greets as the connecting end. `expected` is the node that the far end has to be, if that is known.
+    /// Performs the client side of the handshake. If `expected` is set, the peer must be that node.
     ///
     /// # Errors
-    /// [`HandshakeError`].
+    /// Returns [`HandshakeError`] if the exchange fails or the peer is rejected.
     pub async fn initiate_handshake(
         &self,
         stream: &mut dyn ByteStream,
@@ -118,7 +112,7 @@ impl LocalIdentity {
         };
         let peer = with_timeout(exchange).await?;
         self.validate(&peer, expected)?;
-        // A node that is in no cluster yet only asks which nodes there are, so any answer is fine.
+        // A node without a cluster is only discovering peers, so it accepts any cluster id.
         if self.cluster == NO_CLUSTER {
             return Ok(peer);
         }
@@ -129,17 +123,17 @@ impl LocalIdentity {
         }
     }
 
-    /// Greets as the accepting end. `cert_node` is the node that the far end's certificate names; `None`
-    /// without TLS.
+    /// Performs the server side of the handshake. `cert_node` is the node id in the peer's
+    /// certificate, or `None` without TLS.
     ///
     /// # Errors
-    /// [`HandshakeError`].
+    /// Returns [`HandshakeError`] if the exchange fails or the peer is rejected.
     pub async fn accept_handshake(
         &self,
         stream: &mut dyn ByteStream,
         cert_node: Option<NodeId>,
     ) -> Result<Handshake, HandshakeError> {
-        // It is answered whatever it said, so that both ends know what is wrong.
+        // Respond before validating, so that both sides can report a mismatch.
         let exchange = async {
             let peer = read(stream).await?;
             write(stream, &self.handshake(peer.class, None)).await?;

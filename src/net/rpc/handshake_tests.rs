@@ -1,4 +1,4 @@
-//! Greetings as both ends see them.
+//! Tests of both sides of the handshake.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
@@ -49,7 +49,7 @@ async fn f13_node_without_cluster_can_only_make_control_calls() {
         assert_eq!(client_result.unwrap().cluster, server.cluster);
         assert_eq!(server_result.unwrap().cluster, NO_CLUSTER);
     }
-    // A node in no cluster may not call about streams.
+    // A node without a cluster may not make calls about streams.
     let (_, server_result) = run_handshake(unjoined, SERVER, NodeId(2), Some(NodeId(1))).await;
     assert!(matches!(server_result, Err(HandshakeError::NoCluster)));
     let server = LocalIdentity { cluster: NO_CLUSTER, ..SERVER };

@@ -1,5 +1,5 @@
-//! A link to one other node: a connection per class of calls, made on the first call and made again
-//! whenever it breaks, for as long as the node's address is known.
+//! A link to one peer, with one connection per class. A connection is opened on the first call, and
+//! reopened whenever it breaks, as long as the peer's address is known.
 
 use super::dialer::{Dial, PeerAddress};
 use super::{Class, PeerClient, RpcClient, RpcError};
@@ -15,26 +15,25 @@ use tertulia_base::limits;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// What a link is made of.
+/// The dependencies of a link.
 #[derive(Clone)]
 pub struct LinkDeps {
-    /// The far end.
+    /// The peer.
     pub node: NodeId,
-    /// Reaches it.
     pub dial: Arc<dyn Dial>,
-    /// Runs the link; ends with the node.
+    /// Runs the link's tasks until the node stops.
     pub spawn: Arc<dyn Spawn>,
-    /// Adds jitter to the pauses, so that nodes do not dial in step.
+    /// Adds jitter to the backoff, so that nodes do not dial in lockstep.
     pub rng: Arc<dyn Rng>,
 }
 
-/// A link to one other node.
+/// A reconnecting RPC client for one peer.
 pub struct PeerLink {
     connections: [Arc<ClassConnection>; Class::ALL.len()],
 }
 
 impl PeerLink {
-    /// A link; it connects when it is called.
+    /// Creates a link, which connects on the first call.
     #[must_use]
     pub fn new(deps: &LinkDeps) -> Arc<Self> {
         Arc::new(Self {
@@ -59,42 +58,43 @@ impl RpcClient for PeerLink {
         Box::pin(self.connection(class).call(kind, body, deadline))
     }
 
-    /// Also true for a node that was never called.
+    /// Also returns true for a peer that has never been called.
     fn is_up(&self) -> bool {
         self.connections.iter().all(|connection| connection.is_up())
     }
 }
 
-/// The state of a line.
+/// The state of one class's connection.
 #[derive(Clone)]
 enum LinkState {
-    /// An attempt is under way. `is_retry`: the last one failed; else nothing bad is known yet.
+    /// A connection attempt is in progress. `is_retry` is true if the previous attempt failed.
     Dialing { is_retry: bool },
-    /// Calls can be made.
+    /// The connection is established.
     Up(Arc<PeerClient>),
-    /// The last attempt, at this address, failed. The next one is not made before this time, unless the
-    /// node moves or is started again.
+    /// The last attempt, to this address, failed. The next attempt waits until this instant, unless
+    /// the peer changes its address or restarts.
     Down(Instant, Option<PeerAddress>),
-    /// This node stops.
+    /// This node is shutting down.
     Stopped,
 }
 
-/// The connection of one class.
+/// The connection for one class of calls.
 struct ClassConnection {
     deps: LinkDeps,
     class: Class,
     is_started: AtomicBool,
-    /// Looked up once: finding a metric by name costs as much as a frame.
+    /// Cached, because looking up a metric by name costs as much as sending a frame.
     calls: Counter,
     bytes: Counter,
-    /// Written by [`ClassConnection::reconnect_loop`] alone.
+    /// Written only by the [`ReconnectTask`].
     state: watch::Sender<LinkState>,
 }
 
-/// Resets the line when the task that keeps it ends.
+/// Runs the reconnect loop, and resets the connection's state when the task exits.
 struct ReconnectTask {
     connection: Arc<ClassConnection>,
-    /// The far node has no address any more; else this node stops.
+    /// True if the task exited because the peer's address was removed, false if this node is
+    /// shutting down.
     is_peer_removed: bool,
 }
 
@@ -108,12 +108,12 @@ impl ReconnectTask {
 impl Drop for ReconnectTask {
     fn drop(&mut self) {
         if self.is_peer_removed {
-            // As if the node had never been called. The state goes first, or it would overwrite that of a
-            // new task.
+            // Return to the initial state. Set the state before clearing the flag, or it could
+            // overwrite a new task's state.
             self.connection.state.send_replace(LinkState::Dialing { is_retry: false });
             self.connection.is_started.store(false, Ordering::Release);
         } else {
-            // Calls must not wait for this line any more.
+            // Calls must stop waiting for this connection.
             self.connection.state.send_replace(LinkState::Stopped);
         }
     }
@@ -153,7 +153,7 @@ impl ClassConnection {
             let client = self.client(connect_by).await.ok_or(RpcError::NotSent)?;
             let remaining = expires_at.saturating_duration_since(Instant::now());
             match client.call(kind, body.clone(), remaining).await {
-                // The connection broke just now: a new one is made soon.
+                // The connection just broke, so wait for the reconnect.
                 Err(RpcError::NotSent) if !client.is_open() && Instant::now() < connect_by => {}
                 result => {
                     let response_bytes = result.as_ref().map_or(0, Bytes::len);
@@ -165,13 +165,14 @@ impl ClassConnection {
         }
     }
 
-    /// The connection, if there is one until then.
+    /// Waits for an open connection. Returns `None` if none is available by `until`.
     async fn client(&self, until: Instant) -> Option<Arc<PeerClient>> {
         let mut state = self.state.subscribe();
         let ready = state.wait_for(|state| match state {
             LinkState::Dialing { .. } => false,
             LinkState::Up(client) => client.is_open(),
-            // Not worth waiting for, unless there is news that the line's keeper has not seen yet.
+            // Give up if the next attempt is too late, unless the address changed and the reconnect
+            // task has not noticed yet.
             LinkState::Down(retry_at, last_address) => {
                 *retry_at >= until && self.address() == *last_address
             }
@@ -183,16 +184,17 @@ impl ClassConnection {
         }
     }
 
-    /// Keeps the line up: one attempt at a time, with a growing back-off. Returns once the node's address
-    /// is withdrawn. If the node comes back, the next call starts this anew.
+    /// Keeps the connection up, with one attempt at a time and exponential backoff. Returns once
+    /// the peer's address is removed. If the peer comes back, the next call restarts the loop.
     async fn reconnect_loop(&self) {
         let node = self.deps.node;
         let mut back_off = limits::PEER_BACKOFF_MIN;
-        // The last error that was logged: each is logged once, not at every attempt.
+        // The last logged error, so that it is not repeated on every attempt.
         let mut last_error = None;
         let mut last_address = None;
         loop {
-            // Read before the attempt: an address that changes meanwhile is tried at once.
+            // Read the address before dialing, so that a change during the attempt triggers an
+            // immediate retry.
             let previous = std::mem::replace(&mut last_address, self.address());
             if previous.is_some() && last_address.is_none() {
                 return;
@@ -215,7 +217,7 @@ impl ClassConnection {
                 Err(error) => {
                     let reason = error.to_string();
                     if last_error.as_ref() != Some(&reason) {
-                        // One warning for a node, and not one for each of its connections.
+                        // Warn once per peer, not once per connection.
                         if self.class == Class::Control {
                             tracing::warn!(%node, error = reason, "peer not connected");
                         } else {
@@ -226,7 +228,7 @@ impl ClassConnection {
                 }
             }
             self.back_off(back_off, last_address).await;
-            // A node that was just started may not listen yet, so it is tried again soon.
+            // A peer that just restarted may not be listening yet, so reset the backoff.
             back_off = match self.address() == last_address {
                 true => (back_off * 2).min(limits::PEER_BACKOFF_MAX),
                 false => limits::PEER_BACKOFF_MIN,
@@ -234,12 +236,12 @@ impl ClassConnection {
         }
     }
 
-    /// The node's address and last start, if they are known.
+    /// Returns the peer's address and incarnation, if known.
     fn address(&self) -> Option<PeerAddress> {
         self.deps.dial.addresses().borrow().get(&self.deps.node).copied()
     }
 
-    /// Waits for the back-off, or until the node has another address or is started again.
+    /// Waits until the backoff has elapsed, or the peer changes its address or restarts.
     async fn back_off(&self, back_off: Duration, last_address: Option<PeerAddress>) {
         let half = back_off / 2;
         let jitter_ms =
@@ -251,7 +253,7 @@ impl ClassConnection {
         let changed = addresses.wait_for(|addresses| addresses.get(&node).copied() != last_address);
         let changed = async {
             if changed.await.is_err() {
-                // No addresses are published any more.
+                // The sender was dropped, so the addresses cannot change anymore.
                 std::future::pending::<()>().await;
             }
         };

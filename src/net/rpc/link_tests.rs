@@ -1,4 +1,4 @@
-//! Links to far ends that refuse, fall silent, and come back.
+//! Tests of links to peers that refuse connections, go silent and recover.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
@@ -12,14 +12,14 @@ use tertulia_base::ids::Incarnation;
 use tertulia_base::rng::SystemRng;
 use tokio::io::{DuplexStream, duplex};
 
-/// What the far end does with incoming connections.
+/// How the peer handles incoming connections.
 #[derive(Clone, Copy, PartialEq)]
 enum PeerBehavior {
     Refusing,
     Responsive,
-    /// Accepts connections and calls, and answers nothing.
+    /// Accepts connections and calls, but never responds.
     Silent,
-    /// Does not even complete the handshake, like a stopped process.
+    /// Never completes the handshake, like a suspended process.
     Hanging,
 }
 
@@ -27,7 +27,7 @@ struct FakeDialer {
     behavior: Mutex<PeerBehavior>,
     dials: AtomicUsize,
     concurrent_dials: AtomicUsize,
-    /// Silent connections, kept open.
+    /// Keeps the silent connections open.
     silent_streams: Mutex<Vec<DuplexStream>>,
     addresses: watch::Sender<BTreeMap<NodeId, PeerAddress>>,
 }
@@ -134,7 +134,7 @@ async fn restarted_peer_is_redialed_immediately() {
     assert_immediate_reconnect(address(7, 2)).await;
 }
 
-/// The far end refuses until calls no longer wait for it. Then it gets another address, or restarts.
+/// Has the peer refuse connections until calls fail fast, then changes its address or incarnation.
 async fn assert_immediate_reconnect(new_address: PeerAddress) {
     let dialer = FakeDialer::new(PeerBehavior::Refusing);
     dialer.addresses.send_replace(BTreeMap::from([(NodeId(2), address(7, 1))]));
@@ -145,7 +145,8 @@ async fn assert_immediate_reconnect(new_address: PeerAddress) {
         started.elapsed() < Duration::from_secs(30),
         "the call should fail before its deadline"
     );
-    // Waits until the pauses between attempts are longer than a call waits: from then on calls end at once.
+    // Wait until the backoff exceeds the time that a call waits for a connection. Calls then fail
+    // immediately.
     while !matches!(&*link.connection(Class::Data).state.borrow(), LinkState::Down(retry_at, _)
         if *retry_at > Instant::now() + limits::PEER_WAIT_TIMEOUT + Duration::from_millis(200))
     {
@@ -183,7 +184,7 @@ async fn unresponsive_peer_stays_down_while_redialing() {
 async fn silent_peer_is_disconnected_and_calls_fail() {
     let dialer = FakeDialer::new(PeerBehavior::Silent);
     let link = link(&dialer);
-    // A short call proves nothing: the far end has been silent for too short a time.
+    // A short call times out before the peer counts as silent.
     assert_eq!(call(&link, 100).await, Err(RpcError::Lost));
     assert!(link.is_up());
     let started = Instant::now();

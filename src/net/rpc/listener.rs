@@ -1,4 +1,5 @@
-//! Serves connections from other nodes: accepts, shakes hands, greets, answers calls.
+//! Inbound connections from other nodes: accepts them, performs the TLS and RPC handshakes, and
+//! serves calls.
 
 use super::handshake::{Handshake, HandshakeError, LocalIdentity, NO_CLUSTER};
 use super::{Class, Handler, PeerAddress, serve};
@@ -18,21 +19,22 @@ use tokio_util::sync::CancellationToken;
 
 /// The server for connections from other nodes.
 pub struct PeerServer {
-    /// TLS; `None` in a simulation.
+    /// The TLS configuration, or `None` in a simulation.
     pub tls: Option<PeerTls>,
-    /// What this node says of itself.
+    /// The identity that this node sends in handshakes.
     pub local: LocalIdentity,
-    /// What answers calls, by kind.
+    /// The call handlers, by kind.
     pub handlers: Arc<BTreeMap<u16, Handler>>,
-    /// What answers calls of nodes that are in no cluster yet.
+    /// The handlers for calls from nodes that have not joined a cluster yet.
     pub non_member_handlers: Arc<BTreeMap<u16, Handler>>,
-    /// Where the other nodes are known to be: connections from there do not compete with those of strangers.
+    /// The known node addresses. Connections from these do not compete with others for handshake
+    /// slots.
     pub addresses: watch::Receiver<BTreeMap<NodeId, PeerAddress>>,
-    /// Runs connections and calls; ends with the node.
+    /// Runs the connection and call tasks until the node stops.
     pub spawn: Arc<dyn Spawn>,
 }
 
-/// Why a connection was not served.
+/// The reasons for rejecting an inbound connection.
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
     #[error("TLS handshake failed: {0}")]
@@ -56,23 +58,24 @@ impl AcceptError {
     }
 }
 
-/// One connection per node and class: a newer one replaces the older, whose far end is gone even if its
-/// end was not noticed.
+/// One connection per node and class. A new connection replaces the old one, which the peer has
+/// abandoned even if this side has not noticed yet.
 type InboundConnections = BTreeMap<ConnectionKey, (Incarnation, CancellationToken)>;
-/// A node, its class of calls, and whether it is in the cluster: the questions that it asks before it
-/// joins must not replace its connection as a member.
+/// The peer, the class, and whether the peer is in the cluster. The flag keeps a node's pre-join
+/// queries from replacing its connection as a member.
 type ConnectionKey = (NodeId, Class, bool);
 
 struct ServerState {
     server: PeerServer,
     connections: Mutex<InboundConnections>,
     log_limiter: LogLimiter,
-    /// Cancelled when this server ends: its clients connect again, and get the handlers of the next one.
+    /// Cancelled when this server stops. Its clients then reconnect and get the next server's
+    /// handlers.
     closed: CancellationToken,
 }
 
-/// Refusals that were logged lately. A node that connects again and again, as members do at the address of
-/// one whose disk was lost, is logged once in a while.
+/// Rate-limits log lines about rejected connections. Peers can retry indefinitely, for example at
+/// the address of a member that lost its disk.
 #[derive(Default)]
 struct LogLimiter(Mutex<BTreeMap<(IpAddr, String), Instant>>);
 
@@ -90,13 +93,13 @@ impl LogLimiter {
 }
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// For how long the same refusal is not logged again.
+/// The period during which the same rejection is not logged again.
 const LOG_WINDOW: Duration = Duration::from_secs(60);
-/// Refusals logged in that time, at most.
+/// Maximum number of rejections logged per window.
 const LOGS_PER_WINDOW_MAX: usize = 64;
 
 impl PeerServer {
-    /// Serves incoming connections for ever; when this is dropped, they are closed.
+    /// Serves incoming connections indefinitely. Dropping the future closes them.
     pub async fn run(self, listener: &dyn Listener) {
         let (connections, log_limiter, closed) =
             (Mutex::default(), LogLimiter::default(), CancellationToken::new());
@@ -109,7 +112,7 @@ impl PeerServer {
                 Ok((stream, from)) => {
                     let handshakes =
                         if state.is_known(from.ip()) { &member_slots } else { &non_member_slots };
-                    // A handshake is never busy, so the oldest one always makes room.
+                    // Handshakes are never marked busy, so the oldest one can always be evicted.
                     let Some(slot) = handshakes.admit(from.ip(), false) else { continue };
                     state
                         .server
@@ -126,7 +129,7 @@ impl PeerServer {
 }
 
 impl ServerState {
-    /// Whether another node is known to be at an address.
+    /// Returns whether a known node has this IP address.
     fn is_known(&self, address: IpAddr) -> bool {
         let has_address =
             |node: &PeerAddress| node.addr.ip().to_canonical() == address.to_canonical();
@@ -200,11 +203,11 @@ impl ServerState {
     }
 }
 
-/// A connection that is being served: counted until it ends.
+/// Keeps a connection registered and counted while it is being served.
 struct ConnectionGuard {
     state: Arc<ServerState>,
     key: ConnectionKey,
-    /// A newer connection took its place.
+    /// Cancelled when a newer connection replaces this one.
     replaced: CancellationToken,
 }
 
@@ -215,7 +218,7 @@ impl ConnectionGuard {
         {
             let mut connections = state.connections();
             match connections.get(&key) {
-                // A connection of an earlier start of the node arrives late.
+                // This is a delayed connection from an earlier incarnation of the node.
                 Some((incarnation, _)) if *incarnation > peer.incarnation => {
                     return Err(AcceptError::Outdated);
                 }
@@ -236,7 +239,7 @@ impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         metrics::gauge!("tertulia_peer_connections").decrement(1.0);
         let mut connections = self.state.connections();
-        // Checked under the lock: the entry of a newer connection stays.
+        // Check under the lock, so that a newer connection's entry is not removed.
         if !self.replaced.is_cancelled() {
             connections.remove(&self.key);
         }
@@ -253,7 +256,7 @@ mod tests {
     use tertulia_base::env::SystemSpawn;
     use tokio::sync::mpsc;
 
-    /// Accepts what a test hands in.
+    /// A listener that accepts the streams that the test supplies.
     struct TestListener(tokio::sync::Mutex<mpsc::Receiver<(Box<dyn ByteStream>, SocketAddr)>>);
 
     impl Listener for TestListener {
@@ -275,7 +278,8 @@ mod tests {
         LocalIdentity { cluster: [7; 32], node: NodeId(node), incarnation: Incarnation(1) }
     }
 
-    /// Serves as node 1, which knows node 2 to be at `MEMBER`. Returns a way to connect from any address.
+    /// Starts a server as node 1, with node 2 known at `MEMBER`. Returns a function that connects
+    /// from a given address.
     fn start_server() -> impl AsyncFn([u8; 4]) -> Box<dyn ByteStream> {
         let echo: Handler = Arc::new(|body, _| Box::pin(async move { Some(body) }));
         let (handlers, spawn) = (Arc::new(BTreeMap::from([(1, echo)])), Arc::new(SystemSpawn));
@@ -302,7 +306,7 @@ mod tests {
         }
     }
 
-    /// Time stands still, so no silent connection ends by itself.
+    /// Time is paused, so the idle connections never time out.
     #[tokio::test(start_paused = true)]
     async fn idle_connections_do_not_block_other_nodes() {
         let (connect, started) = (start_server(), Instant::now());
@@ -333,7 +337,7 @@ mod tests {
         };
         let first = dial(1).await.unwrap();
         assert!(call(&first).await);
-        // The disk of node 9 was lost, and node 1 began at its address.
+        // Node 9 lost its disk, and node 1 started at its address.
         assert!(dial(9).await.is_err());
         assert!(call(&first).await, "the existing connection should stay open");
         let second = dial(1).await.unwrap();

@@ -1,27 +1,27 @@
-//! Calls between nodes, as length-delimited postcard frames over mTLS, or over any byte
-//! stream.
+//! RPC between nodes, as length-delimited postcard frames over mTLS or any other byte stream.
 //!
-//! Knows: frames, deadlines, cancellation, bounds on what is under way; the identity of a far end, and how
-//! to connect to it again.
-//! Must not know: what a call means: it carries a kind and bytes; wire types live with their
-//! owner, and `node` fills the table of handlers.
-//! Way in: `replication::peers`. Way out: a byte stream of `base::env::Net`.
+//! This module handles framing, deadlines, cancellation, limits on in-flight calls, peer identity
+//! and reconnection. It must not know what a call means: a call is a kind and opaque bytes. Wire
+//! types belong to the crate that sends them, and `node` registers the handlers. Calls come from
+//! `replication::peers` and go out over a byte stream from `base::env::Net`.
 //!
-//! Each [`Class`] of calls has a connection of its own. A repair's 30 MiB in front of a vote would
-//! delay the vote as long as both share one stream of bytes, however they are weighed against each
-//! other inside; on two connections the kernel shares the line, and each has its own bound.
+//! Each [`Class`] of calls has its own connection. On a shared byte stream, 30 MiB of repair data
+//! would delay a vote queued behind it, however the two were prioritized. With separate connections
+//! the kernel shares the bandwidth, and each class has its own limit.
 //!
-//! # No call is begun late [R54]
-//! A frame may lie in a buffer for an hour: of a frozen process, of a line that stalls. Clocks of
-//! two nodes may be any distance apart, so no stamp of the caller's can tell. The answering end
-//! therefore times calls by *its own* clock: every [`limits::PEER_HEARTBEAT_INTERVAL`] it tells its reading
-//! in a `Heartbeat`, and a call carries the last reading that its caller had heard when it left. That
-//! reading was taken before the call left, so `now - heard` is never less than the time that the
-//! call was under way, whatever the clocks. A call that is older than its deadline (the rest of its
-//! operation's life) and [`limits::CALL_DEADLINE_SLACK`] is refused before it is looked at, and one
-//! that is begun has only what is left. So nothing is begun later than the life of an operation and
-//! the slack after the operation began: 10.5 s. The caller sends each beat back, and either end
-//! drops a connection on which it reads nothing for [`limits::PEER_IDLE_TIMEOUT`].
+//! # Late calls never start [R54]
+//! A frame can sit in a buffer for an hour if a process freezes or the network stalls. Clock skew
+//! between nodes is unbounded, so a timestamp from the caller cannot reveal this. The server
+//! therefore measures a call's age on *its own* clock. Every [`limits::PEER_HEARTBEAT_INTERVAL`] it
+//! sends its clock reading in a `Heartbeat`, and each call carries the last reading that the caller
+//! had received. That reading predates the call, so `now - heartbeat_ms` is never less than the
+//! call's time in transit, regardless of skew.
+//!
+//! A call older than its deadline (the remaining time of its operation) plus
+//! [`limits::CALL_DEADLINE_SLACK`] is rejected without being processed, and an accepted call gets
+//! only the remaining time. So no call starts later than the operation timeout plus the slack (10.5
+//! s) after its operation started. The caller echoes each heartbeat, and either side closes a
+//! connection on which it reads nothing for [`limits::PEER_IDLE_TIMEOUT`].
 
 mod client;
 mod dialer;
@@ -49,23 +49,22 @@ use std::time::Duration;
 use tertulia_base::limits;
 use tokio::sync::mpsc;
 
-/// What calls are for: each class has a connection and a bound of its own, so that none starves
-/// another. Only appended to.
+/// The traffic class of a call. Each class has its own connection and concurrency limit, so that no
+/// class starves another. Only append new variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Class {
-    /// Records and the layout.
+    /// Metadata records and the layout.
     Control,
-    /// Reads and writes of streams.
+    /// Stream reads and writes.
     Data,
-    /// Bringing replicas up to date.
+    /// Replica repair.
     Repair,
 }
 
 impl Class {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::Control, Self::Data, Self::Repair];
 
-    /// Its name, in metrics.
+    /// Returns the name used in metric labels.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -75,7 +74,7 @@ impl Class {
         }
     }
 
-    /// Calls of the class at once on one connection.
+    /// Returns the maximum number of concurrent calls on one connection of this class.
     #[must_use]
     pub fn calls_max(self) -> usize {
         match self {
@@ -88,10 +87,11 @@ impl Class {
 
 /// Makes calls to another node.
 pub trait RpcClient: Send + Sync {
-    /// Calls it.
+    /// Sends a call and waits up to `deadline` for the response.
     ///
     /// # Errors
-    /// [`RpcError`]; `NotSent`, `Refused(Overloaded)` and `Refused(Late)` mean that nothing was done.
+    /// Returns [`RpcError`]. `NotSent`, `Rejected(Overloaded)` and `Rejected(Late)` guarantee that
+    /// the call was not executed.
     fn call(
         &self,
         class: Class,
@@ -99,31 +99,33 @@ pub trait RpcClient: Send + Sync {
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Bytes, RpcError>>;
-    /// Whether an answer is to be expected: false once it was found unreachable or silent.
+    /// Returns whether the peer is expected to respond: false once it was found unreachable or
+    /// unresponsive.
     fn is_up(&self) -> bool;
 }
 
-/// Why a call has no answer.
+/// The ways in which a call can fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
-    /// The call never left: nothing was done.
+    /// The call was never sent, so it was not executed.
     #[error("the call was not sent")]
     NotSent,
-    /// It left, and no answer came: whether it was done is not known.
+    /// The call was sent but got no response. It may or may not have been executed.
     #[error("no response from the peer")]
     Lost,
-    /// The far end refused.
+    /// The peer rejected the call.
     #[error(transparent)]
     Rejected(#[from] CallRejection),
 }
 
-/// Writes frames until all senders are gone or the connection breaks; one flush for all that is ready.
+/// Writes frames until all senders are dropped or the connection breaks. Frames that are ready
+/// together share one flush.
 async fn write_frames(mut sink: impl Sink<Frame> + Unpin, mut frames: mpsc::Receiver<Frame>) {
     let mut is_batching = false;
     while let Some(frame) = frames.recv().await {
         if is_batching {
-            // Tasks that can run now go first: what they have to send leaves with it. A frame that
-            // comes alone is not to wait for tasks that send nothing.
+            // Yield so that runnable tasks can add their frames to this flush. This is done only
+            // under load, so that a single frame does not wait for unrelated tasks.
             tokio::task::yield_now().await;
         }
         is_batching = false;

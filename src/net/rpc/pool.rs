@@ -1,4 +1,4 @@
-//! Links to all other nodes, each made when it is first needed.
+//! A pool of RPC clients, one per peer, each created on first use.
 
 use super::RpcClient;
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use tertulia_base::ids::NodeId;
 
 type ClientFactory = Box<dyn Fn(NodeId) -> Arc<dyn RpcClient> + Send + Sync>;
 
-/// Links to other nodes, shared by all callers.
+/// RPC clients for other nodes, shared by all callers.
 #[derive(Clone)]
 pub struct ClientPool(Arc<PoolInner>);
 
@@ -17,13 +17,13 @@ struct PoolInner {
 }
 
 impl ClientPool {
-    /// No links yet; `factory` makes one when it is first needed.
+    /// Creates an empty pool. `factory` creates a node's client on first use.
     #[must_use]
     pub fn new(factory: impl Fn(NodeId) -> Arc<dyn RpcClient> + Send + Sync + 'static) -> Self {
         Self(Arc::new(PoolInner { factory: Box::new(factory), clients: RwLock::default() }))
     }
 
-    /// The link to a node.
+    /// Returns the client for a node, creating it if necessary.
     #[must_use]
     pub fn get(&self, node: NodeId) -> Arc<dyn RpcClient> {
         let clients = self.0.clients.read().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! The answering end.
+//! The server side of a connection.
 
 use super::frame::FrameCodec;
 use super::{CallRejection, Class, Frame, write_frames};
@@ -15,14 +15,14 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::codec::Framed;
 use tokio_util::sync::CancellationToken;
 
-/// Answers one kind of call within the time that is left to it: bytes in, bytes out; `None` when
-/// it failed half-way. It is dropped when that time is over.
+/// Handles one kind of call. Takes the request body and the remaining time, and returns the
+/// response body, or `None` if it failed partway. The future is dropped when the time expires.
 pub type Handler = Arc<dyn Fn(Bytes, Duration) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 type RunningCalls = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
 
-/// Serves one connection of a class until it ends; `handlers` by kind. When this is dropped, what
-/// runs is cancelled.
+/// Serves one connection until it closes, dispatching calls to `handlers` by kind. Dropping the
+/// future cancels all running calls.
 pub async fn serve(
     stream: Box<dyn ByteStream>,
     class: Class,
@@ -43,19 +43,19 @@ pub async fn serve(
         let frame = tokio::select! {
             biased;
             _ = heartbeats.tick() => {
-                // If the outbox is full the beat is left out: calls then only seem older than they are.
+                // Skipped if the outbox is full, which only makes calls look older.
                 let _ = outbox.try_send(Frame::Heartbeat { at_ms: millis(started.elapsed()) });
                 continue;
             }
             read = tokio::time::timeout_at(idle_deadline, frames.next()) => match read {
                 Ok(Some(Ok(frame))) => frame,
-                // Gone, garbled, or silent for so long that what it sent may be of any age [R54].
+                // Closed, malformed, or idle so long that frames may be any age [R54].
                 _ => break,
             },
         };
         idle_deadline = Instant::now() + limits::PEER_IDLE_TIMEOUT;
         match frame {
-            // Calls that share an id would slip past the bound.
+            // Calls with duplicate ids would bypass the concurrency limit.
             Frame::Call { id, .. } if jobs.is_running(id) => break,
             Frame::Call { id, kind, deadline_ms, heartbeat_ms, body } => {
                 let remaining = remaining_time(started.elapsed(), heartbeat_ms, deadline_ms);
@@ -79,15 +79,15 @@ pub async fn serve(
                 }
             }
             Frame::Cancel { id } => {
-                // Its place is free: the next call may be right behind.
+                // Free the slot now, because the next call may follow immediately.
                 let mut running = jobs.running.lock().unwrap_or_else(PoisonError::into_inner);
                 if let Some(cancel) = running.remove(&id) {
                     cancel.cancel();
                 }
             }
-            // This end's own beat, sent back: the far end is alive.
+            // The echo of our own heartbeat, which shows that the peer is alive.
             Frame::Heartbeat { .. } => {}
-            // A far end that sends anything else does not speak this protocol.
+            // Any other frame is a protocol violation.
             Frame::Response { .. } => break,
         }
     }
@@ -97,15 +97,16 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The time that is left to a call. `heartbeat_ms` is the last reading of this end's clock that its caller had
-/// when the call left. `None`: it came too late [R54].
+/// Returns the time remaining for a call, or `None` if it arrived too late [R54]. `heartbeat_ms` is
+/// the last reading of the server's clock that the caller had received when it sent the call.
 fn remaining_time(now: Duration, heartbeat_ms: u64, deadline_ms: u32) -> Option<Duration> {
     let age = now.saturating_sub(Duration::from_millis(heartbeat_ms));
     let budget = Duration::from_millis(u64::from(deadline_ms)) + limits::CALL_DEADLINE_SLACK;
     budget.checked_sub(age).filter(|remaining| !remaining.is_zero())
 }
 
-/// What runs for one connection: cancelled with it, and so is the writing of answers.
+/// The running calls of one connection. Dropping this cancels them and the task that writes
+/// responses.
 #[derive(Default)]
 struct Jobs {
     running: RunningCalls,
@@ -113,7 +114,8 @@ struct Jobs {
 }
 
 impl Jobs {
-    /// Registers a call before it first runs, or a burst of calls would slip past the bound.
+    /// Registers a call before it is spawned, so that a burst of calls cannot bypass the
+    /// concurrency limit.
     fn register(&self, id: u64, outbox: mpsc::Sender<Frame>) -> Job {
         let (running, cancel) = (self.running.clone(), self.cancel.child_token());
         running.lock().unwrap_or_else(PoisonError::into_inner).insert(id, cancel.clone());
@@ -170,7 +172,7 @@ mod tests {
         let age = u64::try_from((deadline + slack).as_millis()).unwrap_or_default();
         assert_eq!(remaining(age + 10, 10), None, "the deadline passed in transit");
         assert_eq!(remaining(age + 9, 10), Some(Duration::from_millis(1)));
-        // Nothing was heard yet: it is as old as the connection.
+        // Before the first heartbeat, a call counts as being as old as the connection.
         assert_eq!(remaining(3_000, 0), None);
     }
 }

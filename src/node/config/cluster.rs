@@ -1,4 +1,4 @@
-//! The settings `cluster.…`: with whom a node makes a cluster, and where they find each other.
+//! The `cluster.*` settings, which control cluster membership and peer addresses.
 
 use super::settings::{
     Advertise, HttpSettings, InvalidSetting, Settings, check_advertise, invalid,
@@ -9,20 +9,21 @@ use std::net::SocketAddr;
 use tertulia_base::limits;
 use tertulia_base::names::{QueueName, Zone};
 
-/// The settings `cluster.…`.
+/// The `cluster.*` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// `cluster.name`: follows the rule of names; all keys depend on it.
+    /// `cluster.name`: follows the usual naming rules. All key derivation depends on it.
     pub name: String,
     /// `cluster.listen`: see [`Settings::cluster_listen`].
     pub listen: Option<SocketAddr>,
     /// `cluster.advertise`: see [`Settings::advertised_peer_addr`].
     pub advertise: Option<Advertise>,
-    /// `cluster.seeds`: the addresses of nodes of the cluster, in lower case. For its birth those of all.
+    /// `cluster.seeds`: lowercase addresses of cluster nodes. To bootstrap, it must list all
+    /// initial members.
     pub seeds: BTreeSet<String>,
-    /// `cluster.bootstrap_expect`: with how many nodes the cluster is born.
+    /// `cluster.bootstrap_expect`: the number of initial members.
     pub bootstrap_expect: Option<u64>,
-    /// `cluster.zone`: where the machine stands.
+    /// `cluster.zone`: the machine's failure domain.
     pub zone: Option<Zone>,
 }
 
@@ -40,8 +41,8 @@ impl Default for ClusterSettings {
 }
 
 impl Settings {
-    /// Where other nodes connect: `cluster.listen`, or else the host of `http.listen` and the next port. Port
-    /// 0: any free one.
+    /// Returns the listen address for peers: `cluster.listen` if set, otherwise `http.listen` with
+    /// the next port. Port 0 means any free port.
     #[must_use]
     pub fn cluster_listen(&self) -> SocketAddr {
         let http = self.http.listen;
@@ -55,7 +56,7 @@ impl Settings {
         self.cluster.listen.unwrap_or(default_addr)
     }
 
-    /// The host and port at which other nodes are told to connect, as it stands in `cluster.seeds`.
+    /// Returns the host and port advertised to peers, in the form used in `cluster.seeds`.
     #[must_use]
     pub fn advertised_peer_addr(&self) -> String {
         let listen = self.cluster_listen();
@@ -69,7 +70,7 @@ impl Settings {
         address.to_ascii_lowercase()
     }
 
-    /// The seeds but for this node's own address.
+    /// Returns the seeds without this node's own address.
     #[must_use]
     pub fn other_seeds(&self) -> BTreeSet<String> {
         let mut seeds = self.cluster.seeds.clone();
@@ -77,8 +78,9 @@ impl Settings {
         seeds
     }
 
-    /// Whether a cluster can be born with these seeds: the node is one of them, and they are as many as are
-    /// expected [F13]. A node that has a cluster needs neither.
+    /// Checks that the seeds can bootstrap a cluster: they must include this node, and their number
+    /// must match `cluster.bootstrap_expect` [F13]. Neither applies to a node that has already
+    /// joined a cluster.
     pub(super) fn check_bootstrap(&self) -> Result<(), InvalidSetting> {
         let count = self.cluster.seeds.len() as u64;
         match self.cluster.bootstrap_expect {
@@ -117,7 +119,7 @@ pub(super) fn check(
     raw: &RawCluster,
     http: &HttpSettings,
 ) -> Result<ClusterSettings, InvalidSetting> {
-    // The rule of names is one for all kinds of them.
+    // All kinds of names follow the same rules.
     if let Err(e) = QueueName::parse(&raw.name) {
         return invalid("cluster.name", e.to_string(), "choose another name");
     }
@@ -144,7 +146,7 @@ pub(super) fn check(
             let ip = listen.map_or(http.listen.ip(), |listen| listen.ip());
             check_advertise("cluster.advertise", Some(text), ip, "other nodes")?
         }
-        // Its host is that of `http.advertise`.
+        // Otherwise the host is taken from `http.advertise`.
         (None, Some(listen)) if http.advertise.is_none() => {
             check_advertise("cluster.advertise", None, listen.ip(), "other nodes")?
         }

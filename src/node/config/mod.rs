@@ -1,9 +1,9 @@
-//! Settings: what an operator may say, where it comes from, and what of it makes sense.
+//! Loads and validates the node's settings.
 //!
-//! Knows: `config/default.toml`, the keys, the order of sources: defaults, file, environment,
-//! flags.
-//! Must not know: what the rooms make of a setting.
-//! Way in: [`load`]. Way out: [`Settings`], or a refusal that names the key and the fix.
+//! [`load`] merges four sources, in increasing order of precedence: the defaults in
+//! `config/default.toml`, the config file, environment variables and flags. It returns
+//! [`Settings`], or an error that names the key and the fix. This module must not know how other
+//! crates use a setting.
 
 mod cluster;
 mod settings;
@@ -22,44 +22,39 @@ pub use sources::{
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// Why there are no settings.
+/// An error loading the settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    /// No setting has this name.
+    /// The key is not a known setting.
     #[error("{origin}: unknown setting `{key}`; valid settings are {}", known_keys().join(", "))]
     UnknownKey {
-        /// The name.
         key: String,
-        /// Where it was given.
+        /// The source that specified the key.
         origin: String,
     },
-    /// The value cannot be used.
+    /// The value is invalid.
     #[error("{key} ({origin}): {problem}; {fix}")]
     Invalid {
-        /// The setting.
         key: String,
-        /// Where its value was given.
+        /// The source that specified the value.
         origin: String,
-        /// What is wrong with the value.
         problem: String,
-        /// What to do.
         fix: String,
     },
-    /// A settings file cannot be read.
+    /// A config file cannot be read or parsed.
     #[error("config file {} cannot be read: {reason}", .file.display())]
     Unreadable {
-        /// The file.
         file: PathBuf,
-        /// What the system or the TOML parser says.
+        /// The I/O or TOML parse error.
         reason: String,
     },
 }
 
-/// Reads the settings. `config_file` is the `--config` flag; `environment` is
+/// Loads the settings. `config_file` is the `--config` flag, and `environment` is
 /// `std::env::vars_os()`.
 ///
 /// # Errors
-/// [`SettingsError`] names the key and the fix.
+/// Returns a [`SettingsError`] that names the key and the fix.
 pub fn load(
     config_file: Option<&Path>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -71,10 +66,11 @@ pub fn load(
 }
 
 impl Settings {
-    /// Whether a cluster can be born with these settings: only a node that has none yet needs that.
+    /// Checks that these settings can bootstrap a cluster. Required only for a node that has not
+    /// joined one yet.
     ///
     /// # Errors
-    /// [`SettingsError::Invalid`].
+    /// Returns [`SettingsError::Invalid`] if the seeds are inconsistent.
     pub fn validate_for_bootstrap(&self) -> Result<(), SettingsError> {
         self.check_bootstrap().map_err(|settings::InvalidSetting { key, problem, fix }| {
             let (key, origin) = (key.to_owned(), "required to bootstrap the cluster".to_owned());

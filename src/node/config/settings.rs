@@ -1,4 +1,4 @@
-//! Settings that make sense: every room takes these.
+//! Validated settings, as used by the rest of the node.
 
 use super::cluster::{self, ClusterSettings};
 use super::sources::{RawAuth, RawHttp, RawLog, RawSettings, RawStore};
@@ -15,68 +15,64 @@ use tertulia_replication::repair::ScrubSettings;
 use tertulia_security::{CertificateNames, is_host_name};
 use tertulia_store::StoreSettings;
 
-/// All settings of a node. `config/default.toml` says what each one means.
+/// All settings of a node. `config/default.toml` documents each one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// `data_dir`: the folder with everything of this node.
+    /// `data_dir`: the directory that holds all of this node's data.
     pub data_dir: PathBuf,
-    /// `secret_file`: where the cluster's secret is read from.
+    /// `secret_file`: the file that contains the cluster secret.
     pub secret_file: Option<PathBuf>,
-    /// `cluster.…`
     pub cluster: ClusterSettings,
-    /// `http.…`
     pub http: HttpSettings,
-    /// `auth.…`
     pub auth: AuthSettings,
-    /// `store.…`
     pub store: StoreSettings,
-    /// `store.scrub_…`
+    /// The `store.scrub_*` settings.
     pub scrub: ScrubSettings,
-    /// `shutdown.…`
     pub shutdown: ShutdownSettings,
-    /// `log.…`
     pub log: LogSettings,
 }
 
-/// The settings `http.…`.
+/// The `http.*` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpSettings {
-    /// `http.listen`: where clients connect.
+    /// `http.listen`: the listen address for clients.
     pub listen: SocketAddr,
-    /// `http.advertise`: where clients are told to connect. Present when `listen` is a wildcard.
+    /// `http.advertise`: the address advertised to clients. Always set if `listen` is a wildcard
+    /// address.
     pub advertise: Option<Advertise>,
-    /// `http.max_body_bytes`: bytes of one request's body, 1 KiB to 28 MiB.
+    /// `http.max_body_bytes`: the maximum request body size, from 1 KiB to 28 MiB.
     pub max_body_bytes: usize,
-    /// `http.idle_seconds`: how long a connection may stay open between two requests, 1 s to an hour.
+    /// `http.idle_timeout_seconds`: how long a connection may be idle between requests, from 1
+    /// second to 1 hour.
     pub idle_timeout: Duration,
     /// `http.certificate_file` and `http.key_file`: the operator's own certificate.
     pub certificate: Option<CertificateFiles>,
-    /// `http.tls`: whether clients speak HTTPS. False only on loopback.
+    /// `http.tls`: whether to serve HTTPS. Can be false only on a loopback address.
     pub tls: bool,
     /// `http.cors_origins`: web origins that may call this node.
     pub cors_origins: Vec<String>,
-    /// `http.trusted_proxies`: who is believed about where a request comes from.
+    /// `http.trusted_proxies`: proxies that are trusted to report the client's address.
     pub trusted_proxies: Vec<IpNet>,
-    /// `http.certificate_names`: the hosts for which the cluster's own authority may speak.
+    /// `http.ca_permitted_names`: the hosts for which the cluster CA may issue certificates.
     pub ca_permitted_names: CertificateNames,
-    /// `http.metrics`: which clients get the metrics without credentials.
+    /// `http.metrics_access`: which clients may read the metrics without credentials.
     pub metrics_access: MetricsAccess,
 }
 
 impl HttpSettings {
-    /// Whether only this machine can connect.
+    /// Returns whether the listener accepts only local connections.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
         self.listen.ip().is_loopback()
     }
 }
 
-/// A host and a port that clients can be told.
+/// An advertised host and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advertise {
     /// A host name, or an IP address without brackets.
     pub host: String,
-    /// The port, not 0.
+    /// Never 0.
     pub port: u16,
 }
 
@@ -108,22 +104,22 @@ impl fmt::Display for Advertise {
 /// The operator's own certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateFiles {
-    /// `http.certificate_file`: the chain, as PEM.
+    /// `http.certificate_file`: the PEM certificate chain.
     pub certificate_file: PathBuf,
-    /// `http.key_file`: its private key, as PEM.
+    /// `http.key_file`: the PEM private key.
     pub key_file: PathBuf,
 }
 
-/// The settings `auth.…`.
+/// The `auth.*` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthSettings {
     /// `auth.registration`: who may register.
     pub registration: RegistrationPolicy,
-    /// `auth.admin_username` and `auth.admin_password_file`: the first admin.
+    /// `auth.admin_username` and `auth.admin_password_file`: the first administrator.
     pub first_admin: Option<FirstAdmin>,
 }
 
-/// The first admin, made at the first start.
+/// The administrator account that is created on first startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FirstAdmin {
     /// `auth.admin_username`
@@ -132,31 +128,32 @@ pub struct FirstAdmin {
     pub password_file: PathBuf,
 }
 
-/// The settings `shutdown.…`.
+/// The `shutdown.*` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShutdownSettings {
-    /// `shutdown.notice_seconds`: how long the node is not ready and still answers after SIGTERM, at most an hour.
-    /// `None`: `limits::SHUTDOWN_DELAY` if there are other members.
+    /// `shutdown.delay_seconds`: how long the node keeps serving after SIGTERM while reporting not
+    /// ready, at most 1 hour. If `None`, the delay is `limits::SHUTDOWN_DELAY`, or zero for a
+    /// single node.
     pub delay: Option<Duration>,
-    /// `shutdown.grace_seconds`: what running requests get at the end, at most an hour.
+    /// `shutdown.grace_seconds`: how long in-flight requests get to finish, at most 1 hour.
     pub grace: Duration,
 }
 
-/// The settings `log.…`.
+/// The `log.*` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogSettings {
-    /// `log.format`: how lines look.
+    /// `log.format`
     pub format: LogFormat,
-    /// `log.level`: a level, or directives by module, as `tracing_subscriber::EnvFilter` reads.
+    /// `log.level`: a level, or per-module directives in `tracing_subscriber::EnvFilter` syntax.
     pub level: String,
 }
 
-/// How log lines look.
+/// The output format of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For machines.
+    /// One JSON object per line.
     Json,
 }
 
@@ -191,7 +188,7 @@ impl Default for Settings {
     }
 }
 
-/// A value that makes no sense.
+/// A validation error for one setting.
 pub(super) struct InvalidSetting {
     pub(super) key: &'static str,
     pub(super) problem: String,
@@ -207,7 +204,8 @@ pub(super) fn invalid<T>(
 }
 
 impl Settings {
-    /// Whether the first administrator can register on this machine without the setup token.
+    /// Returns whether the first administrator can register from this machine without the setup
+    /// token.
     #[must_use]
     pub fn allows_local_admin(&self) -> bool {
         self.http.is_loopback() && self.auth.registration != RegistrationPolicy::Closed
@@ -345,7 +343,8 @@ fn check_metrics_access(text: &str) -> Result<MetricsAccess, InvalidSetting> {
     }
 }
 
-/// What `key` (an `advertise`) says of the address at which `audience` connect.
+/// Validates the advertise setting `key`. `audience` names who connects to the address, for error
+/// messages.
 pub(super) fn check_advertise(
     key: &'static str,
     text: Option<&str>,
@@ -375,7 +374,8 @@ pub(super) fn check_advertise(
     }
 }
 
-/// An origin is compared as text with what browsers send: no path, no slash at the end.
+/// Validates a CORS origin. Origins are compared verbatim with what browsers send, so they cannot
+/// have a path or a trailing slash.
 fn check_origin(origin: &str) -> Result<(), InvalidSetting> {
     let host = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
     let is_host_byte =
@@ -391,7 +391,7 @@ fn check_origin(origin: &str) -> Result<(), InvalidSetting> {
     )
 }
 
-/// An address, or a network of them.
+/// Parses an IP address or a CIDR network.
 fn check_proxy(text: &str) -> Result<IpNet, InvalidSetting> {
     let net = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     net.or_else(|_| {
@@ -431,8 +431,8 @@ fn check_auth(raw: &RawAuth) -> Result<AuthSettings, InvalidSetting> {
 }
 
 fn check_store(raw: &RawStore) -> Result<StoreSettings, InvalidSetting> {
-    // Two full commits must fit into the reserve, or settling could not go on when it is all
-    // there is [R9].
+    // The reserve must fit two full commits, so that messages can still be settled when only the
+    // reserve is left [R9].
     let min = 2 * limits::COMMIT_BYTES_MAX as u64;
     let max = usize::MAX >> 1;
     Ok(StoreSettings {
@@ -459,7 +459,7 @@ fn check_log(raw: &RawLog) -> Result<LogSettings, InvalidSetting> {
             return invalid("log.format", problem, "use text or json");
         }
     };
-    // A directive without a level would be read as a module's name, and a misspelt level with it.
+    // `EnvFilter` treats a bare word as a module name, so it would accept a misspelled level.
     let is_valid = |d: &str| d.contains('=') || d.parse::<tracing::Level>().is_ok() || d == "off";
     let has_valid_directives = raw.level.split(',').all(|d| is_valid(d.trim()));
     if !has_valid_directives || tracing_subscriber::EnvFilter::try_new(&raw.level).is_err() {

@@ -1,4 +1,4 @@
-//! Where settings come from, and their form before anyone asked whether they make sense.
+//! The sources of settings, and the raw settings before validation.
 
 use super::SettingsError;
 use super::settings::InvalidSetting;
@@ -9,15 +9,15 @@ use serde::Deserialize;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// The text of `config/default.toml`.
+/// The contents of `config/default.toml`.
 pub const DEFAULTS: &str = include_str!("../../../config/default.toml");
 
-/// The variable that carries the cluster's secret itself; it is no setting.
+/// The environment variable that contains the cluster secret. It is not a setting.
 pub const SECRET_VARIABLE: &str = "TERTULIA_SECRET";
 
 const VARIABLE_PREFIX: &str = "TERTULIA_";
 
-/// The form of a value, needed where it comes as text.
+/// The type of a setting's value, used to parse it from a string.
 #[derive(Clone, Copy)]
 enum ValueType {
     String,
@@ -26,7 +26,7 @@ enum ValueType {
     List,
 }
 
-/// Every setting.
+/// All settings and their types.
 const KEYS: &[(&str, ValueType)] = &[
     ("data_dir", ValueType::String),
     ("secret_file", ValueType::String),
@@ -61,7 +61,7 @@ const KEYS: &[(&str, ValueType)] = &[
     ("log.level", ValueType::String),
 ];
 
-/// The names of all settings.
+/// Returns the names of all settings.
 #[must_use]
 pub fn known_keys() -> Vec<&'static str> {
     KEYS.iter().map(|(key, _)| *key).collect()
@@ -82,121 +82,82 @@ macro_rules! raw {
 }
 
 raw! {
-    /// All settings as they were given. `config/default.toml` says what each one means.
+    /// All settings before validation. `config/default.toml` documents each one.
     RawSettings {
-        /// `data_dir`
         data_dir: PathBuf,
-        /// `secret_file`
         secret_file: Option<PathBuf>,
-        /// `cluster`
         cluster: RawCluster,
-        /// `http`
         http: RawHttp,
-        /// `auth`
         auth: RawAuth,
-        /// `store`
         store: RawStore,
-        /// `shutdown`
         shutdown: RawShutdown,
-        /// `log`
         log: RawLog,
     }
 }
 raw! {
-    /// The settings `cluster.…` as they were given.
+    /// The `cluster.*` settings before validation.
     RawCluster {
-        /// `cluster.name`
         name: String,
-        /// `cluster.listen`
         listen: Option<String>,
-        /// `cluster.advertise`
         advertise: Option<String>,
-        /// `cluster.seeds`
         seeds: Option<Vec<String>>,
-        /// `cluster.bootstrap_expect`
         bootstrap_expect: Option<u64>,
-        /// `cluster.zone`
         zone: Option<String>,
     }
 }
 raw! {
-    /// The settings `http.…` as they were given.
+    /// The `http.*` settings before validation.
     RawHttp {
-        /// `http.listen`
         listen: String,
-        /// `http.advertise`
         advertise: Option<String>,
-        /// `http.max_body_bytes`
         max_body_bytes: u64,
-        /// `http.idle_seconds`
         idle_timeout_seconds: u64,
-        /// `http.certificate_file`
         certificate_file: Option<PathBuf>,
-        /// `http.key_file`
         key_file: Option<PathBuf>,
-        /// `http.tls`
         tls: bool,
-        /// `http.cors_origins`
         cors_origins: Vec<String>,
-        /// `http.trusted_proxies`
         trusted_proxies: Vec<String>,
-        /// `http.certificate_names`
         ca_permitted_names: Vec<String>,
-        /// `http.metrics`
         metrics_access: String,
     }
 }
 raw! {
-    /// The settings `auth.…` as they were given.
+    /// The `auth.*` settings before validation.
     RawAuth {
-        /// `auth.registration`
         registration: String,
-        /// `auth.admin_username`
         admin_username: Option<String>,
-        /// `auth.admin_password_file`
         admin_password_file: Option<PathBuf>,
     }
 }
 raw! {
-    /// The settings `store.…` as they were given.
+    /// The `store.*` settings before validation.
     RawStore {
-        /// `store.cache_bytes`
         cache_bytes: u64,
-        /// `store.segment_bytes`
         segment_bytes: u64,
-        /// `store.reserve_bytes`
         reserve_bytes: u64,
-        /// `store.scrub_interval_seconds`
         scrub_interval_seconds: u64,
-        /// `store.scrub_bytes_per_second`
         scrub_bytes_per_second: u64,
     }
 }
 raw! {
-    /// The settings `shutdown.…` as they were given.
+    /// The `shutdown.*` settings before validation.
     RawShutdown {
-        /// `shutdown.notice_seconds`
         delay_seconds: Option<u64>,
-        /// `shutdown.grace_seconds`
         grace_seconds: u64,
     }
 }
 raw! {
-    /// The settings `log.…` as they were given.
+    /// The `log.*` settings before validation.
     RawLog {
-        /// `log.format`
         format: String,
-        /// `log.level`
         level: String,
     }
 }
 
-/// Settings given as flags; they win over every other source.
+/// Settings from command-line flags, which override all other sources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overrides {
-    /// `data_dir`
     pub data_dir: Option<PathBuf>,
-    /// `secret_file`
     pub secret_file: Option<PathBuf>,
     /// `cluster.name`
     pub cluster_name: Option<String>,
@@ -242,9 +203,9 @@ impl Overrides {
     }
 }
 
-/// Settings from one place.
+/// Settings from one source.
 struct Layer {
-    /// The place, as refusals name it.
+    /// The name of the source, for error messages.
     origin: String,
     dict: Dict,
 }
@@ -255,7 +216,7 @@ impl Layer {
         Self { origin, dict }
     }
 
-    /// The error is what the TOML parser says.
+    /// Parses a layer from TOML. Fails with the parser's error message.
     fn from_toml(origin: String, text: &str) -> Result<Self, String> {
         let mut profiles = Toml::string(text).data().map_err(|e| e.kind.to_string())?;
         Ok(Self { origin, dict: profiles.remove(&Profile::Default).unwrap_or_default() })
@@ -271,7 +232,8 @@ impl Layer {
     }
 }
 
-/// Collects the dotted names of what the dict holds. An empty table is known by its name alone.
+/// Collects the dotted keys in `dict`. An unknown table is listed by its own name, even if it is
+/// empty.
 fn flatten(prefix: &str, dict: &Dict, keys: &mut Vec<String>) {
     for (name, value) in dict {
         let key = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
@@ -298,7 +260,7 @@ impl Provider for Layer {
     }
 }
 
-/// All layers, lowest first: defaults, file, environment, flags.
+/// Merges all sources in increasing order of precedence: defaults, file, environment, flags.
 pub(super) fn layers(
     config_file: Option<&Path>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -313,7 +275,7 @@ pub(super) fn layers(
         let base = file.into_iter().fold(base, |figment, layer| figment.merge(&layer));
         upper_layers.iter().fold(base, |figment, layer| figment.merge(layer))
     };
-    // The data folder's own file is found by what all other sources say of the folder.
+    // The other sources determine the data directory, and so the location of its config file.
     let data_dir = merge_with(None).extract_inner::<PathBuf>("data_dir");
     let file = match (config_file, data_dir) {
         (Some(path), _) => file_layer(path, true)?,
@@ -329,7 +291,7 @@ pub(super) fn layers(
     Ok(merge_with(file))
 }
 
-/// A data folder's own file cannot send the node to another folder.
+/// Rejects a config file in the data directory that sets `data_dir` to a different directory.
 fn check_data_dir(file: &Layer, dir: &Path) -> Result<(), SettingsError> {
     let Some(value) = file.dict.get("data_dir") else { return Ok(()) };
     if value.as_str().is_some_and(|value| Path::new(value) == dir) {
@@ -364,7 +326,7 @@ fn read_env(
         let Some(suffix) = name.to_str().and_then(|name| name.strip_prefix(VARIABLE_PREFIX)) else {
             continue;
         };
-        // An empty variable is one that was not set: container tools hand them on like this.
+        // Treat an empty variable as unset, because container tools pass unset variables this way.
         if name == SECRET_VARIABLE || value.is_empty() {
             continue;
         }
@@ -379,7 +341,8 @@ fn read_env(
     Ok(env_layers)
 }
 
-/// Reads a text as the key's form. What does not fit stays a text, which `extract` then refuses.
+/// Parses a string as the given type. A value that does not parse stays a string, which `extract`
+/// then rejects.
 fn parse(value_type: ValueType, text: &str) -> Value {
     match value_type {
         ValueType::String => Value::from(text),

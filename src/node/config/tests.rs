@@ -3,7 +3,7 @@
 use super::*;
 use std::time::Duration;
 
-/// Loads with a data folder of the test's own, which holds the given `tertulia.toml`.
+/// Loads the settings from a temporary data directory whose `tertulia.toml` contains `file`.
 fn load_with(
     file: &str,
     variables: &[(&str, &str)],
@@ -111,7 +111,8 @@ fn f13_node_matches_seed_by_advertised_address() {
     );
 }
 
-/// A cluster often begins with one node: others must find it without any setting about the cluster.
+/// Clusters often start as a single node, so peers must be able to reach a node that has no cluster
+/// settings.
 #[test]
 fn peer_address_defaults_to_next_port() {
     for (file, listen, advertised) in [
@@ -128,7 +129,8 @@ fn peer_address_defaults_to_next_port() {
     }
 }
 
-/// A node that is in a cluster already starts with any seeds: see `tests/integration/nodes/birth.rs`.
+/// A node that has already joined a cluster starts with any seeds; the bootstrap tests in
+/// `tests/integration/nodes` cover that.
 #[test]
 fn f13_invalid_bootstrap_seeds_report_key_and_fix() {
     for (file, key, fix) in [
@@ -190,7 +192,7 @@ fn config_file_is_read_from_data_dir() {
     let variables = environment(&[("TERTULIA_DATA_DIR", dir.path().to_str().unwrap())]);
     let settings = load(None, variables.clone(), &Overrides::default()).unwrap();
     assert_eq!((settings.data_dir.as_path(), &*settings.cluster.name), (dir.path(), "b"));
-    // A file named by --config is read instead, and must be there.
+    // A file passed with --config is read instead, and must exist.
     let other = dir.path().join("other.toml");
     let error = load(Some(&other), variables.clone(), &Overrides::default()).unwrap_err();
     assert!(error.to_string().contains("other.toml cannot be read"), "{error}");

@@ -1,6 +1,7 @@
-//! The log. Its lines are written by a thread of their own, so that a reader who is slow or gone holds up nothing.
+//! Logging. A dedicated thread writes the lines, so a slow or absent reader never blocks the node.
 //!
-//! `tracing-appender` does the same, but prints when it cannot flush at the end, and would hang there.
+//! `tracing-appender` works the same way, but prints an error when its final flush fails, and would
+//! hang doing so.
 
 use super::repeats::{RepeatFilter, Repeats};
 use std::io::{self, Write};
@@ -11,51 +12,47 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
-/// How long the end of the process waits for the reader of the last lines.
+/// How long the process waits at exit for the last lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the counts of repeated lines are looked at.
+/// Interval between checks for repeat counts that are due to be logged.
 const REPEAT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 static QUEUE: LogQueue =
     LogQueue { backlog: Mutex::new(LogBacklog::EMPTY), changed: Condvar::new() };
 static REPEATS: Repeats = Repeats::new();
 
-/// How log lines look.
+/// The output format of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LineFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For machines: one JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// The log cannot be set up.
+/// An error initializing the log.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The directives are not what [`EnvFilter`] reads.
+    /// The directives are not valid [`EnvFilter`] syntax.
     #[error("invalid log level `{directives}`: {source}")]
-    Directives {
-        /// As given.
-        directives: String,
-        /// What is wrong with them.
-        source: tracing_subscriber::filter::ParseError,
-    },
-    /// The process has a log already.
+    Directives { directives: String, source: tracing_subscriber::filter::ParseError },
+    /// A global subscriber is already installed.
     #[error(transparent)]
     AlreadyInitialized(#[from] TryInitError),
-    /// The operating system starts no thread.
+    /// The writer thread could not be spawned.
     #[error("cannot spawn the log thread: {0}")]
     Thread(#[from] io::Error),
 }
 
-/// Sends log lines, and what panics say, to standard error. `directives` is a level or like
-/// `info,tertulia_api=debug`. The process has to call [`flush_log`] before it ends.
+/// Sends log lines and panic messages to standard error. `directives` is a level or a filter such
+/// as `info,tertulia_api=debug`. The process must call [`flush_log`] before it exits.
 ///
 /// # Errors
-/// [`LogError`].
+/// Returns [`LogError`] if the directives are invalid or the logger cannot be installed.
 pub fn init_log(format: LineFormat, directives: &str) -> Result<(), LogError> {
     let invalid = |source| LogError::Directives { directives: directives.to_owned(), source };
-    // The later directive wins. `tungstenite` traces every frame of a WebSocket, tokens included.
+    // The last directive wins. Cap `tungstenite`, which traces every WebSocket frame, including
+    // tokens.
     let hide_tokens = "tungstenite=info";
     let filter = EnvFilter::try_new(format!("{directives},{hide_tokens}")).map_err(invalid)?;
     let registry = tracing_subscriber::registry().with(filter).with(RepeatFilter(&REPEATS));
@@ -72,7 +69,8 @@ pub fn init_log(format: LineFormat, directives: &str) -> Result<(), LogError> {
     QUEUE.backlog().has_writer = true;
     std::panic::set_hook(Box::new(|panic| {
         QUEUE.push(format!("{panic}\n{}\n", std::backtrace::Backtrace::capture()).as_bytes());
-        // The process ends with that thread. Other panics are caught, and their threads have work to do.
+        // A panic on the main thread exits the process. Other panics are caught, and their threads
+        // must not block.
         if std::thread::current().name() == Some("main") {
             QUEUE.flush_within(FLUSH_TIMEOUT);
         }
@@ -80,8 +78,8 @@ pub fn init_log(format: LineFormat, directives: &str) -> Result<(), LogError> {
     Ok(())
 }
 
-/// Writes what is left of the log to standard error, and then `exit_message`. If there is a log, this takes a second at
-/// most.
+/// Writes the remaining log lines and then `exit_message` to standard error. If logging is
+/// initialized, this takes at most one second.
 pub fn flush_log(exit_message: &str) {
     if !QUEUE.backlog().has_writer {
         let _ = io::stderr().write_all(exit_message.as_bytes());
@@ -92,7 +90,7 @@ pub fn flush_log(exit_message: &str) {
     QUEUE.flush_within(FLUSH_TIMEOUT);
 }
 
-/// The thread of the log.
+/// Runs the log writer thread.
 fn write_lines() {
     let mut last_check = tokio::time::Instant::now();
     loop {
@@ -102,7 +100,8 @@ fn write_lines() {
         if !is_written {
             backlog.count_dropped(&lines);
         }
-        // Only after a write that went well: else the report of a failed write would fail, again and again.
+        // Report drops only after a successful write. Otherwise the report itself would fail and be
+        // reported, forever.
         let dropped = if is_written { std::mem::take(&mut backlog.dropped) } else { 0 };
         backlog.is_writing = false;
         drop(backlog);
@@ -120,17 +119,17 @@ fn write_lines() {
     }
 }
 
-/// The lines that wait for the log's thread.
+/// Lines queued for the writer thread.
 struct LogQueue {
     backlog: Mutex<LogBacklog>,
-    /// Notified when the first line comes, and when the lines that were taken are written.
+    /// Notified when the queue becomes non-empty, and when a batch has been written.
     changed: Condvar,
 }
 
 struct LogBacklog {
-    /// Whole lines, at most [`LOG_WAITING_BYTES_MAX`].
+    /// Complete lines, at most [`LOG_WAITING_BYTES_MAX`] bytes in total.
     lines: Vec<u8>,
-    /// Lines that were dropped since the log last said so.
+    /// The number of lines dropped since the last report.
     dropped: u64,
     has_writer: bool,
     is_writing: bool,
@@ -163,7 +162,8 @@ impl LogQueue {
         backlog.lines.extend_from_slice(line);
     }
 
-    /// Takes the lines that wait; none if none comes within [`REPEAT_CHECK_INTERVAL`].
+    /// Takes all queued lines. Returns an empty buffer if none arrive within
+    /// [`REPEAT_CHECK_INTERVAL`].
     fn take(&self) -> Vec<u8> {
         let wait_result =
             self.changed.wait_timeout_while(self.backlog(), REPEAT_CHECK_INTERVAL, |it| {
@@ -181,7 +181,7 @@ impl LogQueue {
     }
 }
 
-/// The subscriber writes each line in one piece.
+/// The subscriber writes each line in a single call.
 impl Write for &LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line);

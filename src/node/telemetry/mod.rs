@@ -1,9 +1,9 @@
-//! Logs and metrics.
+//! Logging and metrics.
 //!
-//! Knows: the log subscriber, the metrics recorder, and in [`names`] every metric there is.
-//! Must not know: what is being measured; modules report through the `metrics` and `tracing` macros.
-//! Way in: [`init_log`] and [`install`], once per process. Way out: standard error, and [`Metrics::render`]
-//! for the handler of `/metrics`.
+//! Call [`init_log`] and [`install`] once per process. Logs go to standard error, and
+//! [`Metrics::render`] produces the body of `/metrics`. [`names`] lists every metric. This module
+//! must not know what is being measured; other modules report through the `metrics` and `tracing`
+//! macros.
 
 mod log;
 pub mod names;
@@ -15,35 +15,35 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, Promet
 use names::{METRICS, Metric, MetricKind};
 use std::sync::{Mutex, PoisonError};
 
-/// The process's metrics.
+/// A handle to the process's metrics recorder.
 #[derive(Clone)]
 pub struct Metrics {
     handle: PrometheusHandle,
 }
 
 impl Metrics {
-    /// All metrics in Prometheus's text format.
+    /// Renders all metrics in the Prometheus text format.
     #[must_use]
     pub fn render(&self) -> String {
         self.handle.render()
     }
 
-    /// Moves recorded values on to where `render` finds them; without it they pile up. To be
-    /// called every few seconds.
+    /// Drains recorded samples into the histograms. Call this every few seconds, or the samples
+    /// accumulate in memory.
     pub fn run_maintenance(&self) {
         self.handle.run_upkeep();
     }
 }
 
-/// There is no recorder, because something else installed one or a bucket list is empty.
+/// The recorder cannot be installed, because another one already is or a bucket list is empty.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot install the metrics recorder: {0}")]
 pub struct MetricsError(#[from] BuildError);
 
-/// Installs the process's recorder; when it is there already, hands it out once more.
+/// Installs the global recorder, or returns the existing handle on later calls.
 ///
 /// # Errors
-/// When something else installed a recorder.
+/// Returns an error if a different recorder is already installed.
 pub fn install() -> Result<Metrics, MetricsError> {
     static INSTALLED: Mutex<Option<Metrics>> = Mutex::new(None);
     let mut installed = INSTALLED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -52,7 +52,8 @@ pub fn install() -> Result<Metrics, MetricsError> {
     }
     let metrics = Metrics { handle: builder()?.install_recorder()? };
     METRICS.iter().for_each(describe);
-    // Prometheus sees no rise in a counter whose first value is 1.
+    // Start counters at 0, because Prometheus sees no increase in a counter whose first sample is
+    // 1.
     let counters =
         METRICS.iter().filter(|it| it.kind == MetricKind::Counter && it.labels.is_empty());
     counters.for_each(|it| metrics::counter!(it.name).increment(0));
@@ -62,16 +63,16 @@ pub fn install() -> Result<Metrics, MetricsError> {
     Ok(metrics)
 }
 
-/// Bounds of latency buckets, in seconds: 50 µs to 10 s, two or three a decade.
+/// Latency buckets in seconds, from 50 µs to 10 s, with two or three per decade.
 const LATENCY_BUCKETS: &[f64] = &[
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 5.0, 10.0,
 ];
-/// Bounds of buckets that count rows: powers of two up to the largest commit.
+/// Row count buckets: powers of two up to the largest commit.
 const ROW_BUCKETS: &[f64] = &[
     1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0, 4_096.0, 8_192.0,
 ];
-/// Bounds of buckets of sizes: 256 B to 16 MiB, times four.
+/// Size buckets from 256 B to 16 MiB, in steps of a factor of four.
 const SIZE_BUCKETS: &[f64] = &[
     256.0,
     1_024.0,

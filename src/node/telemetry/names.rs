@@ -1,20 +1,20 @@
-//! Every metric of a node: the one place that documents them.
+//! The definitions and help texts of all node metrics.
 
 use metrics::Unit;
 
-/// What a metric does.
+/// The Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricKind {
-    /// Only rises.
+    /// A value that only increases.
     Counter,
-    /// Rises and falls.
+    /// A value that can increase and decrease.
     Gauge,
     /// Counts observations in buckets.
     Histogram,
 }
 
 impl MetricKind {
-    /// Prometheus's word for it.
+    /// Returns the type name used by Prometheus.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -25,18 +25,15 @@ impl MetricKind {
     }
 }
 
-/// A metric and what it means.
+/// A metric definition.
 #[derive(Clone, Copy, Debug)]
 pub struct Metric {
-    /// Its name, as scraped.
+    /// The name as scraped.
     pub name: &'static str,
-    /// What it does.
     pub kind: MetricKind,
-    /// The unit of its values.
     pub unit: Unit,
-    /// What it means.
     pub help: &'static str,
-    /// The labels that every use of it carries.
+    /// The labels that every sample carries.
     pub labels: &'static [&'static str],
 }
 

@@ -1,6 +1,6 @@
-//! A refusal or a warning that comes again and again is one line a minute, with a count.
+//! Collapses repeated rejections, warnings and errors into one log line per minute, with a count.
 //!
-//! A client in a loop makes thousands of them a second, and would fill any disk with its lines.
+//! A client in a retry loop can cause thousands of them per second, which would fill the disk.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write as _};
@@ -12,20 +12,20 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-/// Bytes of a line by which it is told from others.
+/// Maximum number of bytes of a line that are compared to detect repeats.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// The lines that were logged within the last minute: by their kinds, and by their texts.
+/// The lines logged within the last minute, indexed by kind and then by text.
 pub(super) struct Repeats(Mutex<BTreeMap<LineKind, BTreeMap<String, Repeat>>>);
 
-/// The place in the code that logs a line, and the line's status or outcome. Neither is a client's text.
+/// A line's call site and its status or outcome. Neither contains client-supplied text.
 type LineKind = (&'static str, String);
 
 struct Repeat {
     metadata: &'static Metadata<'static>,
-    /// When the line, or its count, was logged last.
+    /// When the line or its count was last logged.
     logged_at: Instant,
-    /// How often it has come since.
+    /// The number of repeats since then.
     count: u64,
 }
 
@@ -34,7 +34,7 @@ impl Repeats {
         Self(Mutex::new(BTreeMap::new()))
     }
 
-    /// Whether a line is to be logged; if not, it is counted.
+    /// Returns whether a line should be logged. If not, counts it as a repeat.
     fn should_log(&self, metadata: &'static Metadata<'static>, line: LineText) -> bool {
         let LineText { mut text, failure, address } = line;
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
@@ -43,7 +43,8 @@ impl Repeats {
         let is_known = variants.contains_key(&text);
         let should_log = !is_known && variants.len() < LOG_VARIANTS_MAX;
         if !is_known && !should_log {
-            // A client that makes up a name for each try must not hide where the tries come from.
+            // A client that uses a different name on each attempt must not be able to hide its
+            // address.
             text = format!("(various lines from {}) {failure} {address}", metadata.target());
             if !variants.contains_key(&text) && variants.len() >= 2 * LOG_VARIANTS_MAX {
                 text = format!("(various lines from {}) {failure}", metadata.target());
@@ -54,7 +55,8 @@ impl Repeats {
         should_log
     }
 
-    /// Logs the counts of lines that were last logged so long ago, and forgets the lines that have not come again.
+    /// Logs the repeat counts of lines last logged at least `age` ago, and evicts those that have
+    /// not recurred.
     pub(super) fn report(&self, age: Duration) {
         let mut due = Vec::new();
         let mut by_kind = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -82,7 +84,7 @@ impl Repeats {
     }
 }
 
-/// Lets the first of equal refusals, warnings or errors through to the log.
+/// A layer that passes only the first of a series of identical rejections, warnings or errors.
 pub(super) struct RepeatFilter(pub(super) &'static Repeats);
 
 impl<S: Subscriber> Layer<S> for RepeatFilter {
@@ -98,13 +100,13 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
     }
 }
 
-/// The fields of a line, without those that differ in each request.
+/// The fields of a line, excluding those that differ on every request.
 #[derive(Default)]
 struct LineText {
     text: String,
-    /// The status of a request that has failed, or the outcome of an act in the audit log that was not done.
+    /// The status of a failed request, or the outcome of an unsuccessful audit event.
     failure: String,
-    /// The field with the client's address.
+    /// The client address field.
     address: String,
 }
 
@@ -144,7 +146,7 @@ mod tests {
     use tertulia_base::limits::LOG_DEDUP_WINDOW;
     use tracing_subscriber::layer::SubscriberExt as _;
 
-    /// The lines that some work logs.
+    /// Runs `work` and returns the lines that it logged.
     fn capture_log(work: impl FnOnce(&Repeats)) -> Vec<String> {
         let (repeats, mut file) =
             (Box::leak(Box::new(Repeats::new())), tempfile::tempfile().unwrap());
@@ -167,7 +169,7 @@ mod tests {
             }
             repeats.report(LOG_DEDUP_WINDOW);
             repeats.report(Duration::ZERO);
-            // The first has gone on, and is still counted. The second had ended.
+            // The 401 recurred, so it is still suppressed. The 403 did not, so it was evicted.
             request(401, 7);
             request(403, 8);
         });

@@ -1,9 +1,11 @@
-//! The set of dots a replica has seen of a stream. It *is* the tombstone: what is in the context
-//! and has no payload was settled (or is a hole, which is repaired) [R12, R13].
+//! The causal context: the set of dots that a replica has seen in a stream. The context doubles as
+//! the tombstone set: a dot that is in the context but has no payload is settled (or is a corrupt
+//! message, which repair restores) [R12, R13].
 //!
-//! Each start of a node begins a new origin. An origin can be *over*, together with all earlier starts of its
-//! node (of copies: by the same link and hop). Then all their numbers count as seen, whether they were drawn
-//! or not, and one entry stands for all of them [F16].
+//! Each incarnation of a node is a new origin. An origin can be *retired*, together with all
+//! earlier incarnations of its node (for copies, those with the same link and hop). All their
+//! sequence numbers then count as seen, whether or not they were allocated, and a single entry
+//! represents them all [F16].
 
 use super::dot::{Dot, KeyedId, Origin};
 use super::interval_set::IntervalSet;
@@ -12,27 +14,27 @@ use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{Incarnation, NodeId};
 
-/// Dots by origin. Merging is union.
+/// A set of dots, grouped by origin. Merging two sets takes their union.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DotSet {
-    /// Numbers of minted and derived dots; no set is empty. An origin that is over has [`IntervalSet::all`],
-    /// which also covers the earlier starts: they have no entry.
+    /// The sequence numbers of sequenced and derived dots. No set is empty. A retired origin maps
+    /// to [`IntervalSet::all`], which also covers the earlier incarnations, so those have no entry.
     #[serde(deserialize_with = "deserialize_canonical")]
     numbered: BTreeMap<Origin, IntervalSet>,
     keyed: BTreeSet<KeyedId>,
 }
 
 impl DotSet {
-    /// The empty set.
+    /// Creates an empty set.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a dot; returns whether it was new.
+    /// Adds a dot and returns whether it was new.
     pub fn insert(&mut self, dot: Dot) -> bool {
         match (dot.origin(), dot) {
-            // No message has the number 0.
+            // Sequence numbers start at 1.
             (Some((origin, seq)), _) if seq == 0 || self.is_retired(origin) => false,
             (Some((origin, seq)), _) => self.numbered.entry(origin).or_default().insert(seq),
             (None, Dot::Keyed(id)) => self.keyed.insert(id),
@@ -40,8 +42,8 @@ impl DotSet {
         }
     }
 
-    /// Takes a dot out; returns whether it was there. Contexts never shrink: this is for sets of
-    /// dots that are present.
+    /// Removes a dot and returns whether it was present. Contexts never shrink, so this is only for
+    /// sets that track stored messages.
     pub fn remove(&mut self, dot: Dot) -> bool {
         match (dot.origin(), dot) {
             (Some((origin, seq)), _) => {
@@ -57,7 +59,7 @@ impl DotSet {
         }
     }
 
-    /// Whether the dot is in the set.
+    /// Returns whether the set contains `dot`.
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
         match (dot.origin(), dot) {
@@ -70,12 +72,13 @@ impl DotSet {
         }
     }
 
-    /// All origins of numbered dots that are not over.
+    /// Returns the origins of all numbered dots, except retired origins.
     pub fn origins(&self) -> impl Iterator<Item = Origin> + '_ {
         self.numbered.iter().filter(|(_, set)| !set.is_all()).map(|(origin, _)| *origin)
     }
 
-    /// Marks an origin as over, and with it every earlier start of its node with the same `route`.
+    /// Retires an origin, along with every earlier incarnation of its node that has the same
+    /// `route`.
     pub fn retire(&mut self, origin: Origin) {
         if self.is_retired(origin) {
             return;
@@ -87,39 +90,40 @@ impl DotSet {
         self.numbered.insert(origin, IntervalSet::all());
     }
 
-    /// Whether any origin is over.
+    /// Returns whether any origin is retired.
     #[must_use]
     pub fn has_retired(&self) -> bool {
         self.numbered.values().any(IntervalSet::is_all)
     }
 
-    /// Whether an origin is over.
+    /// Returns whether `origin` is retired.
     #[must_use]
     pub fn is_retired(&self, origin: Origin) -> bool {
         self.last_retired(origin).is_some_and(|retired| retired.incarnation >= origin.incarnation)
     }
 
-    /// The last start that is over, of an origin's node with its `route`.
+    /// Returns the latest retired origin with the same node and `route` as `origin`.
     fn last_retired(&self, origin: Origin) -> Option<Origin> {
-        // The starts before it have no entry.
+        // Earlier incarnations have no entry, so only the first entry can be retired.
         let (first, set) =
             self.incarnations(Origin { incarnation: Incarnation(u64::MAX), ..origin }).next()?;
         set.is_all().then_some(*first)
     }
 
-    /// The starts of an origin's node with its `route`, up to that origin.
+    /// Returns the entries with the same node and `route` as `last`, up to and including `last`.
     fn incarnations(&self, last: Origin) -> impl Iterator<Item = (&Origin, &IntervalSet)> {
         self.numbered.range(Origin { incarnation: Incarnation(0), ..last }..=last)
     }
 
-    /// The numbers of an origin from 1 to `up_to` that are not in the set, as intervals, rising.
+    /// Returns the sequence numbers of `origin` in `1..=up_to` that are missing from the set, as
+    /// ascending intervals.
     pub fn gaps(&self, origin: Origin, up_to: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
         static NONE: IntervalSet = IntervalSet::new();
         let up_to = if self.is_retired(origin) { 0 } else { up_to };
         self.numbered.get(&origin).unwrap_or(&NONE).gaps(up_to)
     }
 
-    /// Whether all numbers of an origin from `first` to `last` are in the set.
+    /// Returns whether the set contains all sequence numbers of `origin` in `first..=last`.
     #[must_use]
     pub fn has_range(&self, origin: Origin, first: u64, last: u64) -> bool {
         let covers = |(f, l): (u64, u64)| f <= first && last <= l;
@@ -127,32 +131,34 @@ impl DotSet {
             || self.is_retired(origin)
     }
 
-    /// Takes out all numbers of an origin.
+    /// Removes all sequence numbers of `origin`.
     pub fn remove_origin(&mut self, origin: Origin) {
         self.numbered.remove(&origin);
     }
 
-    /// Adds the numbers of an origin from `first` to `last`, both included.
+    /// Adds the sequence numbers of `origin` in `first..=last`.
     pub fn insert_range(&mut self, origin: Origin, first: u64, last: u64) {
         if first <= last && !self.is_retired(origin) {
             self.numbered.entry(origin).or_default().insert_range(first, last);
         }
     }
 
-    /// The smallest number of an origin in the set.
+    /// Returns the lowest sequence number of `origin` in the set.
     #[must_use]
     pub fn min_seq(&self, origin: Origin) -> Option<u64> {
         self.numbered.get(&origin)?.intervals().next().map(|(first, _)| first)
     }
 
-    /// The greatest minted number of a node's boot; 0 when it has none, or is over.
+    /// Returns the highest sequence number among the sequenced dots of a node's incarnation, or 0
+    /// if it has none or is retired.
     #[must_use]
     pub fn max_seq(&self, node: NodeId, incarnation: Incarnation) -> u64 {
         let set = self.numbered.get(&Origin { route: None, node, incarnation });
         set.filter(|set| !set.is_all()).and_then(IntervalSet::max).unwrap_or(0)
     }
 
-    /// The highest boot seen of a node [R17: Stores from a lower one are refused].
+    /// Returns the highest incarnation seen for `node`. Store requests from a lower one are
+    /// rejected [R17].
     #[must_use]
     pub fn max_incarnation(&self, node: NodeId) -> Option<Incarnation> {
         let origin =
@@ -161,7 +167,7 @@ impl DotSet {
         self.numbered.range(range).next_back().map(|(origin, _)| origin.incarnation)
     }
 
-    /// All dots but those of origins that are over: it is not known how many were drawn there.
+    /// Iterates over all dots, except those of retired origins, whose allocated range is unknown.
     pub fn iter(&self) -> impl Iterator<Item = Dot> + '_ {
         let numbered =
             self.numbered.iter().filter(|(_, set)| !set.is_all()).flat_map(|(origin, set)| {
@@ -174,20 +180,20 @@ impl DotSet {
         numbered.chain(self.keyed.iter().map(|id| Dot::Keyed(*id)))
     }
 
-    /// The number of dots, without those of origins that are over.
+    /// Returns the number of dots, excluding those of retired origins.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.numbered.values().map(count).sum::<u64>() + self.keyed.len() as u64
     }
 
-    /// Whether there is none.
+    /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.numbered.is_empty() && self.keyed.is_empty()
     }
 
-    /// Takes out every dot that is in the other set; returns how many. An origin that is over stays whole,
-    /// unless it is over in the other set too.
+    /// Removes every dot that is in `other` and returns how many were removed. A retired origin is
+    /// left intact unless it is also retired in `other`.
     pub fn subtract(&mut self, other: &Self) -> u64 {
         let mut removed = 0;
         for (origin, set) in &other.numbered {
@@ -212,7 +218,7 @@ impl DotSet {
         removed
     }
 
-    /// The union: commutative, associative, idempotent.
+    /// Adds all dots of `other`. The merge is commutative, associative and idempotent.
     pub fn merge(&mut self, other: &Self) {
         for (origin, set) in &other.numbered {
             if set.is_all() {
@@ -224,13 +230,13 @@ impl DotSet {
         self.keyed.extend(other.keyed.iter().copied());
     }
 
-    /// The dots that are in both.
+    /// Returns the dots that are in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         let mut result = Self::new();
         for (origin, set) in &self.numbered {
             let common = match other.last_retired(*origin) {
-                // In both sets the starts up to the earlier one are over.
+                // The incarnations up to the earlier of the two are retired in both sets.
                 Some(retired) if set.is_all() && retired < *origin => {
                     result.numbered.insert(retired, IntervalSet::all());
                     continue;
@@ -245,7 +251,7 @@ impl DotSet {
                 result.numbered.insert(*origin, common);
             }
         }
-        // What the other set has of origins that are over in this one.
+        // Add the other set's dots from origins that are retired in this set.
         let covered =
             |(origin, set): &(&Origin, &IntervalSet)| !set.is_all() && self.is_retired(**origin);
         let covered = other.numbered.iter().filter(covered);
@@ -254,13 +260,13 @@ impl DotSet {
         result
     }
 
-    /// The set without its keyed dots.
+    /// Returns a copy of the set without its keyed dots.
     #[must_use]
     pub fn numbered(&self) -> Self {
         Self { numbered: self.numbered.clone(), keyed: BTreeSet::new() }
     }
 
-    /// The ids of the keyed dots.
+    /// Returns the ids of the keyed dots.
     pub fn keyed(&self) -> impl Iterator<Item = KeyedId> + '_ {
         self.keyed.iter().copied()
     }
@@ -270,7 +276,8 @@ fn count(set: &IntervalSet) -> u64 {
     if set.is_all() { 0 } else { set.len() }
 }
 
-/// Reads the numbered dots. Only the canonical form is accepted, because equal sets must have equal digests.
+/// Deserializes the numbered dots. Only the canonical form is accepted, because equal sets must
+/// have equal digests.
 fn deserialize_canonical<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<Origin, IntervalSet>, D::Error> {
@@ -339,7 +346,8 @@ mod tests {
         }
     }
 
-    /// Numbers below 90 are dots, those from 90 on are origins that are over.
+    /// Builds a set in which numbers below 90 represent dots and the rest represent retired
+    /// origins.
     fn set(numbers: &[u64]) -> DotSet {
         let mut set = DotSet::new();
         for n in numbers {
@@ -399,7 +407,7 @@ mod tests {
             prop_assert_eq!(removed, before.len() - remaining.len());
         }
 
-        /// An origin that is over is news only to a set that does not know it.
+        /// Subtraction also removes retired origins that the other set knows about.
         #[test]
         fn subtracting_a_superset_leaves_nothing(a in prop::collection::vec(0..102u64, 0..60),
                                          b in prop::collection::vec(0..102u64, 0..60)) {

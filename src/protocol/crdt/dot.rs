@@ -1,4 +1,4 @@
-//! A dot names one stored message of a stream, for ever.
+//! Dots: the permanent ids of the messages in a stream.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -9,17 +9,18 @@ use tertulia_base::encode::encode;
 use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, UserId};
 use tertulia_base::rules::{Rule, rule_on};
 
-/// Bytes of a dot, at most: a derived one has a link's 16 and four numbers.
+/// The maximum encoded size of a dot in bytes. A derived dot has a 16-byte link id and four
+/// integers.
 const DOT_BYTES: usize = 48;
 
-/// The name of a keyed message: 128 bits of a hash over what identifies one send [R31].
+/// The id of a keyed message: a 128-bit hash of the values that identify one send [R31].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyedId(pub [u8; 16]);
 
-/// The key under which a sender sent a message.
+/// The deduplication key that a sender supplied for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendKey<'a> {
-    /// The `Idempotency-Key` of the request, and the index of the message in it.
+    /// The request's `Idempotency-Key` and the index of the message within the request.
     Item(&'a str, u32),
     /// The message's own `dedup_id`.
     Dedup(&'a str),
@@ -30,7 +31,8 @@ pub enum SendKey<'a> {
 pub struct DedupKey(pub [u8; 16]);
 
 impl DedupKey {
-    /// A sender's key in one generation of a queue or topic. Each of its `purges` frees all keys [R34].
+    /// Hashes a sender's key for one generation of a queue or topic. The hash includes the number
+    /// of `purges`, so each purge frees all keys [R34].
     #[must_use]
     pub fn new(stream: Generation, purges: u64, sender: UserId, key: SendKey<'_>) -> Self {
         let hash = Sha256::new().chain_update(b"tertulia/1 key").chain_update(stream.0);
@@ -44,11 +46,10 @@ impl DedupKey {
     }
 }
 
-/// The time for which a send occupies its key. The coordinator fixes it, so it is the same on every replica and
-/// does not follow later changes of `dedup_window_seconds` [R31].
+/// The time span during which a send occupies its key. The coordinator sets it, so it is the same
+/// on every replica and is unaffected by later changes to `dedup_window_seconds` [R31].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DedupWindow {
-    /// The key.
     pub key: DedupKey,
     /// The start, in ms on the cluster clock.
     pub from_ms: u64,
@@ -57,7 +58,7 @@ pub struct DedupWindow {
 }
 
 impl DedupWindow {
-    /// A window that lasts `duration_ms`, and 1 ms at least.
+    /// Creates a window that lasts `duration_ms`, but at least 1 ms.
     #[must_use]
     pub fn new(key: DedupKey, from_ms: u64, duration_ms: u64) -> Self {
         Self { key, from_ms, until_ms: from_ms.saturating_add(duration_ms.max(1)) }
@@ -67,24 +68,25 @@ impl DedupWindow {
         self.until_ms.saturating_sub(self.from_ms).max(1)
     }
 
-    /// Whether two sends compete for one key.
+    /// Returns whether both windows have the same key and overlap in time.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.key == other.key && self.from_ms < other.until_ms && other.from_ms < self.until_ms
     }
 
-    /// Whether no send at this cluster time competes for the key: the window has ended, or the clock was set back
-    /// to long before it.
+    /// Returns whether no send at cluster time `wall_ms` can overlap this window, either because
+    /// the window has expired or because the clock was set back to long before it.
     #[must_use]
     pub fn is_expired(&self, wall_ms: u64) -> bool {
         wall_ms >= self.until_ms || wall_ms.saturating_add(self.duration_ms()) <= self.from_ms
     }
 
-    /// The name of the message that is sent with this window and content.
+    /// Returns the id of the message that is sent with this window and content.
     ///
-    /// Time is divided into periods as long as the window, and the name includes the period. Two attempts with one
-    /// name therefore have one content and overlapping windows: they are the same send. A retry whose coordinator
-    /// missed the first attempt gets the same name too, unless a period ended in between.
+    /// Time is divided into periods as long as the window, and the id includes the period. Two
+    /// attempts with the same id therefore have the same content and overlapping windows, so they
+    /// are the same send. A retry whose coordinator missed the first attempt also gets the same id,
+    /// unless a period ended in between.
     #[must_use]
     pub fn message_id(&self, content_mac: &[u8; 32]) -> KeyedId {
         let mut hash = Sha256::new().chain_update(b"tertulia/1 keyed").chain_update(self.key.0);
@@ -96,54 +98,60 @@ impl DedupWindow {
             hash.update(content_mac);
         }
         let mut id = truncate_hash(hash);
-        // Repair compares buckets by the first byte, and must see all messages under one key together.
+        // Repair assigns buckets by the first byte, and must see all messages with the same key
+        // together.
         id[0] = self.key.0[0];
         KeyedId(id)
     }
 }
 
-/// The name of a message within its stream. Only appended to: it is persisted and sent.
+/// The id of a message within its stream. It is persisted and sent between nodes, so variants may
+/// only be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Dot {
-    /// Drawn by a replica inside the commit that stores the message [R10, R17].
+    /// An id that a replica allocates in the commit that stores the message [R10, R17].
     Sequenced {
-        /// The replica.
+        /// The replica that allocated the id.
         node: NodeId,
-        /// Its boot: a number used before a crash is never used again [H12].
+        /// The replica's incarnation, which ensures that an id used before a crash is never
+        /// reused [H12].
         incarnation: Incarnation,
-        /// Dense from 1 within node, boot and stream.
+        /// The sequence number. It counts from 1 without gaps for each node, incarnation and
+        /// stream.
         seq: u64,
     },
-    /// A hash that is the same on whichever replica stores the message: see [`DedupWindow::message_id`].
+    /// A hash that is the same on every replica that stores the message. See
+    /// [`DedupWindow::message_id`].
     Keyed(KeyedId),
-    /// The copy that a link made of a minted message: the same dot on whichever node makes the copy.
+    /// The id of a link's copy of a sequenced message. It does not depend on which node makes the
+    /// copy.
     Derived {
         /// The link that made the copy.
         link: LinkId,
-        /// How many links have copied the message so far.
+        /// The number of links that have copied the message so far.
         hop: u8,
-        /// The node of the source's dot.
+        /// The node of the source dot.
         node: NodeId,
-        /// Its boot.
+        /// The incarnation of the source dot.
         incarnation: Incarnation,
-        /// Its number.
+        /// The sequence number of the source dot.
         seq: u64,
     },
 }
 
-/// A sequence of numbers of dots. The dots of one origin are kept as intervals.
+/// The scope within which sequence numbers are allocated. The dots of one origin are stored as
+/// intervals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Origin {
-    /// The link and hop of copies; none: minted.
+    /// The link and hop for derived dots, or `None` for sequenced dots.
     pub route: Option<(LinkId, u8)>,
-    /// The node.
     pub node: NodeId,
-    /// Its boot.
     pub incarnation: Incarnation,
 }
 
 impl Dot {
-    /// The dot of this message's copy: a pure function, so that copying twice stores one copy [F17].
+    /// Returns the dot of this message's copy. The result is deterministic, so copying twice stores
+    /// only one copy [F17].
     #[must_use]
     pub fn derive_copy(self, link: LinkId, hop: u8) -> Self {
         if let Self::Sequenced { node, incarnation, seq } = self {
@@ -153,8 +161,9 @@ impl Dot {
         Self::Keyed(KeyedId(truncate_hash(hash.chain_update([hop]).chain_update(self.to_bytes()))))
     }
 
-    /// The name of this message's copy after a move out of `source`, into a queue that was purged `purges` times.
-    /// A repeated move stores one copy, unless a purge has removed the first [R34].
+    /// Returns the id of this message's copy after a move from `source` to a queue that has been
+    /// purged `purges` times. A repeated move stores only one copy, unless a purge has removed the
+    /// first [R34].
     #[must_use]
     pub fn moved_id(self, source: Generation, purges: u64) -> KeyedId {
         let hash = Sha256::new().chain_update(b"tertulia/1 moved").chain_update(source.0);
@@ -163,7 +172,7 @@ impl Dot {
         ))
     }
 
-    /// The hash in a keyed dot; `None` for a numbered one.
+    /// Returns the hash of a keyed dot, or `None` for a numbered dot.
     #[must_use]
     pub fn key(self) -> Option<KeyedId> {
         match self {
@@ -172,7 +181,7 @@ impl Dot {
         }
     }
 
-    /// Its origin and number there; a keyed dot has none.
+    /// Returns the origin and sequence number, or `None` for a keyed dot.
     #[must_use]
     pub fn origin(self) -> Option<(Origin, u64)> {
         match self {
@@ -186,16 +195,17 @@ impl Dot {
         }
     }
 
-    /// Parses what `Display` writes.
+    /// Parses the `Display` form.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let dot: Self = postcard::from_bytes(&bytes).ok()?;
-        // One text per dot: padding bytes or longer encodings name nothing.
+        // Each dot has exactly one string form, so trailing bytes and overlong encodings are
+        // rejected.
         (dot.to_string() == text).then_some(dot)
     }
 
-    /// Its canonical bytes.
+    /// Returns the canonical encoding.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         encode(self, DOT_BYTES)

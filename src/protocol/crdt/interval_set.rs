@@ -1,37 +1,38 @@
-//! A set of numbers as inclusive intervals: small when the numbers are dense.
+//! A set of integers stored as inclusive intervals, which is compact when the integers are dense.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
-/// A set of `u64`, kept as disjoint intervals that do not touch: one canonical form per set.
+/// A set of `u64`, stored as disjoint, non-adjacent intervals so that each set has one canonical
+/// form.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IntervalSet {
-    /// First to last number of each interval. Invariant: `last[i] + 1 < first[i + 1]`.
+    /// Maps the first number of each interval to its last. Invariant: `last[i] + 1 < first[i + 1]`.
     #[serde(deserialize_with = "deserialize_disjoint")]
     intervals: BTreeMap<u64, u64>,
 }
 
 impl IntervalSet {
-    /// The empty set.
+    /// Creates an empty set.
     #[must_use]
     pub const fn new() -> Self {
         Self { intervals: BTreeMap::new() }
     }
 
-    /// Every number that a message can have, and 0, which none has.
+    /// Returns the set of all valid sequence numbers plus 0, which no message uses.
     #[must_use]
     pub fn all() -> Self {
         Self { intervals: BTreeMap::from([(0, SEQ_MAX)]) }
     }
 
-    /// Whether it is [`IntervalSet::all`].
+    /// Returns whether this set is [`IntervalSet::all`].
     #[must_use]
     pub fn is_all(&self) -> bool {
         self.intervals.get(&0) == Some(&SEQ_MAX)
     }
 
-    /// Adds one number; returns whether it was new.
+    /// Adds a number and returns whether it was new.
     pub fn insert(&mut self, n: u64) -> bool {
         if self.contains(n) {
             return false;
@@ -40,7 +41,7 @@ impl IntervalSet {
         true
     }
 
-    /// Adds all numbers from `first` to `last`, both included.
+    /// Adds all numbers in `first..=last`.
     pub fn insert_range(&mut self, first: u64, last: u64) {
         if first > last {
             return;
@@ -63,7 +64,7 @@ impl IntervalSet {
         self.intervals.insert(first, last);
     }
 
-    /// Takes one number out; returns whether it was there.
+    /// Removes a number and returns whether it was present.
     pub fn remove(&mut self, n: u64) -> bool {
         let Some((&first, &last)) = self.intervals.range(..=n).next_back() else { return false };
         if last < n {
@@ -79,37 +80,37 @@ impl IntervalSet {
         true
     }
 
-    /// Whether the number is in the set.
+    /// Returns whether the set contains `n`.
     #[must_use]
     pub fn contains(&self, n: u64) -> bool {
         self.intervals.range(..=n).next_back().is_some_and(|(_, &last)| last >= n)
     }
 
-    /// The greatest number.
+    /// Returns the largest number.
     #[must_use]
     pub fn max(&self) -> Option<u64> {
         self.intervals.last_key_value().map(|(_, &last)| last)
     }
 
-    /// Whether the set is empty.
+    /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.intervals.is_empty()
     }
 
-    /// The number of elements; for the whole range of `u64` one less.
+    /// Returns the number of elements, saturating at `u64::MAX`.
     #[must_use]
     pub fn len(&self) -> u64 {
         let lens = self.intervals.iter().map(|(first, last)| (last - first).saturating_add(1));
         lens.fold(0, u64::saturating_add)
     }
 
-    /// The intervals, rising.
+    /// Returns the intervals in ascending order.
     pub fn intervals(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.intervals.iter().map(|(&first, &last)| (first, last))
     }
 
-    /// The numbers from 1 to `up_to` that are not in the set, as intervals, rising.
+    /// Returns the numbers in `1..=up_to` that are missing from the set, as ascending intervals.
     pub fn gaps(&self, up_to: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
         let mut next = 1_u64;
         self.intervals()
@@ -122,7 +123,7 @@ impl IntervalSet {
             .filter(|(first, last)| first <= last)
     }
 
-    /// The numbers that are in both.
+    /// Returns the numbers that are in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         let mut result = Self::new();
@@ -141,7 +142,7 @@ impl IntervalSet {
         result
     }
 
-    /// Takes out every number that is in the other set; returns how many.
+    /// Removes every number that is in `other` and returns how many were removed.
     pub fn subtract(&mut self, other: &Self) -> u64 {
         let mut removed = 0;
         for (first, last) in other.intervals() {
@@ -152,7 +153,7 @@ impl IntervalSet {
 
     fn remove_range(&mut self, first: u64, last: u64) -> u64 {
         let mut removed = 0;
-        // What begins before the range and reaches into it is cut.
+        // Truncate an interval that starts before the range and extends into it.
         if let Some((&f, &l)) = self.intervals.range(..first).next_back()
             && l >= first
         {
@@ -173,7 +174,7 @@ impl IntervalSet {
         removed
     }
 
-    /// The union: commutative, associative, idempotent.
+    /// Adds all numbers of `other`. The merge is commutative, associative and idempotent.
     pub fn merge(&mut self, other: &Self) {
         for (first, last) in other.intervals() {
             self.insert_range(first, last);
@@ -181,11 +182,13 @@ impl IntervalSet {
     }
 }
 
-/// The greatest number that is accepted from another node: a million a second for nine years of one boot. An
-/// interval beyond it could mark all future numbers of an origin as known [R14].
+/// The highest sequence number accepted from another node: enough for a million messages per second
+/// over nine years of one incarnation. An interval beyond it could mark all future sequence numbers
+/// of an origin as seen [R14].
 const SEQ_MAX: u64 = 1 << 48;
 
-/// Reads intervals. Those that break the invariant are refused: the operations would compute wrong results.
+/// Deserializes intervals and rejects any that violate the invariant, since set operations would
+/// give wrong results.
 fn deserialize_disjoint<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<u64, u64>, D::Error> {

@@ -1,8 +1,7 @@
-//! State that merges.
+//! Mergeable state (CRDTs): dots, dot sets and versioned values.
 //!
-//! Knows: dots, sets of them, joins. Pure: no clock, no disk, no network.
-//! Must not know: what a message, a queue or a user is.
-//! Way in: `protocol`, `replication`, `metadata`. Way out: none but `base`.
+//! This module is pure: it uses no clock, disk or network, and must not know about messages, queues
+//! or users. It depends only on `base`, and is used by `protocol`, `replication` and `metadata`.
 
 pub mod context;
 pub mod dot;

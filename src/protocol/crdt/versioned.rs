@@ -1,6 +1,6 @@
-//! A register whose versions are decided elsewhere, by compare-and-swap: its join takes the
-//! greater version [F8]. That is an `LWWReg` with the version as its marker; the version is
-//! unique because a majority decided it, which is what makes the marker legal.
+//! A register whose versions are decided elsewhere by compare-and-swap. A join keeps the higher
+//! version [F8]. This is an `LWWReg` with the version as its marker, which is valid because a
+//! majority decides each version exactly once.
 
 use crdts::{CvRDT, LWWReg};
 
@@ -10,39 +10,37 @@ pub struct Versioned<V> {
     register: LWWReg<V, u64>,
 }
 
-/// One version was decided twice, with different content: a bug [F8].
+/// The same version was decided twice with different content, which indicates a bug [F8].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("version {version} has two conflicting values")]
 pub struct VersionConflict {
-    /// The version.
     pub version: u64,
 }
 
 impl<V: PartialEq> Versioned<V> {
-    /// A value at its version.
+    /// Creates a value with the given version.
     #[must_use]
     pub fn new(version: u64, value: V) -> Self {
         Self { register: LWWReg { val: value, marker: version } }
     }
 
-    /// The version.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.register.marker
     }
 
-    /// The value.
     #[must_use]
     pub fn value(&self) -> &V {
         &self.register.val
     }
 
-    /// Takes over the other if its version is greater; answers whether it did.
+    /// Replaces this value with `other` if that has a higher version, and returns whether it did.
     ///
     /// # Errors
-    /// [`VersionConflict`] when the versions are equal and the contents differ; nothing changes then.
+    /// Returns [`VersionConflict`] and changes nothing if the versions are equal but the contents
+    /// differ.
     pub fn join(&mut self, other: Self) -> Result<bool, VersionConflict> {
-        // `merge` alone would keep either side in silence.
+        // `merge` alone would silently keep one side of a conflict.
         let version = other.version();
         self.register.validate_merge(&other.register).map_err(|_| VersionConflict { version })?;
         let is_newer = version > self.version();
@@ -57,7 +55,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A history in which each version was decided once.
+    /// Returns the value at `version` in a history where each version was decided once.
     fn at_version(version: u64) -> Versioned<String> {
         Versioned::new(version, format!("content {}", version.wrapping_mul(0x9e37_79b9)))
     }
@@ -70,7 +68,7 @@ mod tests {
     proptest! {
         #[test]
         fn f8_join_is_commutative_associative_and_idempotent(a: u64, b: u64, c: u64, small: u64) {
-            // Near versions too, so that equal ones are met.
+            // Also use small versions, so that equal versions occur.
             for (a, b, c) in [(a, b, c), (small % 3, a % 3, b % 3)] {
                 let (a, b, c) = (at_version(a), at_version(b), at_version(c));
                 prop_assert_eq!(join(a.clone(), b.clone()), join(b.clone(), a.clone()));

@@ -1,12 +1,12 @@
-//! How a cluster is founded: the first layout is the set of nodes that answer at the seeds, and is in force
-//! once all of them have voted for it [F13].
+//! Cluster bootstrap. The initial layout is the set of nodes that respond at the seed addresses,
+//! and it becomes active once all of them have voted for it [F13].
 //!
-//! A node votes only once, and its vote is durable before another node learns of it. A layout is in force
-//! with the votes of *all* its members; so two layouts that share a member are never both in force, whatever
-//! seeds their operators wrote. A node votes only when all seeds answer with the same list of seeds, so that
-//! no vote is wasted on a misspelt list.
+//! A node votes only once, and persists its vote before any other node learns of it. A layout needs
+//! the votes of *all* its members, so two layouts that share a member can never both be active,
+//! however the seeds are configured. A node votes only when all seeds report the same seed list, so
+//! that no vote is wasted on a mistyped list.
 //!
-//! Nothing here waits or sends: [`Bootstrap::process_round`] judges one round of answers.
+//! This module does no I/O: [`Bootstrap::process_round`] evaluates one round of responses.
 
 use super::members::InitialLayout;
 use serde::{Deserialize, Serialize};
@@ -15,135 +15,111 @@ use std::fmt;
 use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// How far a node has come in founding its cluster. Durable before other nodes see it. Only appended to.
+/// A node's bootstrap progress. It is persisted before other nodes see it. Variants may only be
+/// appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BootstrapState {
     /// The node has not voted.
     Waiting,
-    /// The node has voted for this first layout. It never votes for another one.
+    /// The node has voted for this initial layout and never votes for another.
     Voted(InitialLayout),
-    /// The node has seen this layout in force.
+    /// The node has seen this layout become active.
     Active {
-        /// The layout.
         layout: InitialLayout,
-        /// Whether the node is one of its members, and remembers all that it ever promised.
+        /// Whether the node is a member of the layout and has retained all its promises.
         is_member: bool,
     },
 }
 
 impl BootstrapState {
-    /// The state of a node that is a cluster of its own.
+    /// Returns the state of a single-node cluster.
     #[must_use]
     pub fn single_node(node: NodeId) -> Self {
         Self::Active { layout: InitialLayout::single_node(node), is_member: true }
     }
 }
 
-/// What a node tells other nodes about itself. Only appended to.
+/// The bootstrap state that a node advertises to its peers. Fields may only be appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapReport {
-    /// The node.
     pub node: NodeId,
-    /// The seeds in its configuration. It expects as many nodes.
+    /// The node's configured seeds. The node expects one node per seed.
     pub seeds: BTreeSet<String>,
-    /// How far it has come.
     pub state: BootstrapState,
-    /// The version of the layout that the node uses; 0: it has none.
+    /// The layout version that the node uses, or 0 if it has none.
     pub version: u64,
-    /// Whether it knows of any user, queue or topic.
+    /// Whether the node knows of any user, queue or topic.
     pub has_data: bool,
 }
 
-/// What a node that is a cluster of its own finds at its seeds.
+/// The result of a single-node cluster's check of its seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiscoveredPeers {
-    /// Nothing that concerns it.
+    /// No peer affects this node.
     None,
-    /// Other nodes know a later layout of this node's cluster. As the only member it would have decided that
-    /// itself, so its folder is an older copy.
+    /// Peers know a newer layout of this node's cluster. As the only member, this node would have
+    /// decided that layout itself, so its data directory must be an older copy.
     NewerLayout,
-    /// Other nodes have a cluster, and this one is empty: the node gives it up and may join theirs.
+    /// Peers have their own cluster and this one is empty, so the node abandons its cluster and may
+    /// join theirs.
     PreferredCluster,
 }
 
-/// The result of one round of questions: for each other seed its answer, or why there is none.
+/// The result of one round of queries: the response or error for each of the other seeds.
 pub type BootstrapRound = BTreeMap<String, Result<BootstrapReport, String>>;
 
-/// What to do after a round.
+/// The action to take after a round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapStep {
-    /// Make the vote for this layout durable, and then pass it to [`Bootstrap::set_state`].
+    /// Persist the vote for this layout, then pass the new state to [`Bootstrap::set_state`].
     Vote(InitialLayout),
-    /// This layout is in force: make that durable, and then pass it to [`Bootstrap::set_state`].
+    /// Persist this layout as active, then pass the new state to [`Bootstrap::set_state`].
     Activate {
-        /// The layout.
         layout: InitialLayout,
-        /// Whether the node enters as a member.
+        /// Whether the node is a member of the layout.
         is_member: bool,
     },
-    /// Ask again. The obstacles are for the operator to read.
+    /// Query the seeds again. The blockers are shown to the operator.
     Wait(Vec<Blocker>),
 }
 
-/// Why the cluster is not founded yet. The texts are for its operator.
+/// A reason why the cluster has not bootstrapped yet. The messages are addressed to the operator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Blocker {
-    /// A seed gives no answer.
-    Unreachable {
-        /// Which.
-        seed: String,
-        /// What is known of it.
-        reason: String,
-    },
-    /// A node has other seeds.
+    /// A seed does not respond.
+    Unreachable { seed: String, reason: String },
+    /// A peer has a different seed list.
     SeedMismatch {
-        /// Where it is.
         seed: String,
-        /// Seeds that only that node has.
+        /// The seeds that only the peer lists.
         extra: Vec<String>,
-        /// Seeds that only this node has.
+        /// The seeds that only this node lists.
         missing: Vec<String>,
     },
-    /// A node answers at two of the seeds.
+    /// The same node responds at two seeds.
     DuplicateNode {
-        /// The node.
         node: NodeId,
-        /// One of them.
+        /// One of the two seeds.
         seed: String,
     },
-    /// A node has given its vote to another set of nodes.
-    ConflictingVote {
-        /// Where it is.
-        seed: String,
-    },
-    /// A node has yet to vote.
-    NotVoted {
-        /// Where it is.
-        seed: String,
-    },
-    /// The node at a seed is not the one that this node voted with.
-    ReplacedNode {
-        /// Where.
-        seed: String,
-    },
-    /// A node is in another cluster than the one that this node voted for.
-    OtherCluster {
-        /// Where it is.
-        seed: String,
-    },
-    /// A node that this one voted with is at none of the seeds.
-    MissingNode {
-        /// The node.
-        node: NodeId,
-    },
-    /// Seeds belong to different clusters.
+    /// A peer has voted for a different set of nodes.
+    ConflictingVote { seed: String },
+    /// A peer has not voted yet.
+    NotVoted { seed: String },
+    /// The node at a seed is not in the layout that this node voted for.
+    ReplacedNode { seed: String },
+    /// A peer belongs to a different cluster than the one that this node voted for.
+    OtherCluster { seed: String },
+    /// A node in the layout that this node voted for is not at any of the seeds.
+    MissingNode { node: NodeId },
+    /// The seeds belong to different clusters.
     TwoClusters {
-        /// Two of them.
+        /// Two seeds in different clusters.
         seeds: [String; 2],
     },
-    /// This node has set a member's damaged store aside, and finds no other member.
+    /// This node has quarantined a member's corrupt store and cannot reach any other member.
     NoMembers {
-        /// The member that it replaces.
+        /// The member that this node replaces.
         replaces: NodeId,
     },
 }
@@ -203,7 +179,8 @@ impl fmt::Display for Blocker {
     }
 }
 
-/// What a node says at `/readyz` while it waits to replace the member whose damaged store it has set aside.
+/// Returns the message that a node reports at `/readyz` while it waits to replace the member whose
+/// corrupt store it has quarantined.
 #[must_use]
 pub fn replacement_hint(old: NodeId) -> String {
     format!(
@@ -214,7 +191,7 @@ pub fn replacement_hint(old: NodeId) -> String {
     )
 }
 
-/// The founding of a cluster, as one node sees it.
+/// One node's bootstrap state machine.
 #[derive(Clone, Debug)]
 pub struct Bootstrap {
     node: NodeId,
@@ -222,13 +199,14 @@ pub struct Bootstrap {
     state: BootstrapState,
     version: u64,
     has_data: bool,
-    /// The nodes known to have voted as this node did. A vote never changes, so old answers count too.
+    /// The nodes known to have voted for the same layout as this node. Votes never change, so old
+    /// responses count too.
     votes: BTreeSet<NodeId>,
     replaces: Option<NodeId>,
 }
 
 impl Bootstrap {
-    /// From the durable state of a node; see [`BootstrapReport`].
+    /// Creates the state machine from a node's persisted state. See [`BootstrapReport`].
     #[must_use]
     pub fn new(report: BootstrapReport) -> Self {
         let BootstrapReport { node, seeds, state, version, has_data } = report;
@@ -243,14 +221,14 @@ impl Bootstrap {
         }
     }
 
-    /// Names the member whose damaged store this node has set aside, if any. Such a node only enters an existing
-    /// cluster.
+    /// Sets the member whose corrupt store this node has quarantined, if any. Such a node only
+    /// joins an existing cluster.
     #[must_use]
     pub fn with_replaced_member(self, replaces: Option<NodeId>) -> Self {
         Self { replaces, ..self }
     }
 
-    /// What this node tells other nodes about itself.
+    /// Returns the state that this node advertises to its peers.
     #[must_use]
     pub fn report(&self) -> BootstrapReport {
         let (seeds, state) = (self.seeds.clone(), self.state.clone());
@@ -263,8 +241,8 @@ impl Bootstrap {
         }
     }
 
-    /// Judges a round for a node that is a cluster of its own. Of several such clusters without data the one
-    /// with the lowest node id stays, and so does one that other nodes have entered.
+    /// Evaluates a round for a single-node cluster. Among several empty single-node clusters, the
+    /// one with the lowest node id survives, as does any that other nodes have joined.
     #[must_use]
     pub fn classify_peers(&self, round: &BootstrapRound) -> DiscoveredPeers {
         let own_layout = InitialLayout::single_node(self.node);
@@ -295,18 +273,17 @@ impl Bootstrap {
         if should_yield { DiscoveredPeers::PreferredCluster } else { DiscoveredPeers::None }
     }
 
-    /// How far the node has come.
     #[must_use]
     pub fn state(&self) -> &BootstrapState {
         &self.state
     }
 
-    /// Takes over a step that is durable now.
+    /// Updates the state. The caller must have persisted it.
     pub fn set_state(&mut self, state: BootstrapState) {
         self.state = state;
     }
 
-    /// Judges a round of answers. `round` has every seed but the own one.
+    /// Evaluates a round of responses. `round` contains every seed except this node's own.
     #[must_use]
     pub fn process_round(&mut self, round: &BootstrapRound) -> BootstrapStep {
         match self.state.clone() {
@@ -318,12 +295,13 @@ impl Bootstrap {
         }
     }
 
-    /// The next step of a node that has not voted: it enters a layout that is in force, or votes.
+    /// Returns the next step for a node that has not voted: it adopts an active layout, votes or
+    /// waits.
     fn decide_vote(&self, round: &BootstrapRound) -> BootstrapStep {
         let mut active = active_layouts(round);
         if let Some((seed, layout)) = active.next() {
-            // Never as a member: if the layout names this node, the node has voted, and a folder without that
-            // vote is an older copy [R4].
+            // The node does not join as a member. If the layout includes this node, the node has
+            // voted, so a data directory without that vote is an older copy [R4].
             return match active.find(|(_, other)| *other != layout) {
                 None => BootstrapStep::Activate { layout: layout.clone(), is_member: false },
                 Some((other, _)) => {
@@ -332,7 +310,7 @@ impl Bootstrap {
                 }
             };
         }
-        // If all stores were damaged, the cluster must not start over empty [R59].
+        // If all stores were corrupt, the cluster must not start over empty [R59].
         if let Some(replaces) = self.replaces.filter(|_| rule_on(Rule::ReplacementsDoNotBootstrap))
         {
             return BootstrapStep::Wait(vec![Blocker::NoMembers { replaces }]);
@@ -356,7 +334,8 @@ impl Bootstrap {
         }
         let layout = InitialLayout::new(nodes);
         if blockers.is_empty() {
-            // A node that voted for another layout never votes for this one: do not waste a vote on it.
+            // A peer that voted for another layout will never vote for this one, so a vote for it
+            // would be wasted.
             let conflicting = round.iter().filter(|(_, response)| {
                 matches!(response, Ok(BootstrapReport { state: BootstrapState::Voted(vote), .. })
                     if *vote != layout)
@@ -369,7 +348,8 @@ impl Bootstrap {
         }
     }
 
-    /// The next step of a node that has voted: it counts the votes, and enters only the layout it voted for.
+    /// Counts the votes and returns the next step for a node that has voted. The node only adopts
+    /// the layout that it voted for.
     fn count_votes(&mut self, layout: InitialLayout, round: &BootstrapRound) -> BootstrapStep {
         if active_layouts(round).any(|(_, active)| *active == layout) {
             return BootstrapStep::Activate { layout, is_member: true };

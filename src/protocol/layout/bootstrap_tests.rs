@@ -1,5 +1,5 @@
-//! The founding of clusters under failure schedules: nodes crash between their steps, lose their disks,
-//! change their seeds, and receive outdated answers.
+//! Tests of cluster bootstrap under failure schedules: nodes crash between steps, lose their disks,
+//! change their seeds and receive stale responses.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
@@ -7,18 +7,18 @@ use proptest::prelude::*;
 
 const HOSTS: usize = 5;
 
-/// What a node without any user, queue or topic tells of itself.
+/// Returns the report of a node that has no users, queues or topics.
 fn report(node: NodeId, seeds: BTreeSet<String>, state: BootstrapState) -> BootstrapReport {
     BootstrapReport { node, seeds, state, version: 0, has_data: false }
 }
 
-/// A node at an address. What is durable survives a crash, the rest does not.
+/// A node at an address. Only its durable state survives a crash.
 struct Host {
     node: NodeId,
     seeds: BTreeSet<String>,
     durable: BootstrapState,
     bootstrap: Bootstrap,
-    /// Decided, not durable yet.
+    /// A state that is decided but not yet persisted.
     pending: Option<BootstrapState>,
 }
 
@@ -49,26 +49,26 @@ fn seed_list(mask: u8, own_index: usize) -> BTreeSet<String> {
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// The node asks its seeds. Each gives its current answer, or (bit in `lost`) none, or (bit in `stale`) an
-    /// earlier one.
+    /// The node queries its seeds. Each seed returns its current report, nothing (if its bit in
+    /// `lost` is set) or an earlier report (if its bit in `stale` is set).
     Round {
         index: usize,
         lost: u8,
         stale: u8,
     },
-    /// What the node has decided becomes durable.
+    /// The node persists its pending state.
     Sync {
         index: usize,
     },
     Crash {
         index: usize,
     },
-    /// The disk is lost: another node starts at this address, with these seeds.
+    /// The disk is lost, and a new node starts at this address with these seeds.
     Wipe {
         index: usize,
         mask: u8,
     },
-    /// The node is started with other seeds.
+    /// The node restarts with different seeds.
     Reseed {
         index: usize,
         mask: u8,
@@ -77,7 +77,7 @@ enum Event {
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
     let index = || 0..HOSTS;
-    // In most rounds all seeds answer: else no cluster would ever be founded.
+    // All seeds respond in most rounds. Otherwise no cluster would ever bootstrap.
     let rare_mask = || prop_oneof![4 => Just(0u8), 1 => any::<u8>()];
     let event = prop_oneof![
         12 => (index(), rare_mask(), rare_mask()).prop_map(|(index, lost, stale)| Event::Round { index, lost, stale }),
@@ -122,7 +122,7 @@ impl World {
         }
         let host = &mut self.hosts[index];
         if matches!(host.durable, BootstrapState::Active { .. }) {
-            return; // A node in a cluster asks its seeds no more.
+            return; // A node in a cluster no longer queries its seeds.
         }
         host.pending = match host.bootstrap.process_round(&round) {
             BootstrapStep::Vote(layout) => Some(BootstrapState::Voted(layout)),
@@ -295,7 +295,8 @@ fn f13_node_without_a_vote_joins_as_non_member() {
     use BootstrapState::{Active, Voted, Waiting};
     let active = response_from(2, Active { layout: layout_of([1, 2, 3]), is_member: true });
     let lost = || Err("lost".to_owned());
-    // Not as a member, though the layout names this node: its folder is an older copy [R4].
+    // The node does not become a member even though the layout includes it, because its data
+    // directory is an older copy [R4].
     let step = step_after(Waiting, active.clone(), lost());
     assert_eq!(step, BootstrapStep::Activate { layout: layout_of([1, 2, 3]), is_member: false });
     let step = step_after(Voted(layout_of([1, 2, 3])), active, lost());
@@ -320,7 +321,7 @@ fn golden_bytes_of_report_and_state() {
     );
 }
 
-/// What a node that is a cluster of its own finds when these nodes answer at its seeds.
+/// Returns what a single-node cluster concludes when `others` respond at its seeds.
 fn classify(has_data: bool, others: &[BootstrapReport]) -> DiscoveredPeers {
     let own = BootstrapReport {
         version: 3,
@@ -375,7 +376,8 @@ fn f13_one_of_several_empty_single_node_clusters_survives() {
     );
 }
 
-/// [R4] The folder is from before other nodes joined: as the only member it would decide alone.
+/// [R4] The data directory predates the joining of other nodes, so the node would decide alone as
+/// the only member.
 #[test]
 fn r4_single_node_with_outdated_layout_is_an_older_copy() {
     let state =

@@ -1,13 +1,14 @@
-//! Orders to change the layout, and the versions that carry them out.
+//! Layout commands and the layout versions that carry them out.
 //!
-//! A change has two phases. First each node that will keep more copies it, while the old replicas decide
-//! alone: a newcomer that dies blocks no request. Then every operation needs a majority of the old and of the
-//! new replicas, and the same nodes copy the little that was decided since their first copy. After that the
-//! new seats are in force.
+//! A change has two phases. In the copy phase, each node whose share grows copies the additional
+//! data while the old replicas decide alone, so a joining node that crashes blocks no requests. In
+//! the joint phase, every operation needs a majority of both the old and the new replicas, and the
+//! same nodes copy the few decisions made since their first pass. After that the new membership is
+//! active.
 //!
-//! An order that comes during a change becomes part of it: a change has one goal, the seats at its end. Until
-//! then the old replicas know everything, so the goal may change at any time, and members that are lost
-//! together leave by one change.
+//! A command that arrives during a change is merged into it, because a change has a single target:
+//! the members at its end. Until then the old replicas have all the data, so the target may change
+//! at any time, and members that are lost together leave in one change.
 
 use super::placement::Placement;
 use super::versions::{Layout, LayoutMember};
@@ -16,111 +17,109 @@ use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
 
-/// What a change is for. Persisted: only appended to.
+/// The purpose of a change. It is persisted, so variants may only be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeKind {
-    /// A new node takes the place of a member.
+    /// A new node replaces a member.
     Replace,
-    /// A new node becomes one more member.
+    /// A new node becomes an additional member.
     Join,
-    /// A member hands all it has over, and leaves.
+    /// A member transfers all its data and leaves.
     Drain,
-    /// A lost member is given up, and no node takes its place.
+    /// A lost member is removed without a replacement.
     Remove,
-    /// The share of a member changes, or its zone.
+    /// A member's weight or zone changes.
     SetWeight,
-    /// A member that is away replicates no stream until it is back.
+    /// An offline member replicates no streams until it is back online.
     Exclude,
 }
 
-/// How far a change has come. Persisted: only appended to.
+/// The phase of a change. It is persisted, so variants may only be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangePhase {
-    /// The old replicas decide alone; nodes that will keep more copy it.
+    /// The old replicas decide alone while nodes whose share grows copy the additional data.
     Copy,
-    /// The old and the new replicas decide together [R48]; what was decided before that is copied.
+    /// The old and the new replicas decide together [R48] while earlier decisions are copied.
     Joint,
 }
 
-/// A change under way. Persisted and sent to every node: never changes its fields.
+/// A change in progress. It is persisted and sent to every node, so its fields must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayoutTransition {
-    /// The last order.
+    /// The most recent command.
     pub command: LayoutCommand,
-    /// The seats after the change.
+    /// The members after the change, by placement id.
     pub members: BTreeMap<NodeId, LayoutMember>,
-    /// Leaving members whose disks are gone: data that only they had may be given up.
+    /// Leaving members whose disks are lost. Data that only they stored may be abandoned.
     pub lost: BTreeSet<NodeId>,
-    /// Copies that were made since this version count for the change. Before it begins to copy, a node
-    /// removes what it still has from earlier [R15].
+    /// The version from which copied data counts toward this change. Before a node starts copying,
+    /// it removes any data left over from earlier versions [R15].
     pub start_version: u64,
-    /// Whether a node's share has shrunk since `start_version`. It may still have rows of what it no longer keeps.
+    /// Whether a node's share has shrunk since `start_version`. The node may still have rows of
+    /// streams that it no longer replicates.
     pub has_narrowed: bool,
-    /// How far it has come.
     pub phase: ChangePhase,
-    /// The nodes that have copied all they had to in this phase.
+    /// The nodes that have finished copying in this phase.
     pub copied: BTreeSet<NodeId>,
 }
 
-/// What is ordered. Persisted: only appended to.
+/// A request to change the layout. It is persisted, so variants may only be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LayoutCommand {
-    /// The new node takes the place of the old one.
+    /// Replaces the old node with the new one.
     Replace {
-        /// A member.
+        /// A current member.
         old: NodeId,
-        /// No member, and never one before.
+        /// A node that has never been a member.
         new: NodeId,
         /// The zone of the new node's machine.
         zone: Option<Zone>,
     },
-    /// The node becomes one more member. If it is about to leave, it stays.
+    /// Adds a member. If the node is about to leave, it stays instead.
     Join {
-        /// No member, and never one before.
+        /// A node that has never been a member.
         node: NodeId,
         /// The node's share of the data, relative to the other members.
         weight: u8,
         /// The zone of the node's machine.
         zone: Option<Zone>,
     },
-    /// The member leaves. If the node is only about to join, that is called off.
+    /// Drains and removes a member. If the node is still joining, the join is canceled.
     Drain(NodeId),
-    /// The lost member leaves. If the node is only about to join, that is called off.
+    /// Removes a lost member. If the node is still joining, the join is canceled.
     Remove(NodeId),
-    /// The member's share of the data changes.
+    /// Changes a member's share of the data.
     SetWeight {
-        /// A member.
         node: NodeId,
         /// The member's share of the data, relative to the other members.
         weight: u8,
     },
-    /// The member replicates no stream any more, and keeps its seat.
+    /// Excludes a member from stream placement without removing it.
     Exclude(NodeId),
-    /// A resting member replicates streams again. Only the member itself orders that, once it is back.
+    /// Makes an excluded member replicate streams again. Only the member itself requests this, once
+    /// it is back online.
     Rejoin(NodeId),
-    /// The member's machine is in another zone. Only the member itself orders that.
+    /// Changes a member's zone. Only the member itself requests this.
     SetZone {
-        /// A member.
         node: NodeId,
-        /// The new zone; `None`: it names none.
+        /// The new zone, or `None` if none is configured.
         zone: Option<Zone>,
     },
 }
 
-/// Why a change cannot be made.
+/// The reason why a layout command is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidChange {
-    /// Orders that members give by themselves (rest, wake, locate) wait for the end of a change that an
-    /// operator ordered. While the data of lost members is copied, joining may have to wait too.
+    /// Commands that members issue automatically (exclude, rejoin, set zone) must wait for an
+    /// operator's change to complete. A join may also have to wait while the data of lost members
+    /// is being copied.
     #[error("another layout change is in progress; wait for it to complete")]
     InProgress,
-    /// The node has no seat.
     #[error("the node is not a member")]
     NotMember,
-    /// The new node has a seat of its own.
     #[error("the new node is already a member")]
     AlreadyMember,
-    /// At least one member has to keep the streams.
+    /// At least one member must replicate the streams.
     #[error("the node is the last member that stores replicas")]
     LastMember,
     /// The node would return with outdated data.
@@ -131,7 +130,7 @@ pub enum InvalidChange {
 }
 
 impl LayoutCommand {
-    /// The kind of change that the order asks for.
+    /// Returns the kind of change that this command requests.
     #[must_use]
     pub fn kind(&self) -> ChangeKind {
         match self {
@@ -144,7 +143,7 @@ impl LayoutCommand {
         }
     }
 
-    /// The member or node that the order is about.
+    /// Returns the node that this command applies to.
     #[must_use]
     pub fn node(&self) -> NodeId {
         match *self {
@@ -158,7 +157,7 @@ impl LayoutCommand {
         }
     }
 
-    /// The node that is to join.
+    /// Returns the node that this command adds, if any.
     #[must_use]
     pub fn joining_node(&self) -> Option<NodeId> {
         match *self {
@@ -170,12 +169,14 @@ impl LayoutCommand {
 }
 
 impl Layout {
-    /// The next version, in which an order begins to be carried out; this version, if there is nothing to do.
-    /// An order that comes during a change becomes part of it. `is_lost`: whether the disk of a leaving
-    /// member is gone, so that data that only this member had may be given up.
+    /// Returns the next version, which starts to carry out `command`, or this version if there is
+    /// nothing to do. A command that arrives during a change is merged into it. `is_lost` returns
+    /// whether a leaving member's disk is lost, in which case data that only this member stored may
+    /// be abandoned.
     ///
     /// # Errors
-    /// [`InvalidChange`].
+    /// Returns [`InvalidChange`] if the command is invalid or has to wait for the change in
+    /// progress.
     pub fn apply(
         &self,
         command: LayoutCommand,
@@ -195,7 +196,8 @@ impl Layout {
             return Err(InvalidChange::InProgress);
         }
         let mut next = Self { version: self.version + 1, change: None, ..self.clone() };
-        // A node that is called off may have begun to copy: its data will be outdated.
+        // A node whose join is canceled may have started copying, and its data will become
+        // outdated.
         next.former_members.extend(self.joining_nodes().filter(|node| !will_remain(node)));
         if members != self.members {
             let (phase, copied, start_version) = (ChangePhase::Copy, BTreeSet::new(), next.version);
@@ -228,14 +230,15 @@ impl Layout {
                 .iter_mut()
                 .for_each(|it| (it.start_version, it.has_narrowed) = (start_version, has_narrowed));
         }
-        // The phase ends at once if no node has anything to copy.
+        // The phase completes immediately if no node has anything to copy.
         Ok(next.advance().unwrap_or(next))
     }
 
-    /// The values of `start_version` and `has_narrowed` for the change as it goes on in `next`. Nodes keep what they
-    /// have copied so far, because it may be the only copy by now. They begin anew only if a share grows
-    /// after one has shrunk: a node may then regain what it was not to keep for a while, and the others may
-    /// have forgotten what it missed [R15].
+    /// Returns the values of `start_version` and `has_narrowed` for the change in `next`. Nodes
+    /// retain the data that they have copied so far, because it may now be the only copy. They
+    /// start over only if a share grows after one has shrunk: a node may then regain data that it
+    /// did not replicate for a while, and the other replicas may have garbage-collected the updates
+    /// that it missed [R15].
     fn copy_progress(&self, next: &Self) -> (u64, bool) {
         let Some(current) = &self.change else { return (next.version, false) };
         let [before, after] = [self, next].map(|layout| Placement::new(layout).new_replicas());
@@ -248,8 +251,9 @@ impl Layout {
         (current.start_version, current.has_narrowed || !is_within(&before, &after))
     }
 
-    /// Whether an order may take from a node what it was to keep. The node may have copied that from a member
-    /// that is lost by now, and have the only copy; other nodes copy only from the old replicas.
+    /// Returns whether `command` may shrink a node's target share. The node may have copied that
+    /// data from a member that has since been lost, and so have the only copy. Other nodes copy
+    /// only from the old replicas.
     fn may_narrow(&self, command: LayoutCommand) -> bool {
         let has_lost = self.change.as_ref().is_some_and(|change| !change.lost.is_empty());
         let is_growth = match command {
@@ -260,13 +264,13 @@ impl Layout {
         !has_lost || !is_growth
     }
 
-    /// The seats that an order leads to.
+    /// Returns the members that result from `command`.
     fn members_after(
         &self,
         command: LayoutCommand,
     ) -> Result<BTreeMap<NodeId, LayoutMember>, InvalidChange> {
         let is_set_zone = |command| matches!(command, LayoutCommand::SetZone { .. });
-        // A change of zones must not hold up a more urgent order. The members order it again.
+        // A zone change must not delay a more urgent command. The members will request it again.
         let preempts =
             !is_set_zone(command) && self.change.as_ref().is_some_and(|it| is_set_zone(it.command));
         let base = if preempts { &self.members } else { self.target_members() };
@@ -283,7 +287,7 @@ impl Layout {
             _ if self.is_member(node) => Err(InvalidChange::AlreadyMember),
             _ => Ok(()),
         };
-        // A node was about to join, and does not: the node that has the seat keeps it.
+        // Cancels a pending join. The current owner of the placement id, if any, retains it.
         let cancel_join = |members: &mut BTreeMap<NodeId, LayoutMember>, id: NodeId| match self
             .members
             .get(&id)
@@ -296,14 +300,14 @@ impl Layout {
             LayoutCommand::Replace { old, new, .. } if old == new => {
                 return Err(InvalidChange::AlreadyMember);
             }
-            // The order was given twice, and is carried out already.
+            // The command is a duplicate and has already been carried out.
             LayoutCommand::Replace { old, new, .. }
                 if self.former_members.contains(&old) && self.is_member(new) => {}
             LayoutCommand::Replace { old, new, zone } => {
                 let (id, member) = current_entry(old).ok_or(InvalidChange::NotMember)?;
                 if members.get(&id).is_none_or(|member| member.node != new) {
                     check_new(new)?;
-                    // The new node may have been about to get another seat.
+                    // The new node may already be joining under another placement id.
                     find_member(&members, new)
                         .into_iter()
                         .for_each(|(id, _)| cancel_join(&mut members, id));
@@ -346,9 +350,10 @@ impl Layout {
                 members.insert(id, member);
             }
         }
-        // The goal never has a returning member: `rejoining` describes the current seats only.
+        // The target never has a rejoining member, because `rejoining_since` only describes the
+        // current members.
         members.values_mut().for_each(|member| member.rejoining_since = 0);
-        // At least one member has to keep the streams.
+        // At least one member must replicate the streams.
         if members.values().all(|member| member.is_excluded) {
             Err(InvalidChange::LastMember)
         } else {
@@ -356,8 +361,9 @@ impl Layout {
         }
     }
 
-    /// Whether an order may join the change under way. An operator's order may. A member's own order waits
-    /// for any change but one of its kind: else the goal would keep changing, and no copying would end.
+    /// Returns whether `command` may be merged into the change in progress. An operator's command
+    /// always may. A member's automatic command waits for changes of other kinds, since otherwise
+    /// the target would keep changing and copying would never finish.
     fn may_merge(&self, command: LayoutCommand) -> bool {
         let Some(change) = &self.change else { return true };
         match command {
@@ -366,7 +372,7 @@ impl Layout {
             {
                 true
             }
-            // Also for a resting member that was about to wake and is away again.
+            // This also covers an excluded member that was rejoining and has gone offline again.
             LayoutCommand::Exclude(node) => {
                 matches!(change.command, LayoutCommand::Exclude(_))
                     || self.excluded().contains(&node)
@@ -379,8 +385,8 @@ impl Layout {
         }
     }
 
-    /// The layout after a node has copied all it had to in this phase: the next version, if it was the last
-    /// such node. `None`: there is no change under way.
+    /// Returns the layout after `node` has finished copying in this phase. That is the next version
+    /// if `node` was the last to finish. Returns `None` if no change is in progress.
     #[must_use]
     pub fn mark_copied(&self, node: NodeId) -> Option<Self> {
         let mut next = self.clone();
@@ -388,8 +394,8 @@ impl Layout {
         Some(next.advance().unwrap_or(next))
     }
 
-    /// The next version: the second phase, or the layout as it was ordered. `None`: a node still has to copy
-    /// something.
+    /// Returns the next version, which is either the joint phase or the requested layout. Returns
+    /// `None` if a node still has data to copy.
     fn advance(&self) -> Option<Self> {
         let (change, copiers) = (self.change.as_ref()?, Placement::new(self).copiers());
         if !copiers.is_subset(&change.copied) {
@@ -398,7 +404,8 @@ impl Layout {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         if change.phase == ChangePhase::Copy && !copiers.is_empty() {
             let mut members = change.members.clone();
-            // A newcomer votes as a member only after it has copied again since this version [R4].
+            // A joining node votes as a member only after it has copied again in this version or
+            // later [R4].
             let joining = members.values_mut().filter(|member| !self.is_member(member.node));
             joining.for_each(|member| member.since = next.version);
             let (phase, copied) = (ChangePhase::Joint, BTreeSet::new());
@@ -413,7 +420,8 @@ impl Layout {
         Some(next)
     }
 
-    /// The next version, in which the old replicas decide alone again. `None`: they already do.
+    /// Returns the next version, in which the old replicas decide alone again, or `None` if they
+    /// already do.
     #[must_use]
     pub fn roll_back(&self) -> Option<Self> {
         let change = self.change.as_ref().filter(|change| change.phase == ChangePhase::Joint)?;
@@ -426,7 +434,7 @@ impl Layout {
     }
 }
 
-/// Whether the same nodes have the same seats, whichever version called them.
+/// Returns whether both maps have the same members, ignoring the version that added each one.
 fn same_members(
     left: &BTreeMap<NodeId, LayoutMember>,
     right: &BTreeMap<NodeId, LayoutMember>,
@@ -469,7 +477,7 @@ mod tests {
         LayoutCommand::Remove(NodeId(node))
     }
 
-    /// The next version, after all nodes have copied what this phase asks of them.
+    /// Returns the next version after all nodes have finished copying in this phase.
     fn finish_phase(layout: &Layout) -> Layout {
         let mark = |current: Layout, node| {
             assert_eq!(
@@ -483,7 +491,7 @@ mod tests {
         next
     }
 
-    /// The layout after both phases of a change.
+    /// Returns the layout after both phases of a change.
     fn complete(layout: &Layout) -> Layout {
         let after = finish_phase(&finish_phase(layout));
         assert_eq!(after.change, None);
@@ -536,8 +544,9 @@ mod tests {
         layout.change.as_ref().map(|change| change.start_version)
     }
 
-    /// With the fifth member each record gets five homes, so old members copy too, and one of them may be
-    /// lost meanwhile. What the newcomer has copied from that member may be the only copy by now.
+    /// With a fifth member each record gets five acceptors, so existing members copy too, and one
+    /// of them may be lost during the change. The data that the joining node copied from that
+    /// member may then be the only copy.
     #[test]
     fn member_lost_during_a_join_leaves_in_the_same_change() {
         let joining = layout(1..5).apply(join(9), INTACT).unwrap();
@@ -545,13 +554,14 @@ mod tests {
         let removed = joining.apply(remove(4), LOST).unwrap();
         assert_eq!((start_version(&joining), start_version(&removed)), (Some(2), Some(2)));
         assert_eq!(member_ids(&complete(&removed)), [1, 2, 3, 9]);
-        // The newcomer may also take over the seat of the lost member.
+        // The joining node may also replace the lost member.
         let replaced = joining.apply(replace(4, 9), LOST).unwrap();
         assert_eq!(replaced.change.as_ref().unwrap().members.len(), 4);
         assert!(complete(&replaced).is_member(NodeId(9)));
     }
 
-    /// Two separate changes could never end: a queue may have two of its three replicas on the lost members.
+    /// Two separate changes could never complete, because a queue may have two of its three
+    /// replicas on the lost members.
     #[test]
     fn members_lost_together_leave_together() {
         let before = layout(1..6);
@@ -568,7 +578,7 @@ mod tests {
         assert_eq!(lost(&second), [NodeId(4)].into(), "the other leaving member is not lost");
         let after = complete(&second);
         assert_eq!(after.members.values().map(|it| it.node.0).collect::<Vec<_>>(), [1, 2, 3, 8, 9]);
-        // One of the two was not lost after all.
+        // One of the two members turns out not to be lost.
         let first = second.apply(join(4), INTACT).unwrap();
         assert_eq!(
             (first.leaving_nodes().collect::<Vec<_>>(), lost(&first)),
@@ -589,7 +599,8 @@ mod tests {
         assert_eq!(after.former_members, [1, 2, 5].map(NodeId).into());
     }
 
-    /// [R15]: the node may still have old data of its former share, and has missed what came since.
+    /// [R15]: the node may still have old data from its former share, and has missed the updates
+    /// since.
     #[test]
     fn r15_regained_share_is_copied_from_scratch() {
         let first = layout(1..5).apply(join(8), INTACT).unwrap();
@@ -617,7 +628,7 @@ mod tests {
         let after = complete(&joint);
         assert_eq!(after.len(), 8);
         let changed = Placement::new(&joint).views(3).filter(|view| view.sets().len() > 1).count();
-        // Three copies of 256 slots over eight nodes.
+        // Three replicas of 256 slots are spread over eight nodes.
         assert!((60..140).contains(&changed), "{changed}");
     }
 
@@ -634,7 +645,8 @@ mod tests {
         };
         assert_eq!(sorted(deciding(&copying)), sorted(vec![old.clone()]));
         assert_eq!(sorted(deciding(&joint)), sorted(vec![old.clone(), new.clone()]));
-        // The newcomer is gone: the old replicas go on without it, and it has to copy again once it is back.
+        // The joining node goes offline. The old replicas continue without it, and it must copy
+        // again once it is back.
         let rolled_back = joint.roll_back().unwrap();
         assert_eq!(
             (rolled_back.version, sorted(deciding(&rolled_back))),
@@ -663,7 +675,7 @@ mod tests {
         assert_eq!((change.phase, change.start_version), (ChangePhase::Copy, 2));
         assert_eq!(second.apply(join(8), INTACT).unwrap(), second, "the node is already joining");
         assert!(complete(&second).member_ids().eq([1, 8, 9].map(NodeId)));
-        // One newcomer is lost: the other one goes on, and begins anew with the share of both.
+        // One joining node is lost. The other continues and starts over with the share of both.
         let one_left = second.apply(remove(8), INTACT).unwrap();
         assert_eq!(one_left.change.as_ref().unwrap().start_version, one_left.version);
         assert_eq!(one_left.apply(remove(8), INTACT).unwrap(), one_left);
@@ -685,7 +697,8 @@ mod tests {
         let after = complete(&joint);
         assert!(after.former_members.contains(&NodeId(3)) && after.len() == 6);
         assert!(Placement::new(&after).views(3).all(|view| !view.contains(NodeId(3))));
-        // When three replicas become two, each one copies what only the other one and the leaver had.
+        // When three replicas become two, each copies the data that only the other and the leaving
+        // member had.
         let joint = layout(1..4).apply(remove(3), INTACT).unwrap();
         assert_eq!(Placement::new(&joint).copiers(), [1, 2].map(NodeId).into());
     }
@@ -698,7 +711,7 @@ mod tests {
         let after = complete(&joint);
         assert_eq!(after.members[&NodeId(3)].weight, 4);
         assert_eq!(after.apply(set_weight(3, 4), INTACT).unwrap(), after);
-        // A single member keeps everything, whatever its weight.
+        // A single member stores everything, whatever its weight.
         let single_node = layout([1]).apply(set_weight(1, 2), INTACT).unwrap();
         assert_eq!((single_node.version, single_node.change), (3, None));
     }
@@ -714,16 +727,16 @@ mod tests {
         assert!(new.views(3).all(|view| !view.contains(NodeId(3)) && view.replicas().len() == 3));
         let acceptors = |it: &Placement| it.acceptors().map(|it| it.replicas()).collect::<Vec<_>>();
         assert_eq!(acceptors(&old), acceptors(&new), "records do not move");
-        // A member that returns gets its old share, and copies all of it.
+        // A rejoining member gets its old share back and copies all of it.
         let joint = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
         assert_eq!(Placement::new(&joint).copiers(), [NodeId(3)].into());
         let after = complete(&joint);
         assert_eq!((&after.members, after.excluded()), (&before.members, BTreeSet::new()));
-        // A new node takes over the whole seat of a resting member.
+        // The replacement of an excluded member is not excluded.
         assert!(complete(&excluded.apply(replace(3, 9), INTACT).unwrap()).excluded().is_empty());
     }
 
-    /// With two replicas a quorum needs both, and one of them may be lost just then.
+    /// With two replicas a quorum needs both, and one of them may be lost during the rejoin.
     #[test]
     fn g19_rejoining_member_is_immediately_the_third_replica() {
         let [a, b, c] = [1, 2, 3].map(NodeId);
@@ -745,7 +758,7 @@ mod tests {
         );
         let after = complete(&rejoining);
         assert_eq!((after.rejoining(), after.excluded()), (None, BTreeSet::new()));
-        // When the member is away again, both others copy what only it and one of them had.
+        // If the member goes offline again, each of the other two copies the data that it lacks.
         let excluded_again = rejoining.apply(exclude(3), INTACT).unwrap();
         assert_eq!(sets(&excluded_again, 3), [[a, b, c].into(), [a, b].into()]);
         assert_eq!(Placement::new(&excluded_again).copiers(), [a, b].into());
@@ -755,7 +768,8 @@ mod tests {
         );
     }
 
-    /// If the seat still counted as returning, the replicas would not be those that the change named.
+    /// If the member still counted as rejoining, the replicas would differ from those in the
+    /// change.
     #[test]
     fn canceled_rejoin_excludes_the_member_again() {
         let excluded = complete(&layout(1..4).apply(exclude(3), INTACT).unwrap());
@@ -769,7 +783,7 @@ mod tests {
         assert!(canceled.change.is_some() && canceled.may_rejoin(NodeId(3)));
         let after = complete(&canceled);
         assert_eq!((after.rejoining(), after.excluded()), (None, [NodeId(3)].into()));
-        // When it is back once more, it goes on with what it has.
+        // When the member rejoins again, it continues with the data that it has.
         let rejoining_again = canceled.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
         assert_eq!(rejoining_again.member(NodeId(3)), rejoining.member(NodeId(3)));
         assert!(complete(&rejoining_again).excluded().is_empty());
@@ -797,7 +811,7 @@ mod tests {
         assert_eq!(may_rejoin(&rejoining), [false, false]);
     }
 
-    /// Two members that are away must not call off each other's rest again and again.
+    /// Two offline members must not repeatedly cancel each other's exclusion.
     #[test]
     fn exclusion_blocks_neither_exclusions_nor_operator_commands() {
         let first = layout(1..5).apply(exclude(3), INTACT).unwrap();
@@ -867,7 +881,8 @@ mod tests {
         }
     }
 
-    /// Otherwise a leaver that dies with the only copy of something would block the change for ever.
+    /// Otherwise a leaving member that fails with the only copy of some data would block the change
+    /// forever.
     #[test]
     fn leaving_member_can_be_declared_lost_later() {
         let joint = layout(1..4).apply(replace(1, 8), INTACT).unwrap();
@@ -885,7 +900,7 @@ mod tests {
     fn change_survives_loss_of_joining_or_leaving_node() {
         let before = layout(1..4);
         let joint = before.apply(replace(1, 8), INTACT).unwrap();
-        // The newcomer itself was lost: another node is called, and the lost one never comes back.
+        // The joining node is lost. Another node takes over, and the lost one can never return.
         let retried = joint.apply(replace(1, 9), INTACT).unwrap();
         assert_eq!(retried.apply(replace(1, 8), INTACT).err(), Some(InvalidChange::FormerMember));
         assert!(complete(&retried).is_member(NodeId(9)));

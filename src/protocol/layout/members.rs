@@ -1,4 +1,4 @@
-//! The members of the cluster under one version of the layout.
+//! The initial layout of a cluster.
 
 use super::view::ViewId;
 use serde::{Deserialize, Serialize};
@@ -7,31 +7,30 @@ use std::collections::BTreeSet;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
 
-/// One version of the layout.
+/// The first version of the layout, which the initial members agree on during bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitialLayout {
-    /// Starts at 1, rises by one with every change.
+    /// The layout version. It starts at 1 and increases by one with every change.
     pub version: u64,
-    /// How many placement slots there are; fixed by the first version.
+    /// The number of placement slots, which is fixed by the first version.
     pub slots: u16,
-    /// The member nodes.
     pub members: BTreeSet<NodeId>,
 }
 
 impl InitialLayout {
-    /// The first layout of a cluster of one node.
+    /// Creates the initial layout of a single-node cluster.
     #[must_use]
     pub fn single_node(node: NodeId) -> Self {
         Self::new(BTreeSet::from([node]))
     }
 
-    /// The first layout of a cluster of these nodes.
+    /// Creates the initial layout of a cluster with these members.
     #[must_use]
     pub fn new(members: BTreeSet<NodeId>) -> Self {
         Self { version: 1, slots: limits::SLOTS, members }
     }
 
-    /// The layout's name on the wire.
+    /// Returns the id that identifies this layout on the wire.
     #[must_use]
     pub fn id(&self) -> ViewId {
         let hash = self.hash();
@@ -41,7 +40,7 @@ impl InitialLayout {
         ViewId { version: self.version, hash }
     }
 
-    /// A hash over everything the layout says. Of version 1 it is the cluster's id.
+    /// Returns a hash of the entire layout. The hash of version 1 is the cluster id.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         let bytes = postcard::to_stdvec(self).expect("a layout always encodes");

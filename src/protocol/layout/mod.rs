@@ -1,9 +1,8 @@
-//! Which node replicates what.
+//! The cluster layout, which determines which nodes replicate which data.
 //!
-//! Knows: members, versions of the layout, slots, the placement of streams, how a cluster agrees on the first
-//! version. Pure.
-//! Must not know: which nodes seem alive (`membership`), how a layout is decided (`metadata`).
-//! Way in: `protocol` and above. Way out: `base`.
+//! This module covers members, layout versions, slots, stream placement and bootstrap. It is pure,
+//! and must not know which nodes appear to be alive (`membership`) or how a layout is decided
+//! (`metadata`). It depends only on `base`, and is used by `protocol` and the crates above it.
 
 pub mod bootstrap;
 pub mod changes;

@@ -1,6 +1,6 @@
-//! Placement: from a stream to its slot, from a slot to its replicas in preference order. The homes
-//! (acceptors) of a record follow from the same slots, and may be members that rest. Replicas and homes are
-//! spread over the zones of the members' machines.
+//! Placement maps a stream to its slot, and a slot to its replicas in preference order. The
+//! acceptors of a record are derived from the same slots and may include excluded members. Both
+//! replicas and acceptors are spread across zones.
 
 use super::changes::ChangePhase;
 use super::versions::{Layout, LayoutMember};
@@ -15,32 +15,35 @@ use tertulia_base::names::Zone;
 /// Nodes in preference order.
 type ReplicaOrder = Vec<NodeId>;
 
-/// The members in a slot's order of preference: the current ones and, during a change, the next ones.
+/// The members in a slot's preference order: the current members and, during a change, the next
+/// ones.
 type SlotOrders = (ReplicaOrder, Option<ReplicaOrder>);
 
-/// Which node replicates what under one version of the layout. Computed once, because every request needs it.
+/// The replica assignment under one layout version. It is precomputed because every request needs
+/// it.
 #[derive(Clone, Debug)]
 pub struct Placement {
     id: ViewId,
-    /// Per slot, for streams: without members that rest.
+    /// The preference order of each slot for streams, without excluded members.
     stream_orders: Vec<SlotOrders>,
-    /// Per slot, for records: with members that rest.
+    /// The preference order of each slot for records, with excluded members.
     record_orders: Vec<SlotOrders>,
-    /// Whether the old replicas decide alone: there is no change under way, or it is in its first phase.
+    /// Whether the old replicas decide alone, because no change is in progress or the change is in
+    /// its copy phase.
     old_set_decides: bool,
-    /// The homes of the records of all slots, each distinct group once. With few members there is a single
-    /// group, so it is cheap to check, as nodes often do, which homes have answered lately.
+    /// The distinct acceptor groups of all slots. A small cluster has a single group, so the
+    /// frequent check of which acceptors have responded recently is cheap.
     acceptors: Vec<View>,
-    /// All members: they vote on the next layout.
+    /// All members, which vote on the next layout.
     members: View,
-    /// The nodes that are about to be members.
+    /// The nodes that are about to become members.
     joining_nodes: BTreeSet<NodeId>,
-    /// A member that returns from rest, and whether it is to stay.
+    /// A member that is rejoining after exclusion, and whether it will stay.
     rejoining: Option<(NodeId, bool)>,
 }
 
 impl Placement {
-    /// The placement under a version of the layout.
+    /// Computes the placement for a layout version.
     #[must_use]
     pub fn new(layout: &Layout) -> Self {
         let next = layout.change.as_ref().map(|change| &change.members);
@@ -93,7 +96,7 @@ impl Placement {
         placement
     }
 
-    /// The slot of a stream.
+    /// Returns the slot of a stream.
     #[must_use]
     pub fn slot_of(&self, stream: Generation) -> u16 {
         let digest = Sha256::digest(stream.0);
@@ -102,19 +105,20 @@ impl Placement {
         u16::from_be_bytes([digest[0], digest[1]]) % slots
     }
 
-    /// The view of a stream that wants so many copies. There are never more replicas than members.
+    /// Returns the view of a stream with the given replication factor, which is capped at the
+    /// number of members.
     #[must_use]
     pub fn view_of(&self, stream: Generation, replica_count: usize) -> View {
         self.view_of_slot(self.slot_of(stream), replica_count)
     }
 
-    /// The view of all streams of a slot that want so many copies.
+    /// Returns the view shared by all streams in a slot that have the given replication factor.
     #[must_use]
     pub fn view_of_slot(&self, slot: u16, replica_count: usize) -> View {
         self.build_view((&self.stream_orders, self.rejoining), slot, |_| replica_count)
     }
 
-    /// The homes of the record with this name.
+    /// Returns the acceptors of the record with this name.
     #[must_use]
     pub fn acceptors_of(&self, name: Generation) -> View {
         self.acceptors_in(self.slot_of(name))
@@ -126,20 +130,22 @@ impl Placement {
         self.build_view((&self.record_orders, None), slot, replica_count)
     }
 
-    /// The current members and, during a change, the next ones: a majority of them accepts each layout. Where
-    /// both sets decide, a node has to ask both: the next layout may be known to one of them only.
+    /// Returns the current members and, during a change, the next ones. A majority of them accepts
+    /// each layout. When both sets decide, a node must query both, because only one of them may
+    /// know the next layout.
     #[must_use]
     pub fn members(&self) -> &View {
         &self.members
     }
 
-    /// The homes of the records of all slots, each distinct group once.
+    /// Returns the distinct acceptor groups of all slots.
     pub fn acceptors(&self) -> impl Iterator<Item = View> + '_ {
         self.acceptors.iter().cloned()
     }
 
-    /// `rejoining`: a member that becomes one more replica where that does not enlarge the majority.
-    /// `replica_count`: the number of copies, given the number of members.
+    /// Builds the view of a slot. The `rejoining` member becomes an additional replica where that
+    /// does not enlarge the majority. `replica_count` maps the number of members to the desired
+    /// number of replicas.
     fn build_view(
         &self,
         (orders, rejoining): (&[SlotOrders], Option<(NodeId, bool)>),
@@ -165,7 +171,7 @@ impl Placement {
         }
     }
 
-    /// For each slot, the view of its streams that want so many copies.
+    /// Returns the view of each slot for the given replication factor.
     pub fn views(&self, replica_count: usize) -> impl Iterator<Item = View> + '_ {
         self.slots().map(move |slot| self.view_of_slot(slot, replica_count))
     }
@@ -174,8 +180,8 @@ impl Placement {
         0..u16::try_from(self.record_orders.len()).expect("the slot count fits in 16 bits")
     }
 
-    /// The nodes that become replicas or homes only by the change that is under way: one set per slot, for
-    /// each number of copies and for records.
+    /// Returns the nodes that become replicas or acceptors only through the change in progress.
+    /// There is one set per slot for each replication factor and for records.
     pub(super) fn new_replicas(&self) -> Vec<BTreeSet<NodeId>> {
         let max_replicas = usize::try_from(REPLICAS_MAX).expect("the replica limit is small");
         let streams = (1..=max_replicas).flat_map(|replica_count| self.views(replica_count));
@@ -187,8 +193,9 @@ impl Placement {
         views.map(new_nodes).collect()
     }
 
-    /// The nodes that have to copy something before the change that is under way can end. Every newcomer is
-    /// one of them, even without a slot: it will vote on the next layouts.
+    /// Returns the nodes that must copy data before the change in progress can complete. This
+    /// includes every joining node, even one without a slot, because it will vote on future
+    /// layouts.
     #[must_use]
     pub fn copiers(&self) -> BTreeSet<NodeId> {
         let max_replicas = usize::try_from(REPLICAS_MAX).expect("the replica limit is small");
@@ -203,15 +210,16 @@ impl Placement {
     }
 }
 
-/// Whether two lists have different nodes, whatever their order.
+/// Returns whether two lists contain different nodes, ignoring order.
 fn differs(next: &ReplicaOrder, current: &ReplicaOrder) -> bool {
     next.len() != current.len() || next.iter().any(|node| !current.contains(node))
 }
 
-/// Rendezvous hashing: the nodes by their highest hash of slot and seat, so that a change of seats moves
-/// little. The first node of each zone comes before the second of any, and so on, which spreads copies over
-/// zones; a node without a zone counts as a zone of its own. A seat of weight n draws n hashes, so it comes
-/// first n times as often as one of weight 1. `rests`: include members that rest.
+/// Ranks the members for a slot by rendezvous hashing of slot and placement id, so that a
+/// membership change moves little data. The first node of each zone precedes the second node of any
+/// zone, and so on, which spreads replicas across zones. A node without a zone counts as its own
+/// zone. A member of weight n gets the best of n hashes, so it ranks first n times as often as a
+/// member of weight 1.
 fn rank_members(
     members: &BTreeMap<NodeId, LayoutMember>,
     slot: u16,
@@ -273,12 +281,12 @@ mod tests {
         }
         let placement = Placement::new(&layout);
         let first = placement.views(1).filter(|view| view.replicas() == [NodeId(5)]);
-        // Half of the slots, as it has half of the weight.
+        // The member has half of the total weight, so it should rank first in half of the slots.
         let (count, half) = (first.count(), usize::from(layout.slots) / 2);
         assert!(count > half * 3 / 4 && count < half * 5 / 4, "{count}");
     }
 
-    /// Each record depends on its own homes only: of five or more members any two may fail.
+    /// Each record depends only on its own acceptors, so any two of five or more members may fail.
     #[test]
     fn g19_five_or_more_members_tolerate_any_two_failures() {
         for count in 5..10 {
@@ -301,10 +309,10 @@ mod tests {
         }
     }
 
-    /// The percentage of queues with three copies, of names and of sign-ins that work while `offline_count` nodes are
-    /// away, on average. A queue needs its copies and its name, a sign-in the records of the user and of the
-    /// new session.
-    /// `None`: the members have no majority, and nothing works.
+    /// Returns the average percentage of three-replica queues, of records and of logins that are
+    /// available while `offline_count` nodes are offline. A queue needs its replicas and its
+    /// record, and a login needs the records of the user and of the new session. Returns `None` if
+    /// the members have no majority, in which case nothing works.
     fn availability(count: u32, offline_count: u32) -> Option<[usize; 3]> {
         if offline_count * 2 >= count {
             return None;
@@ -313,7 +321,7 @@ mod tests {
         let mask = |view: View| view.sets()[0].iter().fold(0_u64, |bits, node| bits | 1 << node.0);
         let acceptors = placement.slots().map(|slot| mask(placement.acceptors_in(slot)));
         let groups = [placement.views(3).map(mask).collect::<Vec<_>>(), acceptors.collect()];
-        // Adds each node behind the last one that is gone, so that each combination comes once.
+        // Only add nodes after the last offline node, so that each combination occurs once.
         let add_offline_node = |offline: Vec<u64>| -> Vec<u64> {
             let later_nodes = |offline: &u64| (64 - offline.leading_zeros()).max(1)..=count;
             offline
@@ -347,7 +355,7 @@ mod tests {
         }
     }
 
-    /// A layout whose members are assigned to so many zones in turn.
+    /// Returns a layout whose members are assigned round-robin to `zones` zones.
     fn in_zones(members: impl IntoIterator<Item = u64>, zones: u64) -> Layout {
         let mut layout =
             Layout::initial(&InitialLayout::new(members.into_iter().map(NodeId).collect()));
@@ -356,13 +364,13 @@ mod tests {
         layout
     }
 
-    /// The number of these nodes in the zone that has most of them.
+    /// Returns the largest number of these nodes that share a zone.
     fn max_per_zone(nodes: &[NodeId], zones: u64) -> usize {
         let count = |zone| nodes.iter().filter(|node| node.0 % zones == zone).count();
         (0..zones).map(count).max().unwrap_or(0)
     }
 
-    /// Whichever zone fails, it has one of three copies and at most two of five homes.
+    /// No zone has more than one of three replicas or two of five acceptors.
     #[test]
     fn replicas_and_acceptors_are_spread_over_zones() {
         for count in 3..13 {
@@ -383,7 +391,7 @@ mod tests {
                         "{count}, {has_excluded}"
                     );
                 }
-                // Another member of the same zone takes over from one that rests.
+                // Another member in the same zone takes over from an excluded member.
                 layout
                     .members
                     .values_mut()
@@ -395,7 +403,7 @@ mod tests {
     }
 
     proptest! {
-        /// Where no other replica moves, no other node copies.
+        /// No other replica moves, so no other node has to copy.
         #[test]
         #[cfg_attr(debug_assertions, ignore = "slow")]
         fn only_the_joining_node_copies(

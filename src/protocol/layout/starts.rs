@@ -1,39 +1,41 @@
-//! How a node detects that its data folder was restored from an older copy [R4, F14].
+//! Detection of a data directory that was restored from an older copy [R4, F14].
 //!
-//! A restored folder has lost what the node answered since the copy was made: acknowledgements, leases,
-//! promises, and which numbers it gave to messages. So each start draws a random `life`, and the other
-//! members remember the node's last start and how many commits it had made. Before a node votes, it asks a
-//! majority what they remember, compares that with its folder, and then reports its new start to them.
+//! A restored directory has lost everything that the node confirmed after the copy was made:
+//! acknowledgements, leases, promises and allocated sequence numbers. To detect this, each start
+//! generates a random `nonce`, and the other members record the node's latest start and its commit
+//! count. Before a node votes, it queries a majority for their records, compares them with its own
+//! history, and then reports its new start to them.
 //!
-//! Losing a commit that no other member knew of goes unnoticed, so a node reports its commits once a second
-//! ([`tertulia_base::limits::COMMIT_REPORT_INTERVAL`]).
+//! The loss of a commit that no other member knew about goes undetected, so a node reports its
+//! commit count once per second ([`tertulia_base::limits::COMMIT_REPORT_INTERVAL`]).
 
 use serde::{Deserialize, Serialize};
 use tertulia_base::ids::Incarnation;
 
-/// The most starts that a folder remembers. Starts that were never reported are not among them.
+/// The maximum number of starts in the history. Starts that were never reported are not included.
 const STARTS_MAX: usize = 64;
 
-/// A start of a node.
+/// One start of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStart {
-    /// The node's boot number.
     pub incarnation: Incarnation,
-    /// Random: two copies of one folder start with the same boot number, but never with the same `life`.
+    /// A random value. Two copies of a data directory start with the same incarnation, but never
+    /// with the same nonce.
     pub nonce: u64,
-    /// The last commit that other nodes may rely on, as far as it is known to be durable.
+    /// The latest commit that is known to be durable and that other nodes may rely on.
     pub commit: u64,
 }
 
 impl NodeStart {
-    /// Whether both are the same start, however many commits each one counts.
+    /// Returns whether both values describe the same start, regardless of their commit counts.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         (self.incarnation, self.nonce) == (other.incarnation, other.nonce)
     }
 
-    /// What a member remembers of a node after the node reported `reported`: the later start, with its highest
-    /// commit. Of two different starts with one boot number, the one that was reported first stays.
+    /// Returns the start that a member should record after a node has sent `reported`: the later
+    /// start, with its highest commit. If two different starts have the same incarnation, the one
+    /// reported first is retained.
     #[must_use]
     pub fn merge(known: Option<Self>, reported: Self) -> Self {
         match known {
@@ -46,23 +48,24 @@ impl NodeStart {
     }
 }
 
-/// A node's own starts in its folder: the last ones that other members may have heard of, in order.
+/// A node's persisted history of its own recent starts that other members may know about, oldest
+/// first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartHistory(Vec<NodeStart>);
 
 impl StartHistory {
-    /// Notes the last commit of a start, as found in the folder.
+    /// Records the last commit of a start, as found in the data directory.
     pub fn record_last_commit(&mut self, incarnation: Incarnation, commit: u64) {
         match self.0.last_mut() {
             Some(last) if last.incarnation == incarnation => last.commit = commit,
-            // That start was never reported, or the folder is older than this list.
+            // That start was never reported, or the data directory is older than this history.
             Some(_) => {}
             None => self.0.push(NodeStart { incarnation, nonce: 0, commit }),
         }
     }
 
-    /// The list to keep when the node starts again: with the last commit of the start before, or with its
-    /// first start.
+    /// Returns the history to persist when the node starts. It records the last commit of the
+    /// previous start or, if there was none, the node's first start.
     #[must_use]
     pub fn after_restart(mut self, last: Option<(Incarnation, u64)>, start: NodeStart) -> Self {
         match last {
@@ -72,7 +75,7 @@ impl StartHistory {
         self
     }
 
-    /// Notes a start. This has to be durable before another node is told of it.
+    /// Appends a start. The history must be persisted before the start is reported to another node.
     pub fn push(&mut self, start: NodeStart) {
         if self.0.len() >= STARTS_MAX {
             self.0.remove(0);
@@ -80,19 +83,20 @@ impl StartHistory {
         self.0.push(start);
     }
 
-    /// Whether other members may have been told of a start.
+    /// Returns whether `start` is in the history, in which case other members may know about it.
     #[must_use]
     pub fn contains(&self, start: &NodeStart) -> bool {
         self.0.iter().any(|known| known.is_same(start))
     }
 
-    /// Whether another member remembers something of this node that its folder lacks: then the folder is an
-    /// older copy, and the node must not vote.
+    /// Returns whether another member has observed a start or commit of this node that is missing
+    /// from the history. If so, the data directory is an older copy and the node must not vote.
     #[must_use]
     pub fn is_behind(&self, observed: &NodeStart) -> bool {
         match self.0.iter().find(|start| start.incarnation == observed.incarnation) {
             Some(start) => !start.is_same(observed) || observed.commit > start.commit,
-            // A start from before this list proves nothing: the member that remembers it was away for long.
+            // A start that predates the history proves nothing: the member that recorded it was
+            // offline for a long time.
             None => self.0.first().is_none_or(|first| observed.incarnation > first.incarnation),
         }
     }

@@ -3,7 +3,7 @@
 use super::*;
 use proptest::prelude::*;
 
-/// What a node has on its disk.
+/// A node's persisted state.
 #[derive(Clone, Debug, Default)]
 struct DataDir {
     starts: StartHistory,
@@ -11,33 +11,34 @@ struct DataDir {
     commit: u64,
 }
 
-/// What may happen to a node whose starts are remembered by two other members.
+/// An event at a node whose starts are recorded by two other members.
 #[derive(Clone, Debug)]
 enum Event {
-    /// The node starts and commits. `reached`: the members that answer it; `notified`: those among them that
-    /// learn of the start before the node dies or votes.
+    /// The node starts and commits. `reached` marks the members that respond, and `notified` marks
+    /// those among them that learn of the start before the node crashes or votes.
     Start { reached: [bool; 2], notified: [bool; 2], commits: u64 },
-    /// The node reports its commits to a member.
+    /// The node reports its commit count to a member.
     Report { peer: usize },
-    /// Its folder is copied.
+    /// The node's data directory is backed up.
     Backup,
 }
 
-/// One node of three, and what the two others remember of it.
+/// One node of a three-node cluster, and its peers' records of it.
 #[derive(Default)]
 struct World {
     dir: DataDir,
-    /// What each of the others remembers.
+    /// The start that each peer has recorded.
     peers: [Option<NodeStart>; 2],
     running: Option<NodeStart>,
     backup: Option<DataDir>,
     start_count: u64,
-    /// The members that know of more than the copy has.
+    /// Marks the peers that know of a start or commit that the backup lacks.
     ahead: [bool; 2],
 }
 
 impl World {
-    /// Starts the node; `Err`: it finds that its folder is an older copy. `Ok`: whether it votes.
+    /// Starts the node and returns whether it votes, or `Err` if it detects that its data directory
+    /// is an older copy.
     fn start(&mut self, reached: [bool; 2], notified: [bool; 2], commits: u64) -> Result<bool, ()> {
         self.running = None;
         self.start_count += 1;
@@ -89,8 +90,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 }
 
 proptest! {
-    /// H4: each member that knows of more than the restored copy has detects it; and a node whose folder was
-    /// never restored is never rejected, however many of its starts went wrong.
+    /// H4: every member that knows more than the restored backup detects the restore. A node whose
+    /// data directory was never restored is never rejected, however many of its starts failed.
     #[test]
     fn h4_older_copy_is_detected_without_false_positives(events in events(), isolated_starts in 0..4_u64) {
         let mut world = World::default();
@@ -121,7 +122,8 @@ proptest! {
         }
         if let Some(backup) = world.backup.clone() {
             world.dir = backup;
-            // Starts without another member in reach do not hide that the folder is an older copy.
+            // Starts during which no peer is reachable do not hide that the directory is an older
+            // copy.
             for _ in 0..isolated_starts {
                 prop_assert_eq!(world.start([false; 2], [false; 2], 0), Ok(false));
             }

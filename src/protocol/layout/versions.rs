@@ -1,18 +1,21 @@
-//! The layout and its changes: which node has which seat, now and after the change.
+//! Layout versions: the members of the cluster, both now and after the change in progress.
 //!
-//! Placement hashes seats, not nodes: a node that takes over a seat gets exactly the data of the node before
-//! it, and nothing else moves. A seat is named after its first node.
+//! Placement hashes a member's placement id rather than its node id. A replacement node inherits
+//! the placement id, so it gets exactly the data of its predecessor and nothing else moves. A
+//! placement id is the id of the first node that had it.
 //!
-//! A change takes several versions of the layout, each decided by a majority [R50]. First the old replicas
-//! decide alone while the new ones copy. Then every operation needs a majority of the old *and* of the new
-//! replicas [R48]. The ordered layout follows once each new replica has all that any majority of the old ones
-//! may have decided [R2].
+//! A change spans several layout versions, each decided by a majority [R50]. First the old replicas
+//! decide alone while the new ones copy the data. Then every operation needs a majority of the old
+//! *and* of the new replicas [R48]. The requested layout takes effect once each new replica has
+//! everything that any majority of the old ones may have decided [R2].
 //!
-//! A member that is away for long rests: it keeps its seat and its vote on records, but replicates no stream.
-//! Other members take over its copies, so no replica has to remember what it may have missed [F1]. When it
-//! returns, it removes what the others may have forgotten since, and copies the rest. If the others are an
-//! even number of replicas and fewer than wanted, it counts as a replica at once: a majority stays as large
-//! as before, so each one with it includes another replica that knows what was decided without it.
+//! A member that is offline for a long time is excluded: it remains a member and still votes on
+//! records, but replicates no streams. Other members take over its replicas, so no replica has to
+//! retain what the excluded member may have missed [F1]. When the member rejoins, it removes data
+//! that the other replicas may have garbage-collected, and copies the rest. If the other replicas
+//! are even in number and fewer than the replication factor, the rejoining member counts as a
+//! replica immediately. The size of a majority then stays the same, so every majority with this
+//! member includes another replica that knows what was decided in its absence.
 
 use super::changes::LayoutTransition;
 use super::members::InitialLayout;
@@ -23,57 +26,57 @@ use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
 
-/// A place among the members. Persisted: never changes its fields.
+/// A member of the layout. It is persisted, so its fields must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayoutMember {
-    /// The node that has the seat.
     pub node: NodeId,
-    /// The layout version that called the node; 1: it is one of the founders.
+    /// The layout version that added the node. It is 1 for an initial member.
     pub since: u64,
-    /// The seat's share of the data, relative to the other seats: 1 to [`WEIGHT_MAX`].
+    /// The member's share of the data relative to the other members, from 1 to [`WEIGHT_MAX`].
     ///
     /// [`WEIGHT_MAX`]: tertulia_base::limits::WEIGHT_MAX
     pub weight: u8,
-    /// Whether the node rests: it replicates no stream for now.
+    /// Whether the member is excluded, which means that it currently replicates no streams.
     pub is_excluded: bool,
-    /// The layout version since which the node returns from rest; 0: it does not. `is_excluded_in` holds until it has
-    /// copied what it is to keep.
+    /// The layout version in which the member started to rejoin, or 0 if it is not rejoining.
+    /// `is_excluded` remains set until the member has copied its data.
     pub rejoining_since: u64,
-    /// The zone of the node's machine; `None`: it names none.
+    /// The zone of the node's machine, if one is configured.
     pub zone: Option<Zone>,
 }
 
 impl LayoutMember {
-    /// A seat of a node that replicates what the layout gives it.
+    /// Creates a member that is not excluded.
     #[must_use]
     pub fn new(node: NodeId, since: u64, weight: u8, zone: Option<Zone>) -> Self {
         Self { node, since, weight, is_excluded: false, rejoining_since: 0, zone }
     }
 }
 
-/// One version of the layout. Persisted and sent to every node: never changes its fields.
+/// One version of the layout. It is persisted and sent to every node, so its fields must not
+/// change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
-    /// Rises by one with every step of a change.
+    /// The version, which increases by one with every step of a change.
     pub version: u64,
-    /// How many placement slots there are; fixed by the first version.
+    /// The number of placement slots, which is fixed by the first version.
     pub slots: u16,
-    /// The seats, by name.
+    /// The members, by placement id.
     pub members: BTreeMap<NodeId, LayoutMember>,
-    /// The change under way.
+    /// The change in progress.
     pub change: Option<LayoutTransition>,
-    /// Nodes that once had a seat. They never get one again, because their data is outdated [R15].
+    /// Former members. They can never become members again, because their data is outdated [R15].
     pub former_members: BTreeSet<NodeId>,
-    /// The last version in which members with lost disks were given up; 0: none were.
+    /// The latest version that removed members with lost disks, or 0 if there is none.
     pub last_loss_version: u64,
 }
 
-/// More lease counters than are ever drawn between two versions of the layout. A million times this number
-/// still fits into the integers of JSON.
+/// An upper bound on the lease counters allocated between two layout versions. A million times this
+/// number still fits in a JSON integer.
 const COUNTERS_PER_VERSION: u64 = 1 << 32;
 
 impl Layout {
-    /// The first version, with which the cluster was founded.
+    /// Returns the first version, with which the cluster bootstrapped.
     #[must_use]
     pub fn initial(layout: &InitialLayout) -> Self {
         let member = |node: &NodeId| (*node, LayoutMember::new(*node, 1, 1, None));
@@ -87,14 +90,15 @@ impl Layout {
         }
     }
 
-    /// The layout's name on the wire. It does not depend on which nodes have copied so far.
+    /// Returns the id that identifies this layout on the wire. The id does not depend on which
+    /// nodes have finished copying.
     ///
     /// # Panics
-    /// Never: a layout always encodes.
+    /// Does not panic, because a layout always encodes.
     #[must_use]
     pub fn id(&self) -> ViewId {
         if self.version == 1 {
-            // The first version is named by the hash of its `Layout`.
+            // The first version is identified by the hash of its `InitialLayout`.
             let members = self.member_ids().collect();
             return InitialLayout { version: 1, slots: self.slots, members }.id();
         }
@@ -110,49 +114,50 @@ impl Layout {
         ViewId { version: self.version, hash }
     }
 
-    /// The least counter (fencing token) that a lease may get. Members that were given up may have granted
-    /// greater ones that no other replica knows, and fences only rise [R24].
+    /// Returns the lowest counter (fencing token) that a lease may get. Lost members may have
+    /// granted higher counters that no other replica knows of, and fencing tokens must only
+    /// increase [R24].
     #[must_use]
     pub fn min_counter(&self) -> u64 {
         self.last_loss_version.saturating_mul(COUNTERS_PER_VERSION).max(1)
     }
 
-    /// The nodes that have a seat: they vote on the next layout.
+    /// Returns the node ids of the members, which vote on the next layout.
     pub fn member_ids(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.members.values().map(|member| member.node)
     }
 
-    /// The number of members.
+    /// Returns the number of members.
     #[must_use]
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether there is no member, which is never so.
+    /// Returns whether the member list is empty, which is never the case for a valid layout.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// The seat of a node.
+    /// Returns the member entry for `node`.
     #[must_use]
     pub fn member(&self, node: NodeId) -> Option<&LayoutMember> {
         self.members.values().find(|member| member.node == node)
     }
 
-    /// Whether a node has a seat.
+    /// Returns whether `node` is a member.
     #[must_use]
     pub fn is_member(&self, node: NodeId) -> bool {
         self.member(node).is_some()
     }
 
-    /// Whether no change is under way and no member rests.
+    /// Returns whether no change is in progress and no member is excluded.
     #[must_use]
     pub fn is_stable(&self) -> bool {
         self.change.is_none() && !self.members.values().any(|member| member.is_excluded)
     }
 
-    /// The members that rest: they replicate no stream for now.
+    /// Returns the excluded members, which currently replicate no streams.
     #[must_use]
     pub fn excluded(&self) -> BTreeSet<NodeId> {
         self.members
@@ -162,19 +167,20 @@ impl Layout {
             .collect()
     }
 
-    /// The resting member that is back, and still has to copy what it is to keep.
+    /// Returns the excluded member that is back online and still has to copy its data.
     #[must_use]
     pub fn rejoining(&self) -> Option<NodeId> {
         self.members.values().find(|member| member.rejoining_since > 0).map(|member| member.node)
     }
 
-    /// The seats after the change that is under way; without one, the current seats.
+    /// Returns the members after the change in progress, or the current members if there is no
+    /// change.
     #[must_use]
     pub fn target_members(&self) -> &BTreeMap<NodeId, LayoutMember> {
         self.change.as_ref().map_or(&self.members, |change| &change.members)
     }
 
-    /// The nodes that are about to get a first seat.
+    /// Returns the nodes that are about to become members.
     pub fn joining_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.target_members()
             .values()
@@ -182,31 +188,32 @@ impl Layout {
             .filter(|node| !self.is_member(*node))
     }
 
-    /// Whether a node is about to get a first seat.
+    /// Returns whether `node` is about to become a member.
     #[must_use]
     pub fn is_joining(&self, node: NodeId) -> bool {
         self.joining_nodes().any(|joining| joining == node)
     }
 
-    /// The members that are about to lose their seat.
+    /// Returns the members that are about to leave.
     pub fn leaving_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.member_ids().filter(|node| !self.is_target_member(*node))
     }
 
-    /// Whether a node will have a seat once the change under way is done.
+    /// Returns whether `node` will be a member once the change in progress completes.
     #[must_use]
     pub fn is_target_member(&self, node: NodeId) -> bool {
         self.target_members().values().any(|member| member.node == node)
     }
 
-    /// Whether a node is a member or about to be one: such a node has to learn each layout that is decided.
+    /// Returns whether `node` is a member or about to become one. Such a node must learn every
+    /// decided layout.
     #[must_use]
     pub fn is_participant(&self, node: NodeId) -> bool {
         self.is_member(node) || self.is_target_member(node)
     }
 
-    /// Whether a member rests or is about to, and may order its return once it is back. A member that rests
-    /// already has to wait for the end of any other change.
+    /// Returns whether a member is excluded or about to be, and may request to rejoin once it is
+    /// back online. A member that is already excluded must wait for any other change to complete.
     #[must_use]
     pub fn may_rejoin(&self, node: NodeId) -> bool {
         let is_excluded_in = |members: &BTreeMap<NodeId, LayoutMember>| {
@@ -221,7 +228,7 @@ impl Layout {
         }
     }
 
-    /// The members and the nodes that are about to be members.
+    /// Returns the members and the nodes that are about to become members.
     #[must_use]
     pub fn participants(&self) -> BTreeSet<NodeId> {
         self.member_ids().chain(self.joining_nodes()).collect()

@@ -1,42 +1,45 @@
-//! A view: the replicas of a slot under the layout in force; during a change, the old and the new set.
+//! Views. A view is the replica set of a slot under the active layout, or both the old and the new
+//! set during a change.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::ids::NodeId;
 
-/// Names a view on the wire: every vote carries it.
+/// Identifies a view on the wire. Every vote carries one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ViewId {
-    /// The newest layout version in it.
+    /// The newest layout version in the view.
     pub version: u64,
-    /// The first 64 bits of that layout's hash: two layouts of one version never mix [R50].
+    /// The first 64 bits of that layout's hash, which distinguish two layouts with the same
+    /// version [R50].
     pub hash: u64,
 }
 
 impl ViewId {
-    /// The view of a node that may not vote. No layout has version 0.
+    /// The view id of a node that may not vote. No layout has version 0.
     pub const NONE: Self = Self { version: 0, hash: 0 };
 }
 
-/// The replicas of a stream: during a change of the layout, the old set and the new one. Requests go to all
-/// of them; a quorum needs a majority of each set that decides [R48].
+/// The replicas of a stream. During a layout change the view has both the old and the new set.
+/// Requests go to all replicas, and a quorum needs a majority of each deciding set [R48].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     id: ViewId,
-    /// The replica sets, each in preference order; none is empty. Shared, as every operation has the view.
+    /// The replica sets, each non-empty and in preference order. They are shared because every
+    /// operation holds the view.
     sets: Arc<[Vec<NodeId>]>,
-    /// How many of the sets decide, from the first on: at least one.
+    /// The number of leading sets that decide. It is at least one.
     deciding_count: usize,
-    /// A replica that returns from rest, and whether it is to stay: if so, it still has to copy what the
-    /// other replicas have.
+    /// A replica that is rejoining after exclusion, and whether it will stay. If so, it still has
+    /// to copy data from the other replicas.
     rejoining: Option<(NodeId, bool)>,
 }
 
 impl View {
-    /// A view of the given replica sets, all of which decide.
+    /// Creates a view in which all the given replica sets decide.
     ///
     /// # Panics
-    /// When there is no set, or a set without replicas.
+    /// Panics if there are no sets or if a set is empty.
     #[must_use]
     pub fn new(id: ViewId, sets: Vec<Vec<NodeId>>) -> Self {
         assert!(
@@ -46,43 +49,45 @@ impl View {
         Self { id, deciding_count: sets.len(), sets: sets.into(), rejoining: None }
     }
 
-    /// The view with a replica that returns from rest. `will_stay`: it still has to copy from the others.
+    /// Marks `node` as rejoining. If `will_stay` is set, the node still has to copy data from the
+    /// other replicas.
     #[must_use]
     pub fn with_rejoining(self, node: NodeId, will_stay: bool) -> Self {
         Self { rejoining: Some((node, will_stay)), ..self }
     }
 
-    /// The view in which the old set decides alone. The new replicas are asked too, but no quorum needs them.
+    /// Returns the view in which only the old set decides. New replicas still get requests, but no
+    /// quorum needs them.
     #[must_use]
     pub fn decided_by_old_set(self) -> Self {
         Self { deciding_count: 1, ..self }
     }
 
-    /// The view where all sets decide.
+    /// Returns the view in which all sets decide.
     #[must_use]
     pub fn decided_by_all(self) -> Self {
         Self { deciding_count: self.sets.len(), ..self }
     }
 
-    /// The view's name on the wire.
+    /// Returns the id that identifies this view on the wire.
     #[must_use]
     pub fn id(&self) -> ViewId {
         self.id
     }
 
-    /// The replica sets: the current one and, during a change, the next one if it differs.
+    /// Returns the current replica set and, during a change, the next one if it differs.
     #[must_use]
     pub fn sets(&self) -> &[Vec<NodeId>] {
         &self.sets
     }
 
-    /// The sets of which a quorum needs a majority each.
+    /// Returns the sets in each of which a quorum needs a majority.
     #[must_use]
     pub fn deciding_sets(&self) -> &[Vec<NodeId>] {
         &self.sets[..self.deciding_count]
     }
 
-    /// All replicas once, in preference order: the current ones first.
+    /// Returns all distinct replicas in preference order, starting with the current set.
     #[must_use]
     pub fn replicas(&self) -> Vec<NodeId> {
         let mut replicas = self.sets[0].clone();
@@ -94,33 +99,34 @@ impl View {
         replicas
     }
 
-    /// The view with the old set alone: a read quorum of it knows all that was decided before the change.
+    /// Returns the view with only the old set. A read quorum of that set knows everything decided
+    /// before the change.
     #[must_use]
     pub fn old_set_only(&self) -> Self {
         Self { sets: Arc::new([self.sets[0].clone()]), deciding_count: 1, ..self.clone() }
     }
 
-    /// Whether a node is a replica, in the old set or in the new one.
+    /// Returns whether `node` is a replica in the old or the new set.
     #[must_use]
     pub fn contains(&self, node: NodeId) -> bool {
         self.sets.iter().any(|set| set.contains(&node))
     }
 
-    /// Whether a node becomes a replica only by the change that is under way.
+    /// Returns whether `node` becomes a replica only through the change in progress.
     #[must_use]
     pub fn is_new(&self, node: NodeId) -> bool {
         !self.sets[0].contains(&node) && self.contains(node)
     }
 
-    /// Whether a node is a replica that returns from rest.
+    /// Returns whether `node` is a replica that is rejoining after exclusion.
     #[must_use]
     pub fn is_rejoining(&self, node: NodeId) -> bool {
         self.rejoining.is_some_and(|(rejoining, _)| rejoining == node)
     }
 
-    /// Whether a node has to copy something before the change that is under way can end: it is new, or
-    /// returns from rest, or the number of replicas shrinks. In the last case a message may be left with a
-    /// single copy, because its other copies were on the leaving replicas.
+    /// Returns whether `node` must copy data before the change in progress can complete. That is
+    /// the case if the node is new or rejoining, or if the replica set shrinks. Shrinking could
+    /// otherwise leave a message on a single replica, because its other replicas are leaving.
     #[must_use]
     pub fn must_copy(&self, node: NodeId) -> bool {
         let next = self.sets.last().filter(|_| self.sets.len() > 1);

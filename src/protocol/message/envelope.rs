@@ -1,4 +1,5 @@
-//! The envelope: a clear header, bound to a sealed content.
+//! The message envelope: a plaintext header and encrypted content, which are authenticated
+//! together.
 
 use crate::crdt::dot::DedupWindow;
 use crate::crdt::dot::Dot;
@@ -12,29 +13,30 @@ use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::ATTRIBUTE_KEY_CHARS_MAX;
 
-/// The version of the envelope's format, which is bound to the seal.
+/// The version of the envelope format. It is part of the associated data.
 const FORMAT: u8 = 2;
 
-/// Bytes of an envelope's fixed fields, at most.
+/// The maximum encoded size of an envelope's fixed fields, in bytes.
 const HEADER_BYTES: usize = 304;
 
-/// Bytes that name an original, at most.
+/// The maximum encoded size of an [`Original`], in bytes.
 const ORIGINAL_BYTES: usize = 96;
 
-/// Bytes of a content beside its body, its media type and its attributes, in most cases.
+/// The typical encoded size of a [`Content`] in bytes, excluding its body, media type and
+/// attributes.
 const CONTENT_BYTES: usize = 64;
 
-/// A message's body, remembered in the shape in which it was sent.
+/// A message body, in the form in which it was sent.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
-    /// Text, sent as such.
+    /// A body that was sent as text.
     Text(String),
-    /// Bytes, sent as base64.
+    /// A body that was sent as base64.
     Binary(Bytes),
 }
 
 impl Body {
-    /// Bytes of the body.
+    /// Returns the size of the body in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
@@ -43,7 +45,7 @@ impl Body {
         }
     }
 
-    /// Whether the body has no bytes.
+    /// Returns whether the body is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -52,80 +54,80 @@ impl Body {
 
 impl std::fmt::Debug for Body {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Never a message's text in a log.
+        // Message bodies must never appear in logs.
         write!(f, "Body({} bytes)", self.len())
     }
 }
 
-/// What the sender sent: all of it is sealed.
+/// The content of a message. All of it is encrypted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// The body.
     pub body: Body,
-    /// Its media type.
+    /// The media type of the body.
     pub content_type: String,
-    /// Named values beside the body.
+    /// Key-value metadata defined by the sender.
     pub attributes: BTreeMap<String, String>,
-    /// Words joined by `.`, by which subscriptions filter.
+    /// The key that subscriptions filter on, made of segments separated by `.`.
     pub routing_key: Option<String>,
-    /// The message's group: a queue with `ordering: group` hands out one message of it at a time.
+    /// The message's group id. A queue with `ordering: group` delivers one message per group at a
+    /// time.
     pub group: Option<String>,
-    /// The topic it was published to, when it came by a link.
+    /// The topic that the message was published to, if it arrived through a link.
     pub topic: Option<String>,
-    /// For a dead letter that was moved here: where and why it died.
+    /// Where and why the message was dead-lettered, if it was moved here as a dead letter.
     pub dead_letter: Option<DeadLetterInfo>,
-    /// The W3C trace context of the request that sent it. Stays the last field: see [`Self::dedup_bytes`].
+    /// The W3C trace context of the send request. It must remain the last field. See
+    /// [`Self::dedup_bytes`].
     pub traceparent: Option<String>,
 }
 
-/// Whether an attribute may have this key: 1 to 128 of `A–Z a–z 0–9 . _ -`.
+/// Returns whether `key` is a valid attribute key: 1 to 128 characters from `A–Z a–z 0–9 . _ -`.
 #[must_use]
 pub fn is_attribute_key(key: &str) -> bool {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     (1..=ATTRIBUTE_KEY_CHARS_MAX).contains(&key.len()) && key.bytes().all(allowed)
 }
 
-/// Where and why a message died.
+/// Where and why a message was dead-lettered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetterInfo {
-    /// The queue, or topic and subscription, in which it died.
+    /// The queue, or the topic and subscription, in which the message was dead-lettered.
     pub source: String,
-    /// Why.
     pub reason: DeadLetterReason,
-    /// Wall time, in ms.
+    /// The wall time, in ms.
     pub dead_lettered_ms: u64,
-    /// The last reason that a consumer gave for a failure.
+    /// The last failure reason that a consumer reported.
     pub detail: Option<Reason>,
 }
 
-/// Why a message failed, in a consumer's words: as secret as the message itself.
+/// A failure reason reported by a consumer. It is as confidential as the message itself.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason(pub String);
 
 impl std::fmt::Debug for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // It may quote the message: never in a log.
+        // The reason may quote the message, so it must never appear in logs.
         write!(f, "Reason({} bytes)", self.0.len())
     }
 }
 
-/// Why a message is dead.
+/// The reason why a message was dead-lettered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DeadLetterReason {
-    /// It failed as often as its queue allows.
+    /// The message reached its queue's failure limit.
     MaxFailures,
-    /// A consumer called it poison.
+    /// A consumer released the message as poison.
     Poison,
-    /// Its time was over, and its queue keeps such messages as dead letters.
+    /// The message expired, and its queue dead-letters expired messages.
     Expired,
 }
 
-/// A keyed hash of a group's name: replicas tell groups apart without knowing them.
+/// A keyed hash of a group id. It lets replicas distinguish groups without seeing their ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupHash(pub [u8; 16]);
 
 impl Content {
-    /// A body alone, with the default media type of text or of bytes.
+    /// Creates content with only a body and the default media type for text or binary data.
     #[must_use]
     pub fn new(body: Body) -> Self {
         let content_type = match body {
@@ -144,69 +146,73 @@ impl Content {
         }
     }
 
-    /// The part of its bytes by which a repeat under a key is known: all but the trace context, which each
-    /// try has anew [F2].
+    /// Returns the prefix of the encoded content that deduplication compares. It omits the trace
+    /// context, which differs for each retry [F2].
     #[must_use]
     pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         &bytes[..bytes.len() - encode(&self.traceparent, CONTENT_BYTES).len()]
     }
 
-    /// Bytes that count against a queue's `max_message_bytes`.
+    /// Returns the size in bytes that counts against a queue's `max_message_bytes`.
     #[must_use]
     pub fn size(&self) -> usize {
         let attributes: usize = self.attributes.iter().map(|(k, v)| k.len() + v.len()).sum();
         self.body.len() + self.content_type.len() + attributes
     }
 
-    /// Its canonical bytes: equal contents have equal bytes (attributes are sorted).
+    /// Returns the canonical encoding. Attributes are sorted, so equal contents have equal bytes.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         encode(self, self.size() + CONTENT_BYTES)
     }
 
-    /// Reads what `to_bytes` wrote.
+    /// Decodes the output of `to_bytes`.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }
 }
 
-/// The clear part of a message: every replica can read it, and any change breaks the seal.
+/// The plaintext part of a message. Every replica can read it, and any change makes decryption
+/// fail.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// The message's name.
+    /// The message id.
     pub dot: Dot,
-    /// The user who sent it.
+    /// The user who sent the message.
     pub sender: UserId,
-    /// The sender's name when it was sent.
+    /// The sender's name at the time of the send.
     pub sender_name: String,
-    /// Its place in the dispatch order.
+    /// The timestamp that determines the message's position in the dispatch order.
     pub hlc: Hlc,
-    /// When it was sent, in ms on the cluster clock.
+    /// When the message was sent, in ms on the cluster clock.
     pub sent_ms: u64,
-    /// For a link's copy: how long after the send it entered this stream, in ms.
+    /// For a link's copy, the time between the original send and entering this stream, in ms.
     pub waited_ms: u64,
-    /// For a message that was sent under a deduplication key: how long it occupies that key.
+    /// The deduplication window, if the message was sent with a deduplication key.
     pub dedup: Option<DedupWindow>,
-    /// Identifies the content: a keyed hash of content and sender, never of the ciphertext [F2].
+    /// A keyed hash of the plaintext content and the sender, which identifies the content [F2].
     pub content_mac: [u8; 32],
     /// The message is due this long after [`Self::entered_ms`], in ms.
     pub delay_ms: u64,
-    /// The message is dropped this long after [`Self::entered_ms`], in ms; 0: only retention counts.
+    /// The message is dropped this long after [`Self::entered_ms`], in ms. With 0, only retention
+    /// applies.
     pub ttl_ms: u64,
-    /// The keyed hash of its group's name.
+    /// The keyed hash of the message's group id.
     pub group: Option<GroupHash>,
-    /// How many links have copied it so far. The number is limited, so that copies cannot go in circles.
+    /// The number of links that have copied the message so far. It is limited to prevent forwarding
+    /// loops.
     pub hop: u8,
-    /// The version of the subscription set on which `matched` was decided; 0 in queues.
+    /// The version of the subscription set that `matched` was evaluated against. It is 0 in queues.
     pub set_version: u64,
-    /// The subscriptions that get it; for the others it is settled. Empty in queues.
+    /// The subscriptions that receive the message. For all others it counts as settled. The list is
+    /// empty in queues.
     pub matched: Vec<SubscriptionId>,
 }
 
 impl Header {
-    /// The header of a message without a delay, a time to live, a group or subscriptions, from its place in
-    /// the dispatch order.
+    /// Creates a header at the given position in the dispatch order, without a delay, TTL, group or
+    /// subscriptions.
     #[must_use]
     pub fn new((hlc, dot): (Hlc, Dot), sender: UserId, content_mac: [u8; 32]) -> Self {
         Self {
@@ -228,83 +234,83 @@ impl Header {
     }
 }
 
-/// A message as a replica keeps it.
+/// A message as a replica stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredMessage {
-    /// When the message entered the stream, in ms on this replica's service clock: see [`Moment::service_ms`].
+    /// When the message entered the stream, in ms on this replica's service clock. See
+    /// [`Moment::service_ms`].
     pub received_ms: i64,
-    /// The message.
     pub envelope: Arc<Envelope>,
 }
 
 impl StoredMessage {
-    /// Its bytes, as stored.
+    /// Returns the stored encoding.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         encode(&(self.received_ms, &*self.envelope), self.envelope.size_hint())
     }
 
-    /// Reads what `to_bytes` wrote.
+    /// Decodes the output of `to_bytes`.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (received_ms, envelope): (i64, Envelope) = postcard::from_bytes(bytes).ok()?;
         Some(Self { received_ms, envelope: Arc::new(envelope) })
     }
 
-    /// When the message entered the stream.
+    /// Returns when the message entered the stream.
     #[must_use]
     pub fn entered_at(&self) -> Moment {
         Moment { wall_ms: self.envelope.header.entered_ms(), service_ms: self.received_ms }
     }
 
-    /// How long ago that was at this reading of the service clock, in ms.
+    /// Returns how long the message has been in the stream at service clock time `now_ms`, in ms.
     #[must_use]
     pub fn age_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_add_signed(self.received_ms.saturating_neg())
     }
 }
 
-/// A stored message.
+/// An encrypted message with its header.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
-    /// The clear part.
     pub header: Header,
-    /// The seal's nonce.
+    /// The encryption nonce.
     pub nonce: [u8; 12],
-    /// The sealed [`Content`].
+    /// The encrypted [`Content`].
     pub ciphertext: Bytes,
-    /// The message that a link copied, where the copy's dot is only a hash. `None`: it is no copy, or its dot
-    /// names the original.
+    /// The message that a link copied, if the copy's dot is only a hash. It is `None` if the
+    /// message is not a copy or if its dot identifies the original.
     pub original: Option<Arc<Original>>,
 }
 
-/// The message of which a link or a move made a copy [F17].
+/// The message that a link or a move has copied [F17].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Original {
-    /// The stream that it is in.
+    /// The stream that contains the original.
     pub stream: Generation,
-    /// The reader for which the link took it from there.
+    /// The reader on whose behalf the link took the original.
     pub reader: SubscriptionId,
-    /// Its name there.
+    /// The original's id in its stream.
     pub dot: Dot,
     /// Whether the copy is a dead letter.
     pub is_dead_letter: bool,
 }
 
 impl Header {
-    /// When the message entered this stream, in ms on the cluster clock.
+    /// Returns when the message entered this stream, in ms on the cluster clock.
     #[must_use]
     pub fn entered_ms(&self) -> u64 {
         self.sent_ms.saturating_add(self.waited_ms)
     }
 
-    /// Bytes that it takes when stored and sent, or somewhat more.
+    /// Returns an upper estimate of the encoded size, in bytes.
     fn size_hint(&self) -> usize {
         HEADER_BYTES + self.sender_name.len() + size_of_val(&self.matched[..])
     }
 
-    /// The bytes bound to the seal: format, generation and every clear field. An envelope moved
-    /// to another stream, or with one field changed, does not open.
+    /// Returns the associated data for encryption: the format, the generation and every plaintext
+    /// field. An envelope that is moved to another stream or has any field changed fails to
+    /// decrypt.
     #[must_use]
     pub fn associated_data(&self, generation: Generation, original: Option<&Original>) -> Vec<u8> {
         let mut aad = encode(&(FORMAT, generation, self), self.size_hint());
@@ -316,20 +322,20 @@ impl Header {
 }
 
 impl Envelope {
-    /// Bytes that it takes when stored and sent, or somewhat more.
+    /// Returns an upper estimate of the encoded size, in bytes.
     #[must_use]
     pub fn size_hint(&self) -> usize {
         let original = if self.original.is_some() { ORIGINAL_BYTES } else { 1 };
         self.header.size_hint() + original + self.ciphertext.len()
     }
 
-    /// Its bytes, as stored and sent.
+    /// Returns the encoding used on disk and on the wire.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         encode(self, self.size_hint())
     }
 
-    /// Reads what `to_bytes` wrote.
+    /// Decodes the output of `to_bytes`.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
@@ -410,7 +416,8 @@ mod tests {
             dead_letter,
             ..Content::new(Body::Text("a".into()))
         };
-        // body, content type, attributes, routing key, group, topic, died.
+        // The fields are body, content type, attributes, routing key, group, topic and dead letter
+        // info.
         let bytes =
             [&[0, 1][..], b"a", &[1], b"b", &[0, 0, 0, 0], &[1, 1], b"q", &[1, 3, 1, 3], b"why"]
                 .concat();

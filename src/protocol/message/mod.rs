@@ -1,7 +1,7 @@
-//! Messages as they are stored and sent between nodes.
+//! Messages in the form in which they are stored and sent between nodes.
 //!
-//! Knows: the envelope, what of it is sealed and what is bound to the seal.
-//! Must not know: keys (`security`), streams (`protocol`), the API's shapes.
-//! Way in: `protocol` and above. Way out: `base`, `crdt`.
+//! This module defines the envelope, including which parts are encrypted and which are
+//! authenticated. It must not know about keys (`security`), streams (`protocol`) or API types. It
+//! depends only on `base` and `crdt`, and is used by `protocol` and the crates above it.
 
 pub mod envelope;

@@ -1,4 +1,4 @@
-//! The values of the records that say who a client is: users, sessions and API keys.
+//! The record values that identify clients: users, sessions and API keys.
 
 use super::Permission;
 use serde::{Deserialize, Serialize};
@@ -8,50 +8,52 @@ use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
 /// A user.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The id. A user who is made anew under the same name gets another one.
+    /// A user who is recreated with the same name gets a different id.
     pub id: UserId,
     /// The password's scrypt hash as a PHC string.
     pub password: String,
-    /// Rises with each new password, so that a remembered check dies with the old one [F21].
+    /// Increases with each new password, which invalidates cached checks of the old one [F21].
     pub password_version: u64,
-    /// May do all that an owner may, and administer users.
+    /// Whether the user has an owner's permissions on every object and may manage users.
     pub admin: bool,
-    /// No credential of the user is accepted.
+    /// Whether all the user's credentials are rejected.
     pub disabled: bool,
     /// Wall time of the creation, in ms.
     pub created_ms: u64,
     /// Wall time of the last change, in ms.
     pub updated_ms: u64,
-    /// Rises with each change that ends the user's sessions, in the same version: those that began
-    /// before are over whether or not their own records are gone already.
+    /// Increases with each change that revokes the user's sessions, in the same record version.
+    /// Earlier sessions are then invalid even if their own records still exist.
     pub sessions_epoch: u64,
-    /// A session of an earlier epoch that stays valid: the user set the new password in it.
+    /// A session from an earlier epoch that remains valid because the user changed the password in
+    /// it.
     pub exempt_session: Option<SessionId>,
-    /// Rises with each change that ends the user's API keys, as `sessions_epoch` does for sessions.
+    /// Increases with each change that revokes the user's API keys, as `sessions_epoch` does for
+    /// sessions.
     pub keys_epoch: u64,
-    /// The user registered with the setup token, or on the machine of a node: only such a user becomes the
-    /// first administrator.
+    /// Whether the user registered with the setup token or from a node's own machine. Only such a
+    /// user can become the first administrator.
     pub is_trusted: bool,
-    /// What the user may take at most.
     pub quotas: Quotas,
 }
 
-/// Limits that an administrator has set for one user; 0: there is none.
+/// The limits that an administrator has set for a user. 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quotas {
-    /// Messages in all queues and topics that the user owns.
+    /// The maximum number of messages in all queues and topics that the user owns.
     pub messages: u64,
-    /// Bytes of these messages.
+    /// The maximum total size of those messages, in bytes.
     pub bytes: u64,
-    /// Queues and topics that the user owns.
+    /// The maximum number of queues and topics that the user may own.
     pub queues: u64,
-    /// Requests in a second, at each node.
+    /// The maximum request rate at each node.
     pub requests_per_second: u64,
 }
 
 impl User {
-    /// Whether a session is this user's and was not ended by a change of the user. A session of a later epoch
-    /// is valid: then this copy of the user's record is outdated.
+    /// Returns whether the session belongs to this user and was not revoked by a change to the
+    /// user. A session from a later epoch is valid, because it means that this copy of the user
+    /// record is outdated.
     #[must_use]
     pub fn is_session_valid(&self, session: &Session) -> bool {
         let is_current =
@@ -59,7 +61,7 @@ impl User {
         session.user == self.id && is_current
     }
 
-    /// Whether an API key is this user's and was not ended by a new password.
+    /// Returns whether the API key belongs to this user and was not revoked by a password change.
     #[must_use]
     pub fn is_key_valid(&self, key: &ApiKey) -> bool {
         key.user == self.id && key.epoch >= self.keys_epoch
@@ -68,54 +70,55 @@ impl User {
 
 impl std::fmt::Debug for User {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // No password hash in logs.
+        // The password hash must never appear in logs.
         f.debug_struct("User").field("id", &self.id).field("admin", &self.admin).finish()
     }
 }
 
-/// A session: its token is known to the client alone.
+/// A login session. Only the client knows its token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Its public name, and that of its record: the keyed hash of its token.
+    /// The keyed hash of the token, which serves as both the public id and the record name.
     pub id: SessionId,
-    /// The user it belongs to.
+    /// The user who owns the session.
     pub user: UserId,
-    /// The user's name when the session began: the user's record is found by it.
+    /// The user's name at login, used to look up the user record.
     pub user_name: String,
     /// Wall time of the login, in ms.
     pub created_ms: u64,
-    /// Wall time of its end, in ms.
+    /// Wall time of the expiry, in ms.
     pub expires_ms: u64,
-    /// The address that logged in.
+    /// The client address at login.
     pub address: String,
-    /// The user's epoch of sessions at the login.
+    /// The user's `sessions_epoch` at login.
     pub epoch: u64,
-    /// The session is accepted only from `address`.
+    /// Whether the session is accepted only from `address`.
     pub is_address_bound: bool,
-    /// The run of the kernel in which the login was made (`Clock::kernel_boot_id`).
+    /// The OS boot during which the login happened (`Clock::kernel_boot_id`).
     pub kernel_boot_id: u64,
-    /// The end by that kernel's boottime, in ms: for a node that has no other clock to compare its wall clock with.
+    /// The expiry on that kernel's boottime clock, in ms. It is used by a node that has no other
+    /// clock to check its wall clock against.
     pub expires_boottime_ms: u64,
 }
 
-/// An API key: its secret is known to the client alone.
+/// An API key. Only the client knows its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiKey {
-    /// Its public name, and that of its record: the keyed hash of its token.
+    /// The keyed hash of the secret, which serves as both the public id and the record name.
     pub id: ApiKeyId,
-    /// The user it belongs to.
+    /// The user who owns the key.
     pub user: UserId,
-    /// The user's name when the key was made.
+    /// The user's name when the key was created.
     pub user_name: String,
-    /// What the owner calls it.
+    /// A label chosen by the owner.
     pub name: String,
-    /// Wall time of its making, in ms.
+    /// Wall time of the creation, in ms.
     pub created_ms: u64,
-    /// Wall time of its end, in ms; `None`: it has none.
+    /// Wall time of the expiry in ms, or `None` if the key never expires.
     pub expires_ms: Option<u64>,
-    /// It gives no other rights than these, and leaves identities alone; `None`: it gives all that
-    /// its user has.
+    /// If set, the key is limited to these permissions and cannot manage identities. `None` gives
+    /// it all of its user's permissions.
     pub scopes: Option<BTreeSet<Permission>>,
-    /// The user's epoch of keys when it was made.
+    /// The user's `keys_epoch` when the key was created.
     pub epoch: u64,
 }

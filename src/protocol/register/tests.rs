@@ -1,5 +1,5 @@
-//! Homes and proposers as values: every order of calls, each of which may be lost on its way or
-//! on its way back.
+//! Tests that model acceptors and proposers as values. Calls happen in any order, and any request
+//! or response may be lost.
 
 #![allow(clippy::unwrap_used)]
 
@@ -18,13 +18,14 @@ fn ballot(counter: u64, proposer: u64) -> Ballot {
     Ballot { counter, proposer }
 }
 
-/// Where a proposer stands.
+/// A proposer's progress.
 #[derive(Clone, Debug)]
 enum Stage {
     Idle,
-    /// Asks for promises; what it was told by whom.
+    /// The proposer is collecting promises, which are stored by acceptor.
     Preparing(BTreeMap<usize, Option<Accepted>>),
-    /// Has its record accepted; by whom.
+    /// The proposer is in the accept phase for this record, and the listed acceptors have accepted
+    /// it.
     Accepting(Arc<Record>, Vec<usize>),
 }
 
@@ -33,12 +34,12 @@ struct Proposer {
     id: NodeId,
     ballot: Ballot,
     stage: Stage,
-    /// What it knows to be decided.
+    /// The highest version that the proposer knows to be decided.
     known_version: u64,
     tag: u8,
 }
 
-/// The homes, the proposers, and every record that a majority accepted in one ballot.
+/// The acceptors, the proposers and every record that a majority accepted under one ballot.
 struct World {
     acceptors: Vec<Acceptor>,
     proposers: Vec<Proposer>,
@@ -48,11 +49,12 @@ struct World {
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A proposer draws a new ballot.
+    /// A proposer starts a new ballot.
     Start(usize),
-    /// A proposer's question reaches a home, and the answer comes back or not.
+    /// A proposer's request reaches an acceptor. The flag is set if the response arrives.
     Call(usize, usize, bool),
-    /// A home restarts: what it answered is durable, so nothing changes; a proposer forgets all.
+    /// A node restarts. Its acceptor state is durable and does not change, but its proposer loses
+    /// its ballot and progress.
     Restart(usize),
 }
 
@@ -120,7 +122,8 @@ impl World {
             Stage::Preparing(mut promises) => match self.acceptors[acceptor].prepare(ballot) {
                 _ if !has_response => return,
                 Err(Preempted(promised)) => {
-                    // Asked twice, a home that promised says so: that is no promise anew.
+                    // An acceptor rejects a repeated prepare for the same ballot, which does not
+                    // count as another promise.
                     let is_preempted = promised > ballot;
                     self.proposers[p].ballot = ballot.max(promised);
                     if is_preempted { Stage::Idle } else { return }
@@ -186,8 +189,8 @@ fn steps(acceptors: usize) -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// [G9] [F8] Whoever proposes, whatever is lost: one record per version, and no decided one is
-    /// ever forgotten.
+    /// [G9] [F8] With any proposers and any message loss, one record is decided per version and no
+    /// decided record is lost.
     #[test]
     fn g9_one_record_is_decided_per_version(
         (acceptors, steps) in (1..6usize).prop_flat_map(|acceptors| (Just(acceptors), steps(acceptors))),
@@ -201,15 +204,15 @@ proptest! {
     }
 }
 
-/// [H43] Two proposers, one of whom was outbid between its promises and its acceptance: B's late
-/// `accept` must find no home.
+/// [H43] One of two proposers is preempted between its prepare and accept phases. Its late `accept`
+/// must not reach a majority.
 pub(crate) fn h43_late_accept() {
     let mut world = World::new(3);
     for step in [
         Step::Start(0),
         Step::Call(0, 0, true),
         Step::Call(0, 1, true),
-        // Proposer 1 has a majority of its own, and decides.
+        // Proposer 1 gets its own majority and decides.
         Step::Start(1),
         Step::Call(1, 1, true),
         Step::Start(1),
@@ -217,7 +220,7 @@ pub(crate) fn h43_late_accept() {
         Step::Call(1, 2, true),
         Step::Call(1, 1, true),
         Step::Call(1, 2, true),
-        // Now what proposer 0 had sent before arrives.
+        // Proposer 0's earlier requests arrive now.
         Step::Call(0, 0, true),
         Step::Call(0, 1, true),
     ] {
@@ -269,10 +272,10 @@ fn f28_collected_name_restarts_above_the_floor() {
     let (proposal, free) = (record(5, 2), |version| accepted(version, RecordState::Free));
     assert_eq!(plan_create(None, &proposal, 4), ProposerAction::ProposeOwn);
     assert_eq!(plan_create(None, &proposal, 5), ProposerAction::VersionTooLow(5));
-    // One home has not forgotten it.
+    // One acceptor has not collected the name yet.
     assert_eq!(plan_create(Some(&free(4)), &proposal, 4), ProposerAction::ProposeOwn);
     assert_eq!(plan_create(Some(&free(4)), &proposal, 7), ProposerAction::VersionTooLow(7));
-    // It was taken, and is free again: perhaps it was this proposer who took it.
+    // The name was taken and freed again, possibly by this proposer.
     assert_eq!(
         plan_create(Some(&free(6)), &proposal, 4),
         ProposerAction::ProposeExisting(free(6).record)

@@ -13,16 +13,17 @@ pub trait Config: Clone + Default {
     /// The tags of the settings that this version knows.
     const TAGS: &'static [u16];
 
-    /// How the stored tags differ from [`Self::TAGS`].
+    /// Returns how the stored tags differ from [`Self::TAGS`].
     fn tags(&self) -> &Tags;
 
     /// See [`Self::tags`].
     fn tags_mut(&mut self) -> &mut Tags;
 
-    /// Sets one value. Returns false, and changes nothing, if it does not fit the setting's type.
+    /// Sets one value. Returns false and changes nothing if the value does not fit the setting's
+    /// type.
     fn set(&mut self, tag: u16, value: Value) -> bool;
 
-    /// The value of one setting.
+    /// Returns the value of one setting.
     fn get(&self, tag: u16) -> Option<Value>;
 }
 
@@ -46,7 +47,8 @@ impl PartialEq for Tags {
     }
 }
 
-/// The settings that a request specifies. The others keep their current or default value.
+/// The settings that a request specifies. Unspecified settings retain their current or default
+/// value.
 pub trait Change: Default {
     /// The complete settings that this applies to.
     type Config: Config;
@@ -55,14 +57,14 @@ pub trait Change: Default {
     /// The object's settings, in the order of the table.
     const SETTINGS: &'static [Setting];
 
-    /// The value specified for one setting.
+    /// Returns the value specified for one setting.
     fn get(&self, tag: u16) -> Option<Value>;
 
     /// Specifies one value. Returns false, and changes nothing, if there is no such setting or the value does not
     /// fit its type.
     fn set(&mut self, tag: u16, value: Value) -> bool;
 
-    /// A change that specifies every setting that is set in `config`.
+    /// Returns a change that specifies every setting that is set in `config`.
     fn from_config(config: &Self::Config) -> Self {
         let mut change = Self::default();
         for &tag in Self::Config::TAGS {
@@ -73,7 +75,7 @@ pub trait Change: Default {
         change
     }
 
-    /// The specified settings with their values, ordered by tag.
+    /// Returns the specified settings with their values, ordered by tag.
     fn values(&self) -> Vec<(&'static Setting, Value)> {
         let given = Self::SETTINGS.iter().filter_map(|it| Some((it, self.get(it.tag)?)));
         let mut given: Vec<_> = given.collect();
@@ -81,15 +83,15 @@ pub trait Change: Default {
         given
     }
 
-    /// Checks each specified value on its own.
+    /// Validates each specified value individually.
     ///
     /// # Errors
-    /// One violation for each number out of range and each invalid name.
+    /// Returns one violation for each out-of-range number and each invalid name.
     fn validate(&self) -> Result<(), Vec<Violation>> {
         reject(self.values().iter().filter_map(|(setting, value)| setting.validate(value)))
     }
 
-    /// The specified settings whose value differs from that in `config`.
+    /// Returns the specified settings whose value differs from that in `config`.
     fn differences(&self, config: &Self::Config) -> Vec<Difference> {
         let differing = self.values().into_iter().filter_map(|(setting, requested)| {
             let actual = config.get(setting.tag).filter(|actual| *actual != requested)?.to_string();
@@ -98,10 +100,10 @@ pub trait Change: Default {
         differing.collect()
     }
 
-    /// The settings of a new object: the defaults, overridden by this change.
+    /// Returns the settings of a new object: the defaults, overridden by this change.
     ///
     /// # Errors
-    /// Violations for settings that contradict each other.
+    /// Returns violations for settings that contradict each other.
     fn create(&self) -> Result<Self::Config, Vec<Violation>> {
         let mut config = Self::Config::default();
         for (_, lower, upper) in limits::<Self>().filter(|(limit, ..)| limit.clamps_default) {
@@ -114,10 +116,11 @@ pub trait Change: Default {
         apply(self, config)
     }
 
-    /// The settings of an existing object after this change.
+    /// Returns the settings of an existing object after this change.
     ///
     /// # Errors
-    /// Violations for immutable settings that would change, or for settings that would contradict each other.
+    /// Returns violations for immutable settings that would change, or for settings that would
+    /// contradict each other.
     fn update(&self, config: &Self::Config) -> Result<Self::Config, Vec<Violation>> {
         let changed = self.values().into_iter().filter(|(setting, value)| {
             setting.immutable && config.get(setting.tag).as_ref() != Some(value)
@@ -131,7 +134,7 @@ pub trait Change: Default {
     }
 }
 
-/// The limits between settings that `C` has, with the tags of the lower and the upper setting.
+/// Returns the limits that apply to `C`, with the tags of the lower and the upper setting.
 fn limits<C: Change>() -> impl Iterator<Item = (&'static Limit, u16, u16)> {
     let tag = |name| C::SETTINGS.iter().find(|it| it.name == name).map(|it| it.tag);
     LIMITS.iter().filter_map(move |limit| Some((limit, tag(limit.lower)?, tag(limit.upper)?)))
@@ -172,8 +175,9 @@ pub(super) fn serialize<C: Config, S: Serializer>(
     serializer.collect_seq(values)
 }
 
-/// A known tag with a value of the wrong type is an error: falling back to the default could silently change how
-/// messages are ordered or how long they are kept.
+/// Deserializes a config. A known tag with a value of the wrong type is an error, because falling
+/// back to the default could silently change how messages are ordered or how long they are
+/// retained.
 pub(super) fn deserialize<'de, C: Config, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<C, D::Error> {
@@ -220,7 +224,7 @@ macro_rules! settings {
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct $config {
             $($(#[doc = $doc])+ pub $name: $type,)+
-            /// What another version stored differently.
+            /// How the stored tags differ from the settings that this version knows.
             pub tags: Tags,
         }
 

@@ -25,14 +25,7 @@ pub struct Setting {
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {
     /// An integer in an inclusive range.
-    Integer {
-        /// The minimum.
-        min: i64,
-        /// The maximum.
-        max: i64,
-        /// What it measures.
-        unit: Unit,
-    },
+    Integer { min: i64, max: i64, unit: Unit },
     /// True or false.
     Boolean,
     /// The name of a queue, or the empty string for none.
@@ -43,7 +36,7 @@ pub enum Kind {
         name: &'static str,
         /// The description of the enum.
         description: &'static str,
-        /// The strings.
+        /// The allowed values.
         values: &'static [&'static str],
     },
 }
@@ -93,7 +86,7 @@ impl fmt::Display for Value {
     }
 }
 
-/// Why the value that a request gives for a setting is rejected.
+/// The reason why a requested setting value is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// The setting's name.
@@ -116,14 +109,14 @@ pub struct Difference {
 }
 
 impl Setting {
-    /// The description for users, without the default.
+    /// Returns the user-facing description, without the default.
     #[must_use]
     pub fn description(&self) -> String {
         let immutable = if self.immutable { " Cannot be changed after creation." } else { "" };
         format!("{}{immutable}", self.doc.trim())
     }
 
-    /// The default; `None` if the setting is unset by default.
+    /// Returns the default, or `None` if the setting is unset by default.
     #[must_use]
     pub fn default_value(&self) -> Option<Value> {
         Some((self.default)()).filter(|value| !value.is_unset())
@@ -144,7 +137,7 @@ impl Setting {
 }
 
 impl Value {
-    /// Whether this is the empty string, which stands for "not set".
+    /// Returns whether this is the empty string, which means "not set".
     #[must_use]
     pub fn is_unset(&self) -> bool {
         matches!(self, Self::Text(text) if text.is_empty())
@@ -156,10 +149,10 @@ pub trait Field {
     /// The type in a request. It differs from `Self` only for settings that can be unset.
     type Input: Field + Clone;
 
-    /// The stored form.
+    /// Returns the stored form.
     fn to_value(&self) -> Value;
 
-    /// The inverse of [`Self::to_value`]; `None` if the value does not fit the type.
+    /// Converts from the stored form. Returns `None` if the value does not fit the type.
     fn from_value(value: Value) -> Option<Self>
     where
         Self: Sized;

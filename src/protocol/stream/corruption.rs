@@ -1,4 +1,4 @@
-//! Damage: holes, and what a replica may still claim after it has lost rows [R13].
+//! Corrupt messages, and the context that a replica may keep after losing rows [R13].
 
 use super::settle::SettleContext;
 use super::{Position, Stream, StreamMeta};
@@ -9,8 +9,9 @@ use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
 impl StreamMeta {
-    /// The meta row of a replica that has lost rows, and still has the messages in `present`. A dot that is in the
-    /// context without its message counts as settled, so only these stay in it.
+    /// Returns the metadata row for a replica that has lost rows and still has the messages in
+    /// `present`. A dot that is in the context without its message counts as settled, so the
+    /// context is reset to `present`.
     #[must_use]
     pub fn after_corruption(self, present: &DotSet) -> Self {
         let mut context = present.numbered();
@@ -22,20 +23,20 @@ impl StreamMeta {
 }
 
 impl Stream {
-    /// The holes: messages here whose payload cannot be read.
+    /// Returns the dots of the stored messages whose payload is unreadable.
     #[must_use]
     pub fn corrupt_dots(&self) -> DotSet {
         self.corrupt.iter().map(|(_, dot)| *dot).collect()
     }
 
-    /// The places of the holes, in order.
+    /// Returns the positions of the corrupt messages in ascending order.
     pub fn corrupt_positions(&self) -> impl Iterator<Item = Position> + '_ {
         self.corrupt.iter().copied()
     }
 
-    /// Gives up those of some messages that still are holes, for all readers. No other replica has them
-    /// open, so each was either settled, or stored on this replica alone and never acknowledged to its
-    /// sender. Returns how many.
+    /// Settles the messages in `lost` that are still corrupt, for all readers, and returns their
+    /// number. They are not pending on any other replica, so each was either settled already or
+    /// stored only on this replica and never acknowledged to its sender.
     pub fn discard_corrupt(&mut self, lost: &DotSet, now_ms: u64) -> (usize, Vec<Change>) {
         let mut changes = Vec::new();
         let lost: Vec<_> =
@@ -51,7 +52,7 @@ impl Stream {
         (lost.len(), changes)
     }
 
-    /// Whether a reader is done with a message that was here.
+    /// Returns whether a message is known to this replica and not pending for the reader.
     #[must_use]
     pub fn is_settled(&self, reader: SubscriptionId, dot: Dot) -> bool {
         self.is_known(dot) && !self.is_pending(reader, dot)

@@ -1,4 +1,4 @@
-//! When messages are due and when they expire [F11].
+//! Due times and expiry times of messages [F11].
 
 use super::Stream;
 use super::reader::Reader;
@@ -9,8 +9,8 @@ use crate::time::{ClockOffset, Moment};
 use tertulia_base::ids::SubscriptionId;
 
 impl Stream {
-    /// Takes in the current difference between the two clocks. If it has changed much, as after a step of the
-    /// cluster clock, all timers are computed again.
+    /// Updates the offset between the cluster clock and the service clock. Recomputes all timers if
+    /// the offset has changed significantly, for example after a step of the cluster clock.
     pub fn set_clock(&mut self, offset: ClockOffset, now_ms: u64) {
         self.offset = offset;
         if offset.is_close_to(self.timers_offset) {
@@ -36,8 +36,9 @@ impl Stream {
         }
     }
 
-    /// When a message expires for a reader by its TTL or its retention, on the service clock, in ms. Retention
-    /// counts from when the message is due, or from its latest death or redrive [R35].
+    /// Returns when a message expires for a reader through its TTL or retention, in ms on the
+    /// service clock. Retention counts from the due time, or from the latest dead-lettering or
+    /// redrive [R35].
     #[must_use]
     pub fn expires_at_ms(
         &self,
@@ -64,7 +65,8 @@ impl Stream {
         message.entered_at().retained_from_ms(self.offset)
     }
 
-    /// When the retention of a message ends that has died or was rescheduled, on the service clock, in ms.
+    /// Returns when the retention of a dead-lettered, redriven or rescheduled message expires, in
+    /// ms on the service clock. Returns `None` for other messages.
     #[must_use]
     pub fn retained_until_ms(
         &self,
@@ -79,7 +81,8 @@ impl Stream {
     }
 }
 
-/// Completes a merged attempt with the time of its latest change, from the attempt that has this change.
+/// Sets `changed_ms` of a merged attempt from the source attempt that contributed its latest
+/// change.
 pub(super) fn inherit_change_time(merged: Attempt, sources: [Option<Attempt>; 2]) -> Attempt {
     let wall_ms = merged.last_change().map(|it| it.wall_ms);
     let mut change_times = sources.iter().flatten().filter_map(Attempt::last_change);
@@ -88,18 +91,20 @@ pub(super) fn inherit_change_time(merged: Attempt, sources: [Option<Attempt>; 2]
 }
 
 impl Reader {
-    /// Completes the next attempt at a message with the time of its latest change on this replica's clock.
+    /// Sets `changed_ms` of a message's next attempt to the time of its latest change on the local
+    /// service clock.
     pub(super) fn with_change_time(&self, next: Attempt, now_ms: u64) -> Attempt {
         self.with_change_time_from(next, 0, now_ms)
     }
 
-    /// An attempt as other replicas get it: `changed_ms` is in cluster time.
+    /// Converts an attempt for sending to other replicas by translating `changed_ms` to cluster
+    /// time.
     pub(super) fn export_attempt(&self, attempt: Attempt) -> Attempt {
         let from_ms = attempt.last_change().map_or(0, |it| it.retained_from_ms(self.offset));
         Attempt { changed_ms: from_ms.cast_signed(), ..attempt }
     }
 
-    /// The inverse of [`Self::export_attempt`].
+    /// Reverses [`Self::export_attempt`].
     pub(super) fn import_attempt(&self, remote: Attempt, now_ms: u64) -> Attempt {
         self.with_change_time_from(remote, u64::try_from(remote.changed_ms).unwrap_or(0), now_ms)
     }

@@ -1,5 +1,6 @@
-//! What replicas exchange about keyed messages, and when one is forgotten: when its deduplication window
-//! is over and no replica has it open [F1]. Its key is free as soon as the window is over.
+//! Replication and garbage collection of keyed messages. A keyed message is forgotten once its
+//! deduplication window has expired and it is not pending on any replica [F1]. Its key is free as
+//! soon as the window expires.
 
 use super::known_keys::Identity;
 use super::{Position, SetFingerprint, Stream};
@@ -11,21 +12,20 @@ use std::collections::BTreeMap;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// What replicas exchange about one keyed message.
+/// The state of one keyed message, as exchanged between replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyedSummary {
-    /// Its name.
     pub id: KeyedId,
-    /// Its content, stamp and window.
+    /// The message's content hash, timestamp and deduplication window.
     pub identity: Identity,
-    /// The readers that are not done with it; empty: it is settled.
+    /// The readers for which the message is pending. Empty if it is settled.
     pub pending: Vec<SubscriptionId>,
-    /// Whether the replica has leased it to a consumer, or a reader is done with it.
+    /// Whether the replica has leased the message to a consumer, or a reader has settled it.
     pub is_delivered: bool,
 }
 
 impl Stream {
-    /// The message of which a send with this window and content is a retry, if this replica has it.
+    /// Returns the known message that a send with this window and content duplicates, if any.
     #[must_use]
     pub fn find_original(
         &self,
@@ -35,26 +35,26 @@ impl Stream {
         self.identities.overlapping(window).find(|(_, it)| it.content_mac == *content_mac)
     }
 
-    /// Whether a deduplication key is occupied during a window.
+    /// Returns whether a deduplication key is in use during a window.
     #[must_use]
     pub fn is_key_taken(&self, window: DedupWindow) -> bool {
         self.identities.overlapping(window).next().is_some()
     }
 
-    /// Whether no reader has a keyed message open, and its window is over. A purged message may still be
-    /// stored here until it is swept.
+    /// Returns whether a keyed message's window has expired and no reader has it pending. A purged
+    /// message may still be stored until it is swept.
     pub(super) fn is_finished(&self, id: KeyedId, identity: &Identity, now_ms: u64) -> bool {
         identity.window.is_expired(self.offset.wall_ms(now_ms)) && !self.is_pending_keyed(id)
     }
 
-    /// Whether any reader has a keyed message open.
+    /// Returns whether a keyed message is pending for any reader.
     pub(super) fn is_pending_keyed(&self, id: KeyedId) -> bool {
         let dot = Dot::Keyed(id);
         self.sizes.contains(dot) && self.readers.values().any(|reader| reader.pending.contains(dot))
     }
 
-    /// One digest per bucket that is not empty. Leaves out settled messages whose window is over, as each
-    /// replica forgets them at its own pace.
+    /// Returns one digest per non-empty bucket. Omits settled messages whose window has expired,
+    /// because replicas forget them at different times.
     #[must_use]
     pub fn keyed_digests(&self, now_ms: u64) -> BTreeMap<u8, u64> {
         let mut buckets: BTreeMap<u8, u64> = BTreeMap::new();
@@ -67,7 +67,8 @@ impl Stream {
         buckets
     }
 
-    /// Runs for up to a million keys, so it allocates nothing. Clients cannot choose its input.
+    /// Hashes one keyed message. Runs for up to a million keys, so it does not allocate. Clients
+    /// cannot choose the input.
     fn keyed_digest(&self, id: KeyedId, identity: &Identity) -> u64 {
         let mut digest = 0xcbf2_9ce4_8422_2325;
         let mut mix = |bytes: &[u8]| {
@@ -87,14 +88,16 @@ impl Stream {
         digest
     }
 
-    /// How many subscriptions got the message that is remembered under a key.
+    /// Returns the number of subscriptions that a keyed message matched, or `None` if it is
+    /// unknown.
     #[must_use]
     pub fn matched_count(&self, dot: Dot) -> Option<usize> {
         self.identities.get(dot.key()?).map(|identity| identity.matched_count)
     }
 
-    /// Up to `max` keyed messages of a bucket after the given one, rising. While messages are in doubt,
-    /// settled ones are left out: a message that was lost with a damaged row looks settled, too [R13].
+    /// Returns up to `max` keyed messages of a bucket after the given id, in ascending order. A
+    /// message lost with a corrupt row looks settled, so a replica that has lost rows must not
+    /// report its settled messages [R13].
     #[must_use]
     pub fn keyed_summaries(
         &self,
@@ -111,7 +114,7 @@ impl Stream {
         self.identities.bucket(bucket, after).map(summarize).take(max).collect()
     }
 
-    /// Those of another replica's keyed messages that this replica lacks and may store.
+    /// Returns the keyed messages in `summaries` that this replica is missing and may store.
     #[must_use]
     pub fn missing_keyed(&self, summaries: &[KeyedSummary]) -> Vec<KeyedId> {
         let is_missing = |summary: &&KeyedSummary| {
@@ -122,21 +125,21 @@ impl Stream {
         summaries.iter().filter(is_missing).map(|summary| summary.id).collect()
     }
 
-    /// The places of those of some keyed messages that are known here, in the order given.
+    /// Returns the positions of the known messages among `ids`, in the given order.
     #[must_use]
     pub fn keyed_positions(&self, ids: &[KeyedId]) -> Vec<Position> {
         let position = |id: &KeyedId| Some((self.identities.get(*id)?.hlc, Dot::Keyed(*id)));
         ids.iter().filter_map(position).collect()
     }
 
-    /// The windows of those of some keyed messages that are known here, in the order given.
+    /// Returns the deduplication windows of the known messages among `ids`, in the given order.
     #[must_use]
     pub fn dedup_windows(&self, ids: &[KeyedId]) -> Vec<(KeyedId, DedupWindow)> {
         ids.iter().filter_map(|id| Some((*id, self.identities.get(*id)?.window))).collect()
     }
 
-    /// Takes over which keyed messages another replica has settled, by reader. Does nothing if its set of
-    /// readers differs [R36].
+    /// Merges another replica's settlements of keyed messages, per reader. Does nothing if the
+    /// subscription sets differ [R36].
     pub fn merge_keyed(
         &mut self,
         fingerprint: SetFingerprint,
@@ -150,7 +153,8 @@ impl Stream {
         let readers = self.backfilled_readers();
         for KeyedSummary { id, identity: remote, pending, .. } in summaries {
             let Some(local) = self.identities.get(*id) else {
-                // An open one comes with its payload. One whose window is over may be forgotten here already.
+                // A pending message arrives with its payload. An expired one may already have been
+                // forgotten here.
                 let is_expired = remote.window.is_expired(self.offset.wall_ms(now_ms));
                 if pending.is_empty()
                     && !is_expired
@@ -160,7 +164,7 @@ impl Stream {
                 }
                 continue;
             };
-            // Two coordinators have stamped the send. The window counts from its first attempt.
+            // Two coordinators timestamped the send. The window counts from the first attempt.
             if remote.window.until_ms < local.window.until_ms {
                 let identity = Identity { window: remote.window, ..local.clone() };
                 self.put_identity(*id, identity, &mut changes);
@@ -183,22 +187,22 @@ impl Stream {
         changes.push(Change::PutIdentity(id, identity));
     }
 
-    /// How many keyed messages are remembered.
+    /// Returns the number of keyed messages that this replica remembers.
     #[must_use]
     pub fn dedup_key_count(&self) -> usize {
         self.identities.len()
     }
 
-    /// Keyed messages that could be forgotten, if no other replica has them open [F1]. Their windows ended at least
-    /// `grace_ms` ago.
+    /// Returns up to `max` keyed messages that can be forgotten unless another replica has them
+    /// pending [F1]. Their windows expired at least `grace_ms` ago.
     #[must_use]
     pub fn retirable_keys(&self, now_ms: u64, grace_ms: u64, max: usize) -> Vec<KeyedId> {
         let expired = self.identities.expired_at(self.offset.wall_ms(now_ms), grace_ms);
         expired.filter(|id| !self.sizes.contains(Dot::Keyed(*id))).take(max).collect()
     }
 
-    /// Whether another replica may forget each of some keyed messages. Unknown ones may be on their way: repair
-    /// does not store them for a while.
+    /// Returns, for each keyed message, whether another replica may forget it. Unknown messages may
+    /// still be in flight, so repair is temporarily barred from storing them.
     pub fn vote_on_retirement(
         &mut self,
         messages: &[(KeyedId, DedupWindow)],
@@ -210,7 +214,8 @@ impl Stream {
                 self.sizes.contains(Dot::Keyed(*id))
             } else {
                 self.deny_list.insert(*id, now_ms);
-                // A send that lost its key to this message is dropped only while the winner is remembered.
+                // A send that lost its key to this message is dropped only while the winner is
+                // still known.
                 self.identities.overlapping(*window).any(|(other, _)| self.is_pending_keyed(other))
             };
             window.is_expired(wall_ms) && !(is_needed && rule_on(Rule::KeyGcRequiresAllReplicas))
@@ -218,17 +223,19 @@ impl Stream {
         messages.iter().map(may_forget).collect()
     }
 
-    /// Whether each of some keyed messages is settled here, and its payload removed.
+    /// Returns, for each keyed message, whether it is settled on this replica and its payload is
+    /// deleted.
     #[must_use]
     pub fn are_settled(&self, ids: &[KeyedId]) -> Vec<bool> {
         ids.iter().map(|id| !self.sizes.contains(Dot::Keyed(*id))).collect()
     }
 
-    /// Forgets keyed messages that no replica has open and whose window is over.
+    /// Forgets keyed messages whose window has expired and that are not pending on any replica.
     pub fn retire_keys(&mut self, ids: &[KeyedId], now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         for id in ids {
-            // The sweep finds the rows of purged messages by their stamps, so these are still needed.
+            // The sweep finds the rows of purged messages by timestamp, so it still needs their
+            // identities.
             let dot = Dot::Keyed(*id);
             let has_rows = self.sizes.contains(dot)
                 || self.readers.values().any(|reader| reader.purged.contains(dot));

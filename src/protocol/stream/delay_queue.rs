@@ -1,9 +1,9 @@
-//! Messages that are not due yet, by the time when they will be.
+//! Messages that are not due yet, ordered by due time.
 
 use crate::crdt::dot::Dot;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A timer per dot. Invariant: `by_time` and `of` hold the same pairs.
+/// One timer per dot. Invariant: `by_time` and `by_dot` contain the same pairs.
 #[derive(Debug, Default)]
 pub(super) struct DelayQueue {
     by_time: BTreeSet<(u64, Dot)>,
@@ -39,7 +39,7 @@ impl DelayQueue {
         }
     }
 
-    /// Takes the first one that is due.
+    /// Removes and returns the earliest dot, if it is due.
     pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<Dot> {
         let (_, dot) = self.by_time.first().copied().filter(|(due_ms, _)| *due_ms <= now_ms)?;
         self.remove(dot);

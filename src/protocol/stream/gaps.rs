@@ -1,10 +1,11 @@
-//! Closing gaps in the numbers of copies [F16].
+//! Closes gaps in the sequence numbers of copies [F16].
 //!
-//! A copy has the number of its original, so a link that copies only some of a topic's messages, or only
-//! the dead letters, leaves gaps between them: the context would grow with each copy. A gap is closed, that
-//! is counted as seen, when no copy can arrive for it any more and none ever did. None can arrive below the
-//! number up to which *every* replica of the source is done; none arrived that *no* replica of the target
-//! has seen. A majority is not enough: a replica that missed a copy would then count it as settled.
+//! A copy has the sequence number of its original. A link that copies only some of a topic's
+//! messages, or only dead letters, therefore leaves gaps, and the context would grow with each
+//! copy. A gap is closed (counted as seen) once no copy has arrived for it and none can. No copy
+//! can arrive below the number up to which *every* source replica has settled, and none has arrived
+//! if *no* target replica has seen it. A majority is not enough, because a replica that missed a
+//! copy would count it as settled.
 
 use super::Stream;
 use crate::crdt::context::DotSet;
@@ -13,21 +14,21 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 
-/// How far a reader is with the messages that one boot of a node has minted.
+/// A reader's progress through the messages sequenced by one node incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkProgress {
-    /// The greatest number seen.
+    /// The highest sequence number seen.
     pub max_seen: u64,
-    /// The smallest number that the reader is not done with.
+    /// The lowest sequence number that is pending for the reader.
     pub first_pending: Option<u64>,
 }
 
-/// How far a reader is with the messages of all boots of all nodes.
+/// A reader's progress for each incarnation of each node.
 pub type ReaderProgress = BTreeMap<(NodeId, Incarnation), LinkProgress>;
 
-/// Up to which number the reader is done, by the reports of all replicas. A number counts only once the
-/// node that draws it has reported it: the later of two messages may reach the other replicas first, and be
-/// settled before they know of the earlier one.
+/// Returns the sequence number up to which the reader has settled everything, given the reports of
+/// all replicas. A number counts only after the node that allocated it has reported it, because a
+/// later message may reach the other replicas and be settled before they learn of an earlier one.
 #[must_use]
 pub fn settled_watermarks(
     reports: &[(NodeId, ReaderProgress)],
@@ -38,7 +39,7 @@ pub fn settled_watermarks(
         let reported = || reports.iter().filter_map(|(_, report)| report.get(&origin));
         let allocated = match reports.iter().find(|(node, _)| *node == origin.0) {
             Some((_, report)) => report.get(&origin).map_or(0, |progress| progress.max_seen),
-            // The node is no replica any more, and draws no numbers.
+            // The node is no longer a replica, so it allocates no more sequence numbers.
             None => reported().map(|progress| progress.max_seen).max().unwrap_or(0),
         };
         let first_pending = reported().filter_map(|progress| progress.first_pending).min();
@@ -53,7 +54,7 @@ pub fn settled_watermarks(
 }
 
 impl Stream {
-    /// How far a reader is; `None`: there is no such reader here.
+    /// Returns a reader's progress, or `None` if the reader is unknown.
     #[must_use]
     pub fn reader_progress(&self, id: SubscriptionId) -> Option<ReaderProgress> {
         let reader = self.readers.get(&id)?;
@@ -68,8 +69,8 @@ impl Stream {
         Some(sequenced.map(progress).collect())
     }
 
-    /// Numbers that this replica has not seen, up to a limit for each origin: the first `max` intervals of
-    /// them.
+    /// Returns the first `max` intervals of sequence numbers that this replica has not seen, up to
+    /// a limit for each origin.
     #[must_use]
     pub fn gaps(&self, limits: &[(Origin, u64)], max: usize) -> DotSet {
         let origin_gaps = |(origin, up_to): &(Origin, u64)| {
@@ -118,12 +119,13 @@ mod tests {
         );
     }
 
-    /// Message 12 overtook message 11, which was not yet sent when its node reported 10 as the last one.
+    /// Message 12 overtook message 11, which had not been sent when its node reported 10 as the
+    /// latest.
     #[test]
     fn f16_watermark_stops_at_sequence_reported_by_origin() {
         let reports = [(ONE, report(&[(ONE, 10, None)])), (TWO, report(&[(ONE, 12, None)]))];
         assert_eq!(watermarks(&reports), [(ONE, 10)]);
-        // A node that has forgotten its own numbers reports none, until repair brings them back.
+        // A node that has lost its own sequence numbers reports none until repair restores them.
         let reports =
             [(ONE, ReaderProgress::new()), (TWO, report(&[(ONE, 12, None), (REMOVED, 4, None)]))];
         assert_eq!(watermarks(&reports), [(ONE, 0), (REMOVED, 4)]);

@@ -1,12 +1,12 @@
-//! The order of groups on subscriptions and links [F25].
+//! Group ordering for subscriptions and links [F25].
 
 use super::{MessageState, Position, Stream};
 use std::collections::BTreeSet;
 use tertulia_base::ids::SubscriptionId;
 
 impl Stream {
-    /// Builds a reader's groups again. Its `ordering` never changes, but a replica may create the reader before it
-    /// knows the record of the subscription, or that of the queue which it delivers to.
+    /// Rebuilds a reader's groups. The `ordering` setting never changes, but a replica may create
+    /// the reader before it has the record of the subscription or of its target queue.
     pub(super) fn rebuild_groups(&mut self, id: SubscriptionId, now_ms: u64) {
         let Some(reader) = self.readers.get_mut(&id) else { return };
         reader.groups.clear();
@@ -28,7 +28,8 @@ impl Stream {
         }
     }
 
-    /// Whether a reader keeps the order of any of these messages' groups.
+    /// Returns whether the reader enforces group order and any of these messages belongs to a
+    /// group.
     #[must_use]
     pub fn is_any_ordered(&self, id: SubscriptionId, positions: &[Position]) -> bool {
         let has_group = |position: &Position| {
@@ -38,8 +39,8 @@ impl Stream {
             && positions.iter().any(has_group)
     }
 
-    /// Those of some messages that a link may forward together, in order: the ready ones, and those that wait only
-    /// for others among them.
+    /// Returns, in order, the messages in `positions` that a link may forward together: those that
+    /// are ready, and those that are blocked only by other selected messages.
     #[must_use]
     pub fn select_forwardable(
         &self,
@@ -61,7 +62,7 @@ impl Stream {
         selected.into_iter().collect()
     }
 
-    /// The open message that comes just before this one in its group.
+    /// Returns the pending message that directly precedes this one in its group.
     fn predecessor(&self, id: SubscriptionId, position: Position) -> Option<Position> {
         let group = self.delivery_meta.get(&position.1)?.group?;
         self.readers.get(&id)?.groups.get(&group)?.range(..position).next_back().copied()

@@ -1,6 +1,6 @@
-//! What a new replica of a stream takes over of the leases that other replicas remember. Repair does not
-//! copy grants, as a majority has them; but a replica that replaces another one must refuse every request
-//! that the old one would have refused [R49].
+//! Transfers lease state to a new replica of a stream. Repair does not copy grants, because a
+//! majority already has them. However, a replacement replica must reject every request that its
+//! predecessor would have rejected [R49].
 
 use super::deadlines::inherit_change_time;
 use super::reader::Reader;
@@ -12,19 +12,18 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tertulia_base::ids::SubscriptionId;
 
-/// What a replica knows of a stream in which nothing is open: all that a new replica has to take over. Sent
-/// as postcard: never changes its fields.
+/// The complete state that a new replica needs for a stream without pending messages. Encoded with
+/// postcard, so the fields must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdleSnapshot {
-    /// What was seen.
     pub summary: Summary,
-    /// For each reader that has one: the highest counter that was granted or refused, and the highest under which a
-    /// message was moved away [R58].
+    /// For each reader that has used a counter: the highest counter granted or rejected, and the
+    /// highest counter under which a message was moved [R58].
     pub max_counters: BTreeMap<SubscriptionId, (u64, u64)>,
 }
 
 impl IdleSnapshot {
-    /// Whether nothing ever was in the stream.
+    /// Returns whether the stream has never been used.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         let Summary { context, seal, subscriptions: fingerprint, .. } = &self.summary;
@@ -33,21 +32,23 @@ impl IdleSnapshot {
     }
 }
 
-/// What a replica remembers of a reader's attempts. Sent as postcard: never changes its fields.
+/// A page of a reader's attempts on one replica. Encoded with postcard, so the fields must not
+/// change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseSnapshot {
-    /// The highest counter that it ever granted or refused.
+    /// The highest counter that the replica has granted or rejected.
     pub max_counter: u64,
-    /// The highest counter under which a message was moved away [R58].
+    /// The highest counter under which a message was moved [R58].
     pub max_move: u64,
-    /// Its service clock when it answered, in ms: only the differences to it count [R22].
+    /// The replica's service clock at the time of the response, in ms. Times in `attempts` are
+    /// meaningful only relative to it [R22].
     pub now_ms: u64,
-    /// Its attempts, in the order of dots; fewer than asked for: there are no more.
+    /// The attempts, ordered by dot. The last page has fewer than requested.
     pub attempts: Vec<Attempt>,
 }
 
 impl Stream {
-    /// Whether no message is here and no key is remembered.
+    /// Returns whether the stream has no messages and no deduplication keys.
     fn is_idle(&self) -> bool {
         let is_drained = |reader: &Reader| reader.pending.is_empty() && reader.attempts.is_empty();
         let is_empty =
@@ -55,7 +56,7 @@ impl Stream {
         is_empty && self.readers.values().all(is_drained)
     }
 
-    /// All there is to take over of the stream, if nothing is open in it.
+    /// Returns the complete state of the stream, or `None` if the stream is not idle.
     #[must_use]
     pub fn idle_snapshot(&self, now_ms: u64) -> Option<IdleSnapshot> {
         let highest = |(id, reader): (&SubscriptionId, &Reader)| {
@@ -69,8 +70,8 @@ impl Stream {
         })
     }
 
-    /// Takes over what another replica knows of a stream in which it has nothing open. `None`: this replica
-    /// has something of the stream, or another set of readers.
+    /// Merges the snapshot of an idle stream from another replica. Returns `None` if this replica
+    /// is not idle or has a different subscription set.
     pub fn merge_idle(&mut self, snapshot: &IdleSnapshot, now_ms: u64) -> Option<Vec<Change>> {
         if !self.is_idle() || snapshot.summary.subscriptions != self.subscriptions.fingerprint() {
             return None;
@@ -85,7 +86,7 @@ impl Stream {
         Some(changes)
     }
 
-    /// Up to `max` remembered attempts, after the one at the given dot.
+    /// Returns up to `max` attempts after the given dot.
     #[must_use]
     pub fn lease_snapshot(
         &self,
@@ -107,9 +108,9 @@ impl Stream {
         }
     }
 
-    /// Takes over the leases that another replica remembers. If two leases of a message run, the one that
-    /// is already here stays until both have ended: so no requester gets a message that any replica would
-    /// refuse it. Every later lease has a greater counter than any before [R24].
+    /// Merges another replica's leases. If a message has two active leases, the local one stays
+    /// until both have expired, so no requester gets a message that any replica would deny it.
+    /// Every later lease has a higher counter than all earlier ones [R24].
     pub fn merge_leases(
         &mut self,
         id: SubscriptionId,
@@ -152,9 +153,9 @@ impl Stream {
         changes
     }
 
-    /// Handles two running leases of a message. The one that is here stays, as `next` or unchanged, and the
-    /// other one returns if it is withdrawn: then the one here never had a majority, and the other one's
-    /// holder may be working on the message.
+    /// Merges two active leases on one message. The local lease stays, either as `next` or
+    /// unchanged. The remote lease is restored if the local one is withdrawn: in that case the
+    /// local lease never had a majority, and the remote lease holder may be processing the message.
     fn merge_competing_lease(
         &mut self,
         id: SubscriptionId,
@@ -187,10 +188,10 @@ impl Stream {
         self.reindex(id, position, now_ms);
     }
 
-    /// Sets messages aside that another replica has under lease, or paused, until they are due or
-    /// `until_ms`: requests for them would fail, and never reach the messages behind them. Records no
-    /// leases: a grant that only one replica has would seem to be held by two, and would not be dropped
-    /// [F10].
+    /// Defers messages that are leased or in backoff on another replica until they are due, but no
+    /// later than `until_ms`. Requests for them would fail and never reach the messages behind
+    /// them. No leases are recorded, because a grant on a single replica would then appear on two
+    /// and would not be dropped [F10].
     pub fn defer_remote_leases(
         &mut self,
         id: SubscriptionId,
@@ -221,7 +222,7 @@ impl Stream {
 }
 
 impl LeaseSnapshot {
-    /// An attempt with its times on the clock of this replica.
+    /// Translates the times of an attempt to this replica's clock.
     fn to_local_clock(&self, remote: &Attempt, now_ms: u64) -> Attempt {
         let shift = |at_ms: u64| match at_ms.checked_sub(self.now_ms) {
             Some(remaining_ms) => now_ms.saturating_add(remaining_ms),

@@ -1,10 +1,11 @@
-//! Forgetting the earlier boots of nodes [F16].
+//! Garbage collection of earlier node incarnations [F16].
 //!
-//! Each boot of a node that sends to a stream begins numbers of its own, and a stream that exists for years
-//! would remember every boot. A boot can be forgotten when none of its messages can arrive any more and
-//! none is left: *every* replica has seen a later boot, and so refuses messages of this one [R17]; and
-//! *none* has one open. A replica that gets one by repair after it was asked gets it from a replica that
-//! had it open, and that settled it before it reported to have none.
+//! Each incarnation of a node that sends to a stream starts its own sequence, so a long-lived
+//! stream would accumulate every incarnation. An incarnation can be retired once none of its
+//! messages remains or can still arrive: *every* replica has seen a later incarnation and therefore
+//! rejects messages from this one [R17], and *no* replica has one pending. If a replica receives
+//! such a message through repair after it reported, the sender had the message pending and settled
+//! it before making its own report.
 
 use super::Stream;
 use crate::crdt::context::DotSet;
@@ -13,25 +14,26 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{Incarnation, LinkId, NodeId};
 
-/// The link and hop by which copies came; `None`: minted messages, which are no copies.
+/// The link and hop through which copies arrived, or `None` for sequenced messages, which are not
+/// copies.
 pub type CopyPath = Option<(LinkId, u8)>;
 
-/// What a replica remembers of one node's boots.
+/// The incarnations of one node that a replica tracks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IncarnationRange {
-    /// The first boot whose numbers are still remembered.
+    /// The first incarnation whose sequence numbers are still tracked.
     pub first: Incarnation,
-    /// The last boot seen.
+    /// The latest incarnation seen.
     pub last: Incarnation,
-    /// The first boot with an open message.
+    /// The first incarnation with a pending message.
     pub first_pending: Option<Incarnation>,
 }
 
-/// What a replica remembers of the boots of all nodes, for one [`CopyPath`].
+/// The incarnations that a replica tracks for each node, for one [`CopyPath`].
 pub type IncarnationRanges = BTreeMap<NodeId, IncarnationRange>;
 
-/// The last boot of each node that can be forgotten, as no message of it is left or can arrive. `reports`: the
-/// reports of all replicas.
+/// Returns each node's latest incarnation that can be retired because none of its messages remains
+/// or can arrive. `reports` must contain the report of every replica.
 #[must_use]
 pub fn retirable_incarnations(reports: &[IncarnationRanges]) -> BTreeMap<NodeId, Incarnation> {
     let nodes: BTreeSet<NodeId> =
@@ -47,8 +49,9 @@ pub fn retirable_incarnations(reports: &[IncarnationRanges]) -> BTreeMap<NodeId,
     nodes.into_iter().filter_map(last_retirable).collect()
 }
 
-/// The last boot of each node whose copies the target of a link can forget. `ended`: the boots that ended
-/// in the link's source, which sends no more copies of their messages.
+/// Returns each node's latest incarnation whose copies the target of a link can retire. `retired`
+/// contains the incarnations retired in the link's source, which sends no more copies of their
+/// messages.
 #[must_use]
 pub fn retirable_copy_incarnations(
     retired: &BTreeMap<NodeId, Incarnation>,
@@ -69,7 +72,7 @@ fn previous(incarnation: Incarnation) -> Option<Incarnation> {
     incarnation.0.checked_sub(1).filter(|incarnation| *incarnation > 0).map(Incarnation)
 }
 
-/// The ended boots that the replicas are to forget: those of which some replica still remembers numbers.
+/// Returns the retired incarnations whose sequence numbers some replica still tracks.
 #[must_use]
 pub fn incarnations_to_forget(
     route: CopyPath,
@@ -87,14 +90,14 @@ pub fn incarnations_to_forget(
 }
 
 impl Stream {
-    /// What this replica remembers of the nodes' boots.
+    /// Returns the incarnations that this replica tracks for each node.
     #[must_use]
     pub fn incarnation_ranges(&self, route: CopyPath) -> IncarnationRanges {
         let mut ranges = IncarnationRanges::new();
         for Origin { node, incarnation, .. } in
             self.context.origins().filter(|it| it.route == route)
         {
-            // Rising by node and boot.
+            // Origins are sorted by node, then by incarnation.
             let initial =
                 IncarnationRange { first: incarnation, last: incarnation, first_pending: None };
             ranges.entry(node).or_insert(initial).last = incarnation;
@@ -115,17 +118,17 @@ impl Stream {
         ranges
     }
 
-    /// Whether any boot was ended.
+    /// Returns whether any incarnation has been retired.
     #[must_use]
     pub fn has_retired_incarnations(&self) -> bool {
         self.context.has_retired()
     }
 
-    /// How many boots could be ended, as far as this replica can tell.
+    /// Returns the number of incarnations that could be retired, based on local state only.
     #[must_use]
     pub fn count_retirable_incarnations(&self) -> usize {
         let sequenced = || self.context.origins().filter(|origin| origin.route.is_none());
-        // Usually only one boot of each node is remembered, and none can be ended.
+        // Usually each node has a single tracked incarnation, so none can be retired.
         if sequenced().count() <= sequenced().map(|it| it.node).collect::<BTreeSet<_>>().len() {
             return 0;
         }
@@ -169,7 +172,7 @@ mod tests {
             number(&retirable_incarnations(&[current.clone(), ranges(1, 9, Some(1))])),
             None
         );
-        // A replica that has not seen the node would accept late messages of it.
+        // A replica that has not seen the node would accept late messages from it.
         assert_eq!(
             number(&retirable_incarnations(&[current.clone(), IncarnationRanges::new()])),
             None
@@ -183,7 +186,7 @@ mod tests {
             node: NodeId(1),
             incarnation: Incarnation(6)
         }));
-        // All replicas have forgotten these boots.
+        // All replicas have already forgotten these incarnations.
         let reports = [ranges(7, 9, None), ranges(7, 8, None)];
         assert_eq!(number(&retirable_incarnations(&reports)), Some(7));
         assert!(

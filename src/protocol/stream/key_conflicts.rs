@@ -1,19 +1,21 @@
-//! Rivals: two messages whose windows overlap under one key [F2].
+//! Key conflicts: two messages with the same key and overlapping deduplication windows [F2].
 //!
-//! A replica stores the first that it receives and rejects the other, so at most one of them reaches a majority.
-//! Replicas hold different rivals only if two nodes coordinated sends under the key, as in a failover. Repair then
-//! asks all replicas which of the two they hold:
+//! A replica stores the first message that it receives and rejects the other, so at most one of
+//! them reaches a majority. Replicas store different messages only if two nodes coordinated sends
+//! with the key, as in a failover. Repair then queries all replicas for the message that they
+//! store:
 //!
-//! | the responses show | what this replica does |
+//! | responses | action of this replica |
 //! | --- | --- |
-//! | that a majority holds its own | keeps it |
-//! | that a majority holds the other | drops its own, which was never acknowledged |
-//! | no majority, and a replica where the key is free | waits until that replica has stored one |
-//! | no majority, and the contents differ | stores both: either may have been acknowledged |
-//! | no majority, and the contents are equal | keeps the one that was delivered, or else the earlier one |
+//! | a majority stores the local message | keep it |
+//! | a majority stores the remote message | drop the local one, which was never acknowledged |
+//! | no majority, and the key is free on some replica | wait until that replica has stored a message |
+//! | no majority, and the contents differ | store both, since either may have been acknowledged |
+//! | no majority, and the contents are equal | keep the delivered one, or else the earlier one |
 //!
-//! A replica replaces a rival of equal content only in the commit that stores the other, and only if it has never
-//! leased it. Leases need a majority, so only one of the two is ever delivered [G8].
+//! A replica replaces a conflicting message with equal content only in the commit that stores the
+//! replacement, and only if it has never leased the message. Leases need a majority, so only one of
+//! the two is ever delivered [G8].
 
 use super::dedup::KeyedSummary;
 use super::settle::SettleContext;
@@ -27,40 +29,38 @@ use std::collections::BTreeMap;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 
-/// A message of this replica and its rival at another one.
+/// A local message and the message on another replica that conflicts with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conflict {
-    /// The message here.
     pub local: KeyedId,
-    /// The other replica's message.
     pub remote: KeyedId,
-    /// The window of that message.
+    /// The deduplication window of the remote message.
     pub window: DedupWindow,
-    /// What to do if neither has a majority.
+    /// The resolution to use if neither message has a majority.
     fallback: Resolution,
 }
 
-/// What a replica does about a [`Conflict`].
+/// How a replica resolves a [`Conflict`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Resolution {
-    /// Nothing, for now.
+    /// Do nothing for now.
     KeepLocal,
-    /// It drops its own message.
+    /// Drop the local message.
     DropLocal,
-    /// It stores the other message beside its own.
+    /// Store the remote message in addition to the local one.
     KeepBoth,
-    /// It stores the other message in place of its own, if that is still undelivered.
+    /// Replace the local message with the remote one, if it is still undelivered.
     Replace,
 }
 
-/// What a replica holds under the key of a [`Conflict`].
+/// The message that a replica stores under the key of a [`Conflict`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyOccupant {
-    /// [`Conflict::local`] only.
+    /// Only [`Conflict::local`].
     Local,
-    /// [`Conflict::remote`] only.
+    /// Only [`Conflict::remote`].
     Remote,
-    /// Both of them.
+    /// Both messages.
     Both,
     /// A third message.
     Other,
@@ -68,11 +68,11 @@ pub enum KeyOccupant {
     Vacant,
 }
 
-/// The responses of the replicas.
+/// The response of each replica.
 pub type KeyOccupants = BTreeMap<NodeId, KeyOccupant>;
 
 impl Conflict {
-    /// Applies the table in the module's documentation.
+    /// Chooses a resolution according to the table in the module documentation.
     #[must_use]
     pub fn resolve(&self, view: &View, occupants: &KeyOccupants) -> Resolution {
         let nodes_with = |expected| {
@@ -81,11 +81,11 @@ impl Conflict {
                 .filter(move |(_, occupant)| **occupant == expected)
                 .map(|(node, _)| *node)
         };
-        // A new replica that is still copying holds nothing, whatever was acknowledged.
+        // A new replica that is still catching up may lack even acknowledged messages.
         let has_vote = |node| view.deciding_sets().iter().any(|set| set.contains(&node));
         let is_majority = |expected| is_quorum(view, &nodes_with(expected).collect());
         if self.fallback == Resolution::KeepBoth && nodes_with(KeyOccupant::Both).next().is_some() {
-            // That replica will not drop either, so the others follow it.
+            // That replica will not drop either message, so all other replicas keep both too.
             Resolution::KeepBoth
         } else if is_majority(KeyOccupant::Remote) {
             Resolution::DropLocal
@@ -98,13 +98,14 @@ impl Conflict {
 }
 
 impl Stream {
-    /// The message other than `id` that occupies the key during a window.
+    /// Returns a message other than `id` that occupies the key during a window.
     pub(super) fn conflicting_message(&self, id: KeyedId, window: DedupWindow) -> Option<KeyedId> {
         let mut candidates = self.identities.overlapping(window).map(|(other, _)| other);
         candidates.find(|other| *other != id).filter(|_| rule_on(Rule::RejectKeyConflicts))
     }
 
-    /// Whether this replica has leased a keyed message to a consumer, or a reader is done with it.
+    /// Returns whether this replica has leased a keyed message to a consumer, or a reader has
+    /// settled it.
     pub(super) fn is_delivered(&self, id: KeyedId) -> bool {
         let (dot, matched) =
             (Dot::Keyed(id), self.identities.get(id).map_or(0, |it| it.matched_count));
@@ -113,7 +114,8 @@ impl Stream {
             || attempts.any(|it| it.attempt.receive_count > 0 || it.attempt.may_be_moved())
     }
 
-    /// What this replica holds of a conflict that any replica has found.
+    /// Returns which message this replica stores under the key of a conflict that any replica
+    /// reported.
     #[must_use]
     pub fn key_occupant(&self, conflict: &Conflict) -> KeyOccupant {
         match (self.identities.contains(conflict.local), self.identities.contains(conflict.remote))
@@ -126,7 +128,7 @@ impl Stream {
         }
     }
 
-    /// The conflicts between this replica's messages and those of another.
+    /// Returns the conflicts between the local messages and those of another replica.
     #[must_use]
     pub fn find_conflicts(&self, summaries: &[KeyedSummary]) -> Vec<Conflict> {
         let find_conflict = |summary: &KeyedSummary| {
@@ -149,7 +151,7 @@ impl Stream {
             .collect()
     }
 
-    /// Carries out a resolution. Repair then brings the other message like any missing one.
+    /// Applies a resolution. Repair then fetches the remote message like any other missing message.
     pub fn resolve_conflict(
         &mut self,
         conflict: Conflict,
@@ -166,7 +168,8 @@ impl Stream {
         Vec::new()
     }
 
-    /// Whether repair may store a message: it has no rival here, or their conflict was resolved for it.
+    /// Returns whether repair may store a message, because it has no local conflict or the conflict
+    /// was resolved in its favor.
     pub(super) fn may_admit(&self, id: KeyedId, window: DedupWindow) -> bool {
         let is_allowed =
             |replaced: &Option<KeyedId>| replaced.is_none_or(|local| !self.is_delivered(local));
@@ -174,7 +177,8 @@ impl Stream {
             || self.admitted.get(&id).is_some_and(is_allowed)
     }
 
-    /// Like [`Self::may_admit`], and drops the rival that the message replaces. The caller must then store it.
+    /// Works like [`Self::may_admit`], but also drops the message being replaced. The caller must
+    /// then store the new message.
     pub(super) fn admit(
         &mut self,
         id: KeyedId,
@@ -189,13 +193,14 @@ impl Stream {
         is_admitted
     }
 
-    /// Drops a message that has lost its key to a rival. It is not remembered as settled: a retry that finds it
-    /// would be told that it is a duplicate.
+    /// Drops a message that lost a key conflict. It is not recorded as settled, because a retry
+    /// that found it would be reported as a duplicate.
     pub fn discard(&mut self, id: KeyedId, now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         let Some(identity) = self.identities.get(id) else { return changes };
         let position = (identity.hlc, Dot::Keyed(id));
-        // The sweep of a purge needs the identity. The next comparison comes back to it.
+        // The sweep after a purge needs the identity. The next repair round handles the conflict
+        // again.
         if self.readers.values().any(|reader| reader.purged.contains(position.1)) {
             return changes;
         }
@@ -210,8 +215,9 @@ impl Stream {
         changes
     }
 
-    /// Does not hand out a ready message until then: other replicas hold a rival, have leased it, or do not find it
-    /// due, so a request for it would fail.
+    /// Defers the delivery of a ready message until `until_ms`. A lease request for it would fail
+    /// because other replicas store a conflicting message, have leased it, or do not consider it
+    /// due.
     pub fn defer(&mut self, id: SubscriptionId, position: Position, until_ms: u64, now_ms: u64) {
         let position = self.local_position(position);
         if let Some(reader) = self.readers.get_mut(&id) {

@@ -1,4 +1,4 @@
-//! The keyed messages that a stream remembers, indexed by name, by key and by the end of their windows [F1].
+//! The keyed messages that a stream remembers, indexed by id, by key and by window expiry [F1].
 
 use crate::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use crate::message::envelope::{Envelope, Original};
@@ -8,27 +8,27 @@ use std::ops::Bound;
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 
-/// How long a copy is remembered at least, in ms. Repair compares only younger copies, as replicas forget
-/// the older ones at different times.
+/// The minimum time for which a copy is remembered, in ms. Repair compares only younger copies,
+/// because replicas forget older ones at different times.
 const COPY_WINDOW_MS: u64 = 60_000;
 
-/// What is remembered of a keyed message.
+/// The deduplication state of a keyed message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The keyed hash of the content [F2].
     pub content_mac: [u8; 32],
-    /// The stamp under which this replica keeps it.
+    /// The timestamp under which this replica stores the message.
     pub hlc: Hlc,
-    /// Its deduplication window. A copy has its own name as the key.
+    /// The deduplication window. A copy uses its own id as the key.
     pub window: DedupWindow,
-    /// The original, if this is a copy: see [`super::link_copies`].
+    /// The original, if the message is a copy. See [`super::link_copies`].
     pub original: Option<Arc<Original>>,
-    /// How many subscriptions got the message; 0 in queues.
+    /// The number of subscriptions that the message matched. Always 0 in queues.
     pub matched_count: usize,
 }
 
 impl Identity {
-    /// The identity of a message with this name.
+    /// Builds the identity of the message with this id.
     #[must_use]
     pub fn from_envelope(id: KeyedId, envelope: &Envelope) -> Self {
         let header = &envelope.header;
@@ -42,23 +42,24 @@ impl Identity {
         }
     }
 
-    /// Reads a row.
+    /// Decodes a stored row. Returns `None` if it is malformed.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }
 }
 
-/// The table of identities. A row is dropped only when its window is over *and* its message is
-/// settled; a full table refuses, it never forgets [F1].
+/// The table of identities. A row is dropped only when its window has expired *and* its message is
+/// settled. A full table rejects new keys and never evicts old ones [F1].
 #[derive(Debug, Default)]
 pub(super) struct Identities {
     by_id: BTreeMap<KeyedId, Identity>,
-    /// All but the copies, by the end of the window.
+    /// All entries except copies, ordered by window expiry.
     by_expiry: BTreeSet<(u64, KeyedId)>,
-    /// All but the copies, by the key and the end of the window.
+    /// All entries except copies, ordered by key and window expiry.
     by_key: BTreeSet<(DedupKey, u64, KeyedId)>,
-    /// Copies, and since when, in ms, the original of each is known to be settled; 0: it is not.
+    /// The copies, each with the time in ms at which its original was found to be settled, or 0 if
+    /// it has not been.
     pub(super) copies: BTreeMap<KeyedId, u64>,
 }
 
@@ -91,7 +92,7 @@ impl Identities {
         self.by_id.iter().map(|(id, identity)| (*id, identity))
     }
 
-    /// The messages whose windows overlap this one.
+    /// Returns the messages with the same key whose windows overlap `window`.
     pub(super) fn overlapping(
         &self,
         window: DedupWindow,
@@ -102,7 +103,7 @@ impl Identities {
         identities.filter(move |(_, identity)| identity.window.overlaps(&window))
     }
 
-    /// Identities whose names begin with the byte `first`, after the given name.
+    /// Returns the identities whose ids start with the byte `prefix`, after the given id.
     pub(super) fn bucket(
         &self,
         prefix: u8,
@@ -119,7 +120,8 @@ impl Identities {
         self.by_id.keys().copied()
     }
 
-    /// The messages whose windows have been over for `grace_ms` at this cluster time, without copies.
+    /// Returns the messages, except copies, whose windows expired at least `grace_ms` before the
+    /// cluster time `wall_ms`.
     pub(super) fn expired_at(
         &self,
         wall_ms: u64,
@@ -127,7 +129,7 @@ impl Identities {
     ) -> impl Iterator<Item = KeyedId> + '_ {
         let has_expired = move |until_ms: u64| until_ms.saturating_add(grace_ms) <= wall_ms;
         let expired = self.by_expiry.iter().take_while(move |(until_ms, _)| has_expired(*until_ms));
-        // There are such windows only after the clock was set back.
+        // Windows this far in the future exist only after the clock was set back.
         let far_ahead = self.by_expiry.iter().rev().take_while(move |(until_ms, id)| {
             *until_ms > wall_ms && self.get(*id).is_some_and(|it| it.window.is_expired(wall_ms))
         });
@@ -143,12 +145,12 @@ impl Identities {
     }
 }
 
-/// Longer than an answer takes to arrive, in ms.
+/// An upper bound on how long a response can be in flight, in ms.
 const MAX_IN_FLIGHT_MS: u64 = 12_000;
 
-/// Keyed messages that this replica has reported not to have, for at least
-/// [`MAX_IN_FLIGHT_MS`]. One that was on its way at that time is over, and the other replicas may have
-/// forgotten it by now [F1].
+/// Keyed messages that this replica has reported as absent. Each is listed for at least
+/// [`MAX_IN_FLIGHT_MS`]. A message that was in flight at the time of the report is obsolete, and
+/// the other replicas may already have forgotten it [F1].
 #[derive(Clone, Debug, Default)]
 pub(super) struct DenyList {
     since_ms: u64,

@@ -1,4 +1,4 @@
-//! Leasing: picking at the head, granting by the rule, letting leases lapse.
+//! Leasing: picking messages from the head, voting on lease requests, and expiring leases.
 
 use super::reader::{AttemptEntry, GrantEntry, MessageState, Reader};
 use super::{Position, Stream};
@@ -11,18 +11,18 @@ use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::invariant;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// How long a replica holds a lease of this duration: 2.5 % longer than its holder believes, so
-/// that two clocks each 1 % off never let a second holder in [R20, R22].
+/// Returns how long a replica enforces a lease of this duration: 2.5% longer than the lease holder
+/// assumes, so that two clocks that each drift by 1% never allow a second lease holder [R20, R22].
 #[must_use]
 pub fn replica_lease_ms(duration_ms: u64) -> u64 {
     if rule_on(Rule::ReplicasAddLeaseMargin) { duration_ms + duration_ms / 40 } else { duration_ms }
 }
 
-/// A message taken from the head, and its payload while that is in memory.
+/// A message taken from the head, with its payload if that is cached.
 pub type PickedMessage = (Position, Option<StoredMessage>);
 
 impl Stream {
-    /// Lets time pass for a reader: leases lapse, pauses end, messages expire. Returns how many messages
+    /// Processes a reader's expired leases, delays and TTLs. Returns the number of messages that
     /// became ready.
     pub fn wake(&mut self, id: SubscriptionId, now_ms: u64) -> usize {
         let Some(reader) = self.readers.get_mut(&id) else { return 0 };
@@ -62,7 +62,8 @@ impl Stream {
             }
             let payload = reader.unindex(position);
             ready += usize::from(reader.index(position, payload, meta, now_ms));
-            // A new replica may have learnt of a death while a lease still ran [R49].
+            // A new replica may have learned of a dead-lettering while a lease was still
+            // active [R49].
             let head = match state {
                 MessageState::Dead => reader.leave_group(position, meta),
                 _ => reader.unlock_group(position, meta),
@@ -75,8 +76,8 @@ impl Stream {
         ready
     }
 
-    /// Takes up to `max` ready messages from the head. No other request gets them until they are granted or
-    /// put back: the caller must do one of the two.
+    /// Takes up to `max` ready messages from the head. Other requests cannot get them until the
+    /// caller grants or unpicks them, so it must do one or the other.
     pub fn pick(&mut self, id: SubscriptionId, max: usize, now_ms: u64) -> Vec<PickedMessage> {
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
         let mut picked = Vec::new();
@@ -87,15 +88,15 @@ impl Stream {
             if reader.message_state(position, meta, now_ms) == MessageState::Ready {
                 picked.push((position, payload));
             } else {
-                // The settings have changed since it was put there.
+                // The settings have changed since the message entered the window.
                 reader.index(position, payload, meta, now_ms);
             }
         }
         picked
     }
 
-    /// Takes up to `max` dead messages that no other request has picked, the oldest first. They stay among
-    /// the dead, but no other request gets them until they are granted or put back.
+    /// Picks up to `max` dead messages that no other request has picked, oldest first. They remain
+    /// dead, but other requests cannot get them until they are granted or unpicked.
     pub fn pick_dead(&mut self, id: SubscriptionId, max: usize) -> Vec<PickedMessage> {
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
         let available = reader.dead.difference(&reader.picked_dead).take(max).copied();
@@ -104,7 +105,7 @@ impl Stream {
         positions.into_iter().map(|position| (position, None)).collect()
     }
 
-    /// Puts a picked message back, unless it was settled or leased meanwhile.
+    /// Returns a picked message to the reader, unless it has since been settled or leased.
     pub fn unpick(
         &mut self,
         id: SubscriptionId,
@@ -119,7 +120,7 @@ impl Stream {
         }
     }
 
-    /// Marks a picked message as expired: the broker drops it instead of handing it out.
+    /// Marks a picked message as expired, so that the broker drops it instead of delivering it.
     pub fn mark_expired(&mut self, id: SubscriptionId, position: Position, now_ms: u64) {
         if let Some(reader) = self.readers.get_mut(&id)
             && !matches!(
@@ -132,7 +133,8 @@ impl Stream {
         }
     }
 
-    /// Messages that the broker has to drop or to bury, and which of the two.
+    /// Returns up to `max` messages that the broker must drop or dead-letter, each with the action
+    /// to take.
     #[must_use]
     pub fn due_for_maintenance(&self, id: SubscriptionId, max: usize) -> Vec<(Position, Purpose)> {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
@@ -141,7 +143,7 @@ impl Stream {
         failed.chain(expired).take(max).collect()
     }
 
-    /// Judges messages anew that the broker could neither drop nor bury.
+    /// Re-evaluates messages that the broker could neither drop nor dead-letter.
     pub fn reevaluate(&mut self, id: SubscriptionId, positions: &[Position], now_ms: u64) {
         for position in positions {
             let meta = self.delivery_meta.get(&position.1);
@@ -153,21 +155,21 @@ impl Stream {
         }
     }
 
-    /// How often a message has failed.
+    /// Returns a message's redrive count and its failures since the last redrive.
     #[must_use]
     pub fn failures(&self, id: SubscriptionId, dot: Dot, now_ms: u64) -> Failures {
         let failures = |attempt: &Attempt| (attempt.redrives, attempt.failures(now_ms));
         self.attempt(id, dot).map(failures).unwrap_or_default()
     }
 
-    /// Whether the broker has something to drop or to bury.
+    /// Returns whether the broker has messages to drop or dead-letter.
     #[must_use]
     pub fn has_maintenance_due(&self, id: SubscriptionId) -> bool {
         let has_due = |reader: &Reader| !reader.failed.is_empty() || !reader.expired.is_empty();
         self.readers.get(&id).is_some_and(has_due)
     }
 
-    /// Up to `max` dead messages after a place, rising.
+    /// Returns up to `max` dead messages after the given position, in ascending order.
     #[must_use]
     pub fn dead_positions(
         &self,
@@ -181,16 +183,17 @@ impl Stream {
         reader.dead.range((from, Unbounded)).take(max).copied().collect()
     }
 
-    /// Notes that a read of the disk after [`Stream::unread_after`] begins, or that it was given up. The
-    /// read may miss messages that arrive meanwhile.
+    /// Records that a disk scan after [`Stream::unread_after`] has started or was aborted. The scan
+    /// may miss messages that arrive while it runs.
     pub fn set_reading(&mut self, id: SubscriptionId, is_reading: bool) {
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.window.set_reading(is_reading);
         }
     }
 
-    /// Takes in what a scan of the disk found after [`Stream::unread_after`]. `scanned_to`: how far it
-    /// went, `None` when it met the end. Returns how many messages are ready.
+    /// Refills the window from a disk scan after [`Stream::unread_after`]. `scanned_to` is where
+    /// the scan stopped, or `None` if it reached the end. Returns the number of ready messages
+    /// added.
     pub fn refill(
         &mut self,
         id: SubscriptionId,
@@ -211,15 +214,16 @@ impl Stream {
         ready
     }
 
-    /// Notes that another replica refuses counters up to this one.
+    /// Records that another replica rejects counters up to and including `above`.
     pub fn raise_counter(&mut self, id: SubscriptionId, above: u64) {
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.max_counter = reader.max_counter.max(above);
         }
     }
 
-    /// Notes that another replica counted more failures. It would refuse the message for ever, and only a
-    /// replica that counts as many asks to bury it. Failures from before the last redrive do not count.
+    /// Adopts a higher failure count from another replica. That replica would reject the message
+    /// forever, and only a replica with the same count requests dead-lettering. Failures from
+    /// before the last redrive are ignored.
     pub fn raise_failures(&mut self, id: SubscriptionId, dot: Dot, (redrives, count): Failures) {
         let reader = self.readers.get_mut(&id);
         if let Some(entry) = reader.and_then(|reader| reader.attempts.get_mut(&dot))
@@ -229,14 +233,15 @@ impl Stream {
         }
     }
 
-    /// A counter above every one granted here [R24].
+    /// Returns a counter higher than any that this replica has granted [R24].
     #[must_use]
     pub fn next_counter(&self, id: SubscriptionId) -> u64 {
         self.readers.get(&id).map_or(1, |reader| reader.max_counter.max(reader.floor) + 1)
     }
 
-    /// Uses up a counter of `at_least` or more for a ballot of this node. Without that, a request whose ballot
-    /// this replica refused would draw it again, and lose its new lease to the old ballot's withdrawal [R23].
+    /// Allocates a counter of `at_least` or more for a ballot of this node. Otherwise a request
+    /// whose ballot this replica rejected would reuse the counter, and the withdrawal of the old
+    /// ballot would revoke its new lease [R23].
     pub fn allocate_counter(&mut self, id: SubscriptionId, at_least: u64) -> u64 {
         let counter = self.next_counter(id).max(at_least);
         if rule_on(Rule::FencingTokensAreUnique) {
@@ -245,10 +250,11 @@ impl Stream {
         counter
     }
 
-    /// Votes on a lease and remembers what it granted.
+    /// Votes on a lease request and records the grants.
     ///
     /// # Errors
-    /// [`ReplicaError::Sealed`] when the stream is being deleted; [`ReplicaError::NoReader`].
+    /// Returns [`ReplicaError::Sealed`] if the stream is being deleted, and
+    /// [`ReplicaError::NoReader`] if the reader is unknown.
     pub fn lease(
         &mut self,
         op: &LeaseOp,
@@ -286,7 +292,7 @@ impl Stream {
             }
             votes.push(vote);
         }
-        // A repeated ballot keeps the end of its first lease: asking twice does not lengthen it.
+        // A retried ballot keeps its original expiry time, so that retries do not extend the lease.
         granted.retain(|a| !self.is_same_ballot(op.reader, a));
         if !granted.is_empty() {
             self.record_grant(op, granted, now_ms, &mut changes);
@@ -332,7 +338,7 @@ impl Stream {
         now_ms: u64,
     ) -> LeaseVote {
         let dot = position.1;
-        // A grant implies the payload [R27]: a hole has none.
+        // A grant requires the payload [R27], which a corrupt message lacks.
         let is_missing = !self.is_known(dot) || self.is_corrupt(position);
         if is_missing && rule_on(Rule::GrantsRequirePayload) {
             return LeaseVote::NeedsPayload;
@@ -363,7 +369,8 @@ impl Stream {
             (Purpose::Deliver, MessageState::Failed) if !is_retry => {
                 return LeaseVote::Exhausted { failures: self.failures(op.reader, dot, now_ms) };
             }
-            // The requester has read the message itself: its marks do not show that its retention is over.
+            // The requester has read the message. The delivery metadata does not show whether
+            // retention has expired.
             (Purpose::Expire, _) => true,
             (Purpose::Move, state) => is_retry || state != MessageState::Expired,
             (Purpose::DeadLetterExpired, state) => is_retry || state != MessageState::Dead,
@@ -390,7 +397,7 @@ impl Stream {
         }
         let last = last.filter(|_| !may_preempt);
         match decide_lease(last, floor, op.requester, op.counter, now_ms) {
-            // To bury or to drop a message is no delivery, and is not counted as one.
+            // Dead-lettering or dropping a message does not count as a delivery.
             LeaseVote::Granted { receive_count, failure_count }
                 if !is_retry && !matches!(op.purpose, Purpose::Deliver | Purpose::DeliverDead) =>
             {
@@ -407,8 +414,8 @@ impl Stream {
         })
     }
 
-    /// Writes one row per request. It replaces the row of the request's earlier ballots, with the messages
-    /// that were granted by them and are still in it.
+    /// Writes the request's grant row. It replaces the row of the request's earlier ballots and
+    /// keeps the messages that are still in that row.
     fn record_grant(
         &mut self,
         op: &LeaseOp,
@@ -432,14 +439,14 @@ impl Stream {
             unchecked_since_ms: Some(now_ms),
         };
         let grant = reader.grants.entry(op.requester).or_insert_with(new_grant);
-        // A keyed receive asks again with higher counters.
+        // A keyed receive retries with higher counters.
         grant.counter = grant.counter.max(counter);
         grant.message_count += count;
         let row = reader.grant_row(op.requester, attempts);
         changes.extend(row.map(|row| Change::PutGrant(op.reader, op.requester, row)));
     }
 
-    /// A lease begins: the message leaves its place and whatever attempt it was in.
+    /// Starts a new attempt for a message, replacing its previous attempt.
     pub(super) fn start_attempt(
         &mut self,
         id: SubscriptionId,
@@ -475,8 +482,8 @@ impl Stream {
         self.reindex(id, position, now_ms);
     }
 
-    /// Puts a message whose attempt has changed where it belongs now. If it died, the next message of its
-    /// group becomes free.
+    /// Indexes a message again after its attempt has changed. If the message is now dead, the next
+    /// message of its group is unblocked.
     pub(super) fn reindex(&mut self, id: SubscriptionId, position: Position, now_ms: u64) {
         let meta = self.delivery_meta.get(&position.1);
         let Some(reader) = self.readers.get_mut(&id) else { return };
@@ -494,7 +501,8 @@ impl Stream {
         }
     }
 
-    /// The messages that a request still has under lease: a repeated keyed receive returns them [F26].
+    /// Returns the attempts that are still leased to a request. A retried keyed receive returns
+    /// these messages [F26].
     #[must_use]
     pub fn leased_to(
         &self,

@@ -1,9 +1,10 @@
-//! Copies whose names are hashes: those that moves make, and those that links make of keyed messages and of copies.
+//! Copies whose ids are hashes: those created by moves, and those that links create from keyed
+//! messages or from other copies.
 //!
-//! A copy is remembered until its original cannot be copied again [F17]. Time alone does not decide that:
-//! an original that waits behind an obstacle, or on a node that is down, may be copied again long after the
-//! first copy was made. So all replicas of the original are asked, and asked again when every request that
-//! was under way the first time has ended [R54].
+//! A copy is remembered until its original can no longer be copied [F17]. A timeout is not enough,
+//! because an original that is blocked, or is on an offline node, may be copied again long after
+//! the first copy. All replicas of the original are therefore queried twice, the second time after
+//! every request in flight during the first query has finished [R54].
 
 use super::Stream;
 use super::reader::Reader;
@@ -13,16 +14,16 @@ use std::ops::Bound;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 
-/// How long after an original was found to be over it is asked about again, in ms: longer than an
-/// operation lives.
+/// The delay before an original that was found settled is checked again, in ms. It exceeds the
+/// lifetime of an operation.
 const RECHECK_DELAY_MS: u64 = 15_000;
 
-/// Copies looked at in one go.
+/// The maximum number of copies examined per call.
 const SCAN_BATCH: usize = 4_096;
 
 impl Stream {
-    /// Copies after the given one that are settled here and whose originals are to be asked about; and the
-    /// copy to go on after, `None` at the end.
+    /// Returns the locally settled copies after `after` whose originals are due for a check, and
+    /// the cursor for the next call. The cursor is `None` at the end.
     #[must_use]
     pub fn copies_to_check(
         &self,
@@ -47,8 +48,8 @@ impl Stream {
         (due, last.filter(|_| scanned == SCAN_BATCH))
     }
 
-    /// Takes in which originals are settled at all their replicas. Returns the copies that can be
-    /// forgotten: those whose originals were also settled at an earlier check.
+    /// Records which originals are settled on all their replicas. Returns the copies that can be
+    /// forgotten because their originals were also settled at an earlier check.
     pub fn record_originals(&mut self, reports: &[(KeyedId, bool)], now_ms: u64) -> Vec<KeyedId> {
         let mut retirable = Vec::new();
         for (id, is_settled) in reports {
@@ -65,7 +66,8 @@ impl Stream {
         retirable
     }
 
-    /// Whether a message may be a dead letter that a link has moved here. Reads no payload.
+    /// Returns whether a message may be a dead letter that a link moved into this stream. Does not
+    /// read the payload.
     #[must_use]
     pub fn may_be_dead_letter(&self, dot: Dot) -> bool {
         match dot {
@@ -78,7 +80,7 @@ impl Stream {
         }
     }
 
-    /// Whether [`Self::may_be_dead_letter`] holds for any message that a reader has open.
+    /// Returns whether [`Self::may_be_dead_letter`] is true for any of a reader's pending messages.
     #[must_use]
     pub fn may_have_dead_letters(&self, id: SubscriptionId) -> bool {
         let Some(Reader { pending, .. }) = self.readers.get(&id) else { return false };
@@ -88,7 +90,7 @@ impl Stream {
             || copies.any(|dot| pending.contains(dot) && self.may_be_dead_letter(dot))
     }
 
-    /// Whether each of some messages is not open for a reader here.
+    /// Returns `true` for each message that is not pending for the reader on this replica.
     #[must_use]
     pub fn are_not_pending(&self, reader: SubscriptionId, dots: &[Dot]) -> Vec<bool> {
         dots.iter().map(|dot| !self.is_pending(reader, *dot)).collect()

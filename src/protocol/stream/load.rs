@@ -1,4 +1,4 @@
-//! Builds the state of a stream from what was read from the disk.
+//! Rebuilds the state of a stream from its stored rows.
 
 use super::known_keys::{DenyList, Identities, Identity};
 use super::reader::{AttemptEntry, DeliveryMeta, GrantEntry, Reader};
@@ -13,49 +13,44 @@ use std::sync::Arc;
 use tertulia_base::ids::{Incarnation, NodeId, RequesterId, SubscriptionId};
 use tertulia_base::invariant;
 
-/// What was read from the disk of a stream.
+/// The stored state of a stream, as read from disk.
 #[derive(Debug, Default)]
 pub struct LoadedStream {
-    /// The replica's clocks now.
+    /// The replica's current clock offset.
     pub offset: ClockOffset,
-    /// Its meta row.
     pub meta: StreamMeta,
-    /// Its subscription set.
     pub subscriptions: SubscriptionSet,
-    /// Which messages it has, with their bytes.
+    /// The stored messages and their sizes.
     pub sizes: Sizes,
-    /// Times and groups.
     pub delivery_meta: Vec<(Dot, DeliveryMeta)>,
-    /// Keyed messages that are remembered.
+    /// The keyed messages that the stream remembers.
     pub identities: Vec<(KeyedId, Identity)>,
-    /// Its readers, with removed ones whose rows are still here.
+    /// The readers, including removed ones whose rows have not been swept yet.
     pub readers: BTreeMap<SubscriptionId, LoadedReader>,
 }
 
-/// What was read of a reader.
+/// The stored state of a reader, as read from disk.
 #[derive(Debug, Default)]
 pub struct LoadedReader {
-    /// Its meta row.
     pub meta: ReaderMeta,
-    /// The messages that it has open; unused for a queue, where these are all that are stored.
+    /// The pending messages. Unused for a queue, where they follow from the stored messages.
     pub pending: DotSet,
-    /// The first places on its disk, rising.
+    /// The first positions on disk, in ascending order.
     pub head: Vec<Position>,
-    /// How far the disk was read for these; `None`: to its end.
+    /// The position up to which the disk was read for `head`. `None` means to the end.
     pub read_to: Option<Position>,
-    /// Its grants.
     pub grants: Vec<(RequesterId, GrantRow)>,
-    /// Attempts with rows of their own.
+    /// Attempts that have their own rows.
     pub attempts: Vec<Attempt>,
-    /// Messages with a reason for their last failure.
+    /// Messages that have a stored reason for their last failure.
     pub reasons: Vec<Dot>,
 }
 
 impl Stream {
-    /// Builds a stream from what was read from the disk. `rules`: the settings of each reader.
+    /// Builds a stream from its stored state. `rules` returns the settings of each reader.
     ///
     /// # Panics
-    /// When a message is present that the context does not know [R12].
+    /// Panics if a stored message is missing from the context [R12].
     #[must_use]
     pub fn load(
         (node_id, incarnation): (NodeId, Incarnation),
@@ -135,7 +130,7 @@ impl Stream {
             reader.join_group((delivery.hlc, *dot), delivery);
             reader.start_ttl_timer(*dot, delivery);
         }
-        // A name can come again after the clock was set back. Rows of the earlier message must not count.
+        // An id can recur after the clock was set back. Ignore the rows of the earlier message.
         let is_current =
             |attempt: &Attempt| self.local_position(attempt.position) == attempt.position;
         for (requester, mut row) in grants {
@@ -160,7 +155,7 @@ impl Stream {
         reader
     }
 
-    /// The open messages of a reader that have times or a group.
+    /// Returns the delivery metadata of a reader's pending messages.
     fn pending_delivery_meta(&self, reader: &Reader) -> Vec<(Dot, DeliveryMeta)> {
         if reader.pending_count < self.delivery_meta.len() as u64 {
             let lookup = |dot| self.delivery_meta.get(&dot).map(|meta| (dot, *meta));
@@ -176,7 +171,8 @@ impl Stream {
         positions: impl Iterator<Item = Position>,
         now_ms: u64,
     ) {
-        // Dead messages leave their groups first: they do not block others, even while they are leased.
+        // Remove dead messages from their groups first. They block no other message, even while
+        // leased.
         let dead: Vec<Position> = reader
             .attempts
             .values()
@@ -186,8 +182,8 @@ impl Stream {
         for position in dead {
             reader.leave_group(position, self.delivery_meta.get(&position.1));
         }
-        // Every message that is not ready has a mark or an attempt. Ready ones behind the head are read
-        // from the disk later.
+        // Every message that is not ready has delivery metadata or an attempt. Ready messages
+        // beyond the head are read from disk later.
         let attempt_positions = reader.attempts.values().map(|entry| entry.attempt.position);
         let attempt_positions: Vec<Position> = attempt_positions.collect();
         for position in attempt_positions.into_iter().chain(positions) {
@@ -203,7 +199,7 @@ fn load_grant(reader: &mut Reader, requester: RequesterId, row: &GrantRow, now_m
         row.previous.iter().map(|previous| (previous.position.1, *previous)).collect();
     for attempt in &row.attempts {
         let dot = attempt.position.1;
-        // The row's own counter may be from a later ballot, about other messages.
+        // The row's counter may belong to a later ballot for other messages.
         let is_newer =
             reader.attempts.get(&dot).is_none_or(|entry| entry.attempt.counter < attempt.counter);
         if reader.pending.contains(dot) && is_newer {
@@ -222,8 +218,8 @@ fn load_grant(reader: &mut Reader, requester: RequesterId, row: &GrantRow, now_m
             message_count += 1;
         }
     }
-    // A row whose messages have all gone on is left for the next settle to overwrite: it
-    // governs nothing, and its counter is remembered.
+    // A row with no remaining messages is left for the next settlement to overwrite. It has no
+    // effect, except that its counter is remembered.
     let holder = row.holder.as_str().into();
     let unchecked_since_ms = Some(now_ms);
     reader.grants.insert(
@@ -242,8 +238,8 @@ fn load_attempt(reader: &mut Reader, attempt: Attempt, now_ms: u64) {
         return;
     }
     match reader.attempts.get_mut(&dot) {
-        // A grant deletes the row that was there, so this row is later than the grant. Its counter may
-        // still be lower, if a grant was withdrawn.
+        // A grant deletes any existing attempt row, so this row is newer than the grant. Its
+        // counter can still be lower if a grant was withdrawn.
         Some(entry) => {
             if entry.attempt.counter != attempt.counter {
                 entry.displaced = None;

@@ -1,4 +1,4 @@
-//! The names that clients know messages by.
+//! Message ids as exposed to clients.
 
 use super::Position;
 use crate::crdt::dot::Dot;
@@ -10,19 +10,19 @@ use tertulia_base::encode::encode;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::Generation;
 
-/// A message's name within its stream. A keyed message is named by its dot alone, as replicas may have it
-/// under different stamps. The names of other messages include the stamp, so that they are found without a
-/// search.
+/// Identifies a message within its stream. A keyed message is identified by its dot alone, because
+/// replicas may store it under different timestamps. Other ids include the timestamp, which allows
+/// a direct lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MessageId {
-    /// By dot.
+    /// The dot of a keyed message.
     Keyed(Dot),
-    /// By place.
+    /// The position of any other message.
     At(Position),
 }
 
 impl MessageId {
-    /// The name of the message at a place.
+    /// Returns the id of the message at a position.
     #[must_use]
     pub fn from_position(position: Position) -> Self {
         if matches!(position.1, Dot::Keyed(_)) {
@@ -32,7 +32,6 @@ impl MessageId {
         }
     }
 
-    /// Its dot.
     #[must_use]
     pub fn dot(self) -> Dot {
         match self {
@@ -40,9 +39,10 @@ impl MessageId {
         }
     }
 
-    /// Its text for clients. It ends with a checksum of the name and the stream's generation, which clients do not
-    /// know. Dots count anew in each stream: the id of one queue's message must not name a message of another queue.
-    /// An altered stamp must not name the message either: its payload would seem lost.
+    /// Encodes the id for clients. The string ends with a checksum over the id and the stream's
+    /// generation, which clients do not know. Sequence numbers restart in each stream, so an id
+    /// from one queue must not match a message in another. An id with an altered timestamp must not
+    /// match either, because the payload would appear to be lost.
     #[must_use]
     pub fn to_text(self, stream: Generation) -> String {
         let mut bytes = self.to_bytes();
@@ -58,19 +58,19 @@ impl MessageId {
         }
     }
 
-    /// Parses what [`MessageId::to_text`] wrote for the same stream.
+    /// Parses a string that [`MessageId::text`] produced for the same stream.
     #[must_use]
     pub fn parse(text: &str, stream: Generation) -> Option<Self> {
         Self::decode_unchecked(text).filter(|id| id.to_text(stream) == text)
     }
 
-    /// Whether a text may be what [`MessageId::to_text`] writes for another stream.
+    /// Returns whether a string could be the output of [`MessageId::text`] for another stream.
     #[must_use]
     pub fn is_foreign(text: &str, stream: Generation) -> bool {
         Self::decode_unchecked(text).is_some_and(|id| id.to_text(stream) != text)
     }
 
-    /// The name in a text, whatever its checksum.
+    /// Decodes an id without verifying its checksum.
     fn decode_unchecked(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (id_bytes, _) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
@@ -78,11 +78,11 @@ impl MessageId {
             (dot @ Dot::Keyed(_), _) => Self::Keyed(dot),
             (dot, rest) => Self::At((postcard::from_bytes::<Hlc>(rest).ok()?, dot)),
         };
-        // One text per name: padding bytes or longer encodings name nothing.
+        // Accept only the canonical encoding, without trailing bytes or overlong integers.
         (id.to_bytes() == id_bytes).then_some(id)
     }
 }
 
 const CHECKSUM_BYTES: usize = 4;
-/// Bytes of a place, at most.
+/// The maximum size of an encoded position.
 const POSITION_BYTES: usize = 80;

@@ -1,12 +1,12 @@
-//! One replica's state of one stream, and every rule that changes it.
+//! The state of one stream on one replica, and all transitions of that state.
 //!
-//! Pure: what is to be written comes out as [`Change`]s, which the replica commits together. The
-//! state in memory runs ahead of the disk by what is queued for it; that is sound because all
-//! commits happen in the order of the decisions and no answer leaves before its commit [R6].
+//! This module does no I/O. Writes are returned as [`Change`]s, which the replica commits
+//! atomically. The in-memory state is ahead of the disk by the queued commits. That is safe because
+//! commits happen in decision order and no response is sent before its commit [R6].
 //!
-//! A stream is a set of messages and its readers: a queue has one, a topic one for each
-//! subscription. A reader is done with a dot when it is in the context and not in its `open` set;
-//! a message goes when no reader has it open.
+//! A stream consists of messages and readers. A queue has one reader, and a topic has one per
+//! subscription. A reader has settled a dot if the dot is in the context but not in the reader's
+//! `pending` set. A message is deleted once it is not pending for any reader.
 
 mod corruption;
 mod deadlines;
@@ -69,36 +69,37 @@ use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 use tertulia_base::limits::PAST_INCARNATIONS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// Where a message stands in the dispatch order: by stamp, then by name.
+/// The sort key of a message in the dispatch order: its timestamp, then its dot.
 pub type Position = (Hlc, Dot);
 
-/// What a stream is.
+/// Whether a stream backs a queue or a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamKind {
-    /// One reader, which gets every message.
+    /// A queue has one reader, which receives every message.
     Queue,
-    /// One reader for each subscription, which gets the messages that match its filter.
+    /// A topic has one reader per subscription, which receives the messages that match its filter.
     Topic,
 }
 
-/// The readers of a topic: changed as a whole, by version [R36].
+/// The subscriptions of a topic. The set is versioned and always replaced as a whole [R36].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionSet {
-    /// Rises by one with every change; 0: there never was a subscription.
+    /// Incremented on every change. Version 0 means that the topic has never had a subscription.
     pub version: u64,
     /// The filter of each subscription.
     pub filters: BTreeMap<SubscriptionId, Filter>,
-    /// Subscriptions that are still being given the messages that are older than they are. That a replica
-    /// does not have a message open for one of them is no evidence that it is done with the message.
+    /// Subscriptions that are still being backfilled with older messages. If a message is not
+    /// pending for one of them on some replica, that does not prove that the subscription has
+    /// settled it.
     pub backfilling: BTreeSet<SubscriptionId>,
 }
 
-/// Shows whether two replicas have the same subscription set: its version, and a hash of all of it.
+/// The version and hash of a subscription set. Replicas use it to compare their sets.
 pub type SetFingerprint = (u64, u64);
 
 impl SubscriptionSet {
-    /// Its version and its hash. Equal versions with different hashes: two sets were decided under
-    /// one version, which must never be [R36].
+    /// Returns the version and hash of the set. Equal versions with different hashes mean that two
+    /// sets were decided under one version, which violates [R36].
     #[must_use]
     pub fn fingerprint(&self) -> SetFingerprint {
         (
@@ -108,84 +109,87 @@ impl SubscriptionSet {
     }
 }
 
-/// What is persisted of a stream beside its messages and readers.
+/// The persistent state of a stream, apart from its messages and readers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamMeta {
-    /// Every minted and derived dot seen; the keyed ones have rows of their own.
+    /// All sequenced and derived dots seen so far. Keyed dots are stored in separate rows.
     pub context: DotSet,
-    /// Closed to sends, or to everything.
+    /// Set if the stream is closed to sends or to all operations.
     pub seal: Option<Seal>,
 }
 
-/// What is persisted of a reader beside its grants and attempts.
+/// The persistent state of a reader, apart from its grants and attempts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReaderMeta {
-    /// No counter at or below it is granted any more [R24].
+    /// Lease counters at or below this value are rejected [R24].
     pub floor: u64,
-    /// Messages that a purge has settled, and whose rows are still being removed.
+    /// Purged messages whose rows have not been swept yet.
     pub purged: DotSet,
-    /// The greatest fence of a move whose tombstone is not here [R58].
+    /// The highest fencing token among moves whose tombstones this replica does not have [R58].
     pub max_forgotten_move: u64,
 }
 
-/// A replica's state of a stream.
+/// The state of a stream on one replica.
 #[derive(Debug)]
 pub struct Stream {
     node_id: NodeId,
     incarnation: Incarnation,
     kind: StreamKind,
-    /// Every minted and derived dot seen. Grows only in the batch that stores the payload or
-    /// settles it [R12].
+    /// All sequenced and derived dots seen so far. A dot is added only in the batch that stores or
+    /// settles its message [R12].
     context: DotSet,
-    /// Every keyed dot that is remembered.
+    /// The keyed messages that this replica remembers.
     identities: Identities,
-    /// Keyed dots that neither repair nor a lease request may bring for now.
+    /// Keyed dots that repair and lease requests are temporarily not allowed to store.
     deny_list: DenyList,
-    /// Messages that repair may store although they have a rival here, each with the rival that it replaces, if any.
+    /// Messages that repair may store despite a key conflict, each mapped to the local message that
+    /// it replaces, if any.
     admitted: BTreeMap<KeyedId, Option<KeyedId>>,
     seal: Option<Seal>,
     subscriptions: Arc<SubscriptionSet>,
     readers: BTreeMap<SubscriptionId, Reader>,
-    /// Times and groups of the messages that have some.
+    /// Delivery metadata of the messages that have a delay, TTL or group.
     delivery_meta: BTreeMap<Dot, DeliveryMeta>,
-    /// Bytes of every message here.
+    /// The size of each stored message.
     sizes: Sizes,
-    /// Holes: messages here whose payload cannot be read. They are not settled, and left to repair [R13].
+    /// Stored messages whose payload is unreadable. They stay pending until repair restores
+    /// them [R13].
     corrupt: BTreeSet<Position>,
-    /// As last set.
+    /// The clock offset last passed to [`Stream::set_clock`].
     offset: ClockOffset,
     /// The offset with which the readers' timers were computed.
     timers_offset: ClockOffset,
-    /// The greatest number drawn under this boot for a message of which nothing is known here any more.
+    /// The highest sequence number that this incarnation allocated to a message that the replica no
+    /// longer tracks.
     max_allocated: u64,
 }
 
-/// How many messages of a reader are in which state.
+/// The number of a reader's messages in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Waiting to be received, or for an older one of their group.
+    /// Messages waiting for a consumer, or for an older message of their group.
     pub ready: u64,
-    /// Under a running lease.
+    /// Messages under an active lease.
     pub leased: u64,
-    /// Not due yet.
+    /// Messages that are not due yet.
     pub delayed: u64,
-    /// Dead.
     pub dead: u64,
-    /// Failed too often, and about to be dead: they are not handed out, and cannot be redriven yet.
+    /// Messages that reached the failure limit and await dead-lettering. They are not delivered and
+    /// cannot be redriven yet.
     pub failed: u64,
-    /// Bytes of all of them, sealed, and of expired messages that are not dropped yet. No other number
-    /// counts these: for users they are gone.
+    /// The encrypted size of all these messages, plus expired messages that have not been dropped
+    /// yet. No other field counts expired messages, because users no longer see them.
     pub bytes: u64,
 }
 
 impl Stream {
-    /// What is to be persisted beside messages and readers.
+    /// Returns the stream's metadata row.
     #[must_use]
     pub fn meta(&self) -> StreamMeta {
         StreamMeta { context: self.context.clone(), seal: self.seal.clone() }
     }
 
-    /// What is to be persisted of a reader.
+    /// Returns a reader's metadata row.
     #[must_use]
     pub fn reader_meta(&self, id: SubscriptionId) -> ReaderMeta {
         let to_meta = |reader: &Reader| ReaderMeta {
@@ -196,31 +200,29 @@ impl Stream {
         self.readers.get(&id).map(to_meta).unwrap_or_default()
     }
 
-    /// The readers and their filters.
+    /// Returns the current subscription set.
     #[must_use]
     pub fn subscriptions(&self) -> &Arc<SubscriptionSet> {
         &self.subscriptions
     }
 
-    /// Whether it is a topic.
     #[must_use]
     pub fn is_topic(&self) -> bool {
         self.kind == StreamKind::Topic
     }
 
-    /// The readers.
+    /// Returns the ids of all readers.
     #[must_use]
     pub fn readers(&self) -> Vec<SubscriptionId> {
         self.readers.keys().copied().collect()
     }
 
-    /// Whether there is such a reader.
     #[must_use]
     pub fn has_reader(&self, id: SubscriptionId) -> bool {
         self.readers.contains_key(&id)
     }
 
-    /// Messages present, leased ones included.
+    /// Returns the number of stored messages, including leased ones.
     #[must_use]
     pub fn count(&self) -> u64 {
         match self.kind {
@@ -229,32 +231,33 @@ impl Stream {
         }
     }
 
-    /// Bytes of all messages, sealed.
+    /// Returns the total encrypted size of all messages.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.sizes.total()
     }
 
-    /// The sizes of all messages.
+    /// Returns the size of each stored message.
     #[must_use]
     pub fn sizes(&self) -> &Sizes {
         &self.sizes
     }
 
-    /// How many messages have a time or a group.
+    /// Returns the number of messages that have a delay, TTL or group.
     #[must_use]
     pub fn delivery_meta_count(&self) -> usize {
         self.delivery_meta.len()
     }
 
-    /// How many messages of a reader are in which state, as of the last [`Stream::wake`].
+    /// Returns a reader's message counts as of the last [`Stream::wake`].
     #[must_use]
     pub fn counts(&self, id: SubscriptionId) -> Counts {
         self.readers.get(&id).map(Reader::counts).unwrap_or_default()
     }
 
-    /// How many messages were stored for a reader since the stream was loaded, or since the last call of a replica
-    /// that is no dispatcher. So a replica that takes over does not report the past a second time.
+    /// Returns the number of messages stored for a reader since the stream was loaded. A call with
+    /// `is_dispatcher` false resets the count, so a replica that becomes the dispatcher does not
+    /// report earlier arrivals again.
     pub fn arrivals(&mut self, id: SubscriptionId, is_dispatcher: bool) -> u64 {
         let Some(reader) = self.readers.get_mut(&id) else { return 0 };
         if !is_dispatcher {
@@ -263,11 +266,11 @@ impl Stream {
         reader.arrivals
     }
 
-    /// When the oldest message of a reader was sent that is ready or leased, wall time in ms. Of the leases only the
-    /// thousand are looked at that end first.
+    /// Returns the send time of a reader's oldest ready or leased message, as wall time in ms. Only
+    /// the 1,000 leases that expire first are considered.
     ///
-    /// Only a dispatcher reads on when the head in memory is used up, so only its last read tells the age of the
-    /// messages on the disk. Other replicas leave those out.
+    /// Only the dispatcher refills its in-memory window, so only its read position reflects the age
+    /// of the messages on disk. Other replicas ignore those messages.
     #[must_use]
     pub fn oldest_sent_ms(&self, id: SubscriptionId, is_dispatcher: bool) -> Option<u64> {
         let reader = self.readers.get(&id)?;
@@ -278,7 +281,8 @@ impl Stream {
             .map(|entry| entry.attempt.position);
         let unread = reader.window.unread_after().filter(|_| is_dispatcher);
         let ready = reader.window.oldest().or(unread).filter(|_| reader.counts().ready > 0);
-        // After the wall clock was set back, the stamp of a grouped message lies ahead of its send [G23].
+        // If the wall clock was set back, a grouped message's timestamp is later than its send
+        // time [G23].
         let sent_ms = |(hlc, dot): Position| {
             self.delivery_meta
                 .get(&dot)
@@ -287,19 +291,19 @@ impl Stream {
         leased.chain(ready).map(sent_ms).min()
     }
 
-    /// Whether a message is here, unsettled for some reader.
+    /// Returns whether a message is stored on this replica.
     #[must_use]
     pub fn is_present(&self, dot: Dot) -> bool {
         self.sizes.contains(dot)
     }
 
-    /// Whether a message is unsettled for a reader.
+    /// Returns whether a reader has yet to settle a message.
     #[must_use]
     pub fn is_pending(&self, id: SubscriptionId, dot: Dot) -> bool {
         self.readers.get(&id).is_some_and(|reader| reader.pending.contains(dot))
     }
 
-    /// Whether a dot was ever seen, as far as it is remembered.
+    /// Returns whether this replica has seen a dot and still remembers it.
     #[must_use]
     pub fn is_known(&self, dot: Dot) -> bool {
         match dot {
@@ -308,7 +312,8 @@ impl Stream {
         }
     }
 
-    /// Every dot seen, but of keyed messages only those that are stored here: what a purge settles.
+    /// Returns the dots that a purge settles: the whole context, plus the keyed messages that are
+    /// still stored.
     #[must_use]
     pub fn seen_dots(&self) -> DotSet {
         let mut seen_dots = self.context.clone();
@@ -318,7 +323,7 @@ impl Stream {
         seen_dots
     }
 
-    /// The place of a message; `None` for a keyed one that is not known here.
+    /// Returns the position of a message, or `None` for an unknown keyed message.
     #[must_use]
     pub fn position_of(&self, id: MessageId) -> Option<Position> {
         match id {
@@ -330,8 +335,8 @@ impl Stream {
         }
     }
 
-    /// A message's place here. Two coordinators may have stamped a keyed message: each replica
-    /// keeps it under the stamp it saw first.
+    /// Translates a position to the one used on this replica. Two coordinators may have timestamped
+    /// the same keyed message, and each replica stores it under the timestamp that it saw first.
     #[must_use]
     pub fn local_position(&self, position: Position) -> Position {
         match position.1 {
@@ -340,38 +345,40 @@ impl Stream {
         }
     }
 
-    /// Messages under a running lease, as of the last [`Stream::wake`].
+    /// Returns the number of messages under an active lease, as of the last [`Stream::wake`].
     #[must_use]
     pub fn in_flight(&self, id: SubscriptionId) -> usize {
         self.readers.get(&id).map_or(0, |reader| reader.leases.len())
     }
 
-    /// When the next lease, delay or time to live of a message ends, on the service clock, in ms.
+    /// Returns when the next lease, delay or TTL expires, in ms on the service clock.
     #[must_use]
     pub fn next_wake_ms(&self) -> Option<u64> {
         self.readers.values().filter_map(Reader::next_wake_ms).min()
     }
 
-    /// The seal, when the stream is closed to something.
+    /// Returns the seal, if the stream is closed to sends or to all operations.
     #[must_use]
     pub fn seal(&self) -> Option<&Seal> {
         self.seal.as_ref()
     }
 
-    /// Whether a ready message of a reader is in memory.
+    /// Returns whether a reader has a ready message in memory.
     #[must_use]
     pub fn has_ready(&self, id: SubscriptionId) -> bool {
         self.readers.get(&id).is_some_and(|reader| !reader.window.is_empty())
     }
 
-    /// The place after which a reader's messages are still to be read from the disk; `None`: all were read.
+    /// Returns the position after which a reader's messages have yet to be read from disk, or
+    /// `None` if all have been read.
     #[must_use]
     pub fn unread_after(&self, id: SubscriptionId) -> Option<Position> {
         self.readers.get(&id).and_then(|reader| reader.window.unread_after())
     }
 
-    /// Whether background work may find something to do here, now or later, without another change: messages to drop
-    /// or bury, leases or grants to check, keys or boots to forget, damage to resolve.
+    /// Returns whether maintenance may have work to do, now or later, even if the stream does not
+    /// change: messages to drop or dead-letter, leases or grants to check, keys or incarnations to
+    /// forget, or corruption to repair.
     #[must_use]
     pub fn needs_maintenance(&self) -> bool {
         let is_busy = |(id, reader): (&SubscriptionId, &Reader)| {
@@ -383,15 +390,15 @@ impl Stream {
             || self.count_retirable_incarnations() >= PAST_INCARNATIONS_MAX
     }
 
-    /// Bytes of payloads held in memory.
+    /// Returns the total size of the payloads cached in memory.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         self.readers.values().map(|reader| reader.window.bytes()).sum()
     }
 
-    /// Applies a reader's current settings. A message keeps its state until it is judged the next time.
-    /// Only those that had failed too often are judged at once, as the broker would make them dead letters
-    /// next.
+    /// Applies a reader's current settings. A message keeps its state until it is next evaluated.
+    /// Messages that had reached the failure limit are re-evaluated immediately, because the broker
+    /// would otherwise dead-letter them.
     pub fn apply_rules(&mut self, id: SubscriptionId, rules: Rules, now_ms: u64) {
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let previous = std::mem::replace(&mut reader.rules, rules);
@@ -405,20 +412,20 @@ impl Stream {
         }
     }
 
-    /// The attempt a replica remembers of a message.
+    /// Returns the latest attempt recorded for a message.
     #[must_use]
     pub fn attempt(&self, id: SubscriptionId, dot: Dot) -> Option<&Attempt> {
         self.readers.get(&id)?.attempts.get(&dot).map(|entry| &entry.attempt)
     }
 
-    /// Whether a reason is stored for a message's last failure.
+    /// Returns whether a reason is stored for a message's last failure.
     #[must_use]
     pub fn has_reason(&self, id: SubscriptionId, dot: Dot) -> bool {
         let entry = self.readers.get(&id).and_then(|reader| reader.attempts.get(&dot));
         entry.is_some_and(|entry| entry.has_reason)
     }
 
-    /// The name of the user to whom a message is leased.
+    /// Returns the name of the user who holds the lease on a message.
     #[must_use]
     pub fn lease_holder(&self, id: SubscriptionId, dot: Dot) -> Option<&str> {
         let reader = self.readers.get(&id)?;
@@ -426,19 +433,19 @@ impl Stream {
         reader.grants.get(&grant).map(|grant| &*grant.holder)
     }
 
-    /// A message's times and group.
+    /// Returns a message's delivery metadata, or `None` if it has no delay, TTL or group.
     #[must_use]
     pub fn delivery_meta(&self, dot: Dot) -> Option<&DeliveryMeta> {
         self.delivery_meta.get(&dot)
     }
 
-    /// From when on a reader's message is due, on the service clock, in ms.
+    /// Returns when a message is due for a reader, in ms on the service clock.
     #[must_use]
     pub fn due_ms(&self, id: SubscriptionId, dot: Dot) -> u64 {
         self.readers.get(&id).map_or(0, |reader| reader.due_ms(dot, self.delivery_meta.get(&dot)))
     }
 
-    /// The state of a reader's message now.
+    /// Returns the state of a message for a reader at `now_ms`.
     #[must_use]
     pub fn message_state(
         &self,
@@ -452,8 +459,8 @@ impl Stream {
             .map_or(MessageState::Settled, |reader| reader.message_state(position, meta, now_ms))
     }
 
-    /// Closes the stream. A seal holds for record versions up to its own: one with an older version than
-    /// the present seal has no effect, and of two with the same version the wider one stays [F5].
+    /// Seals the stream. A seal applies to record versions up to its own. A seal with an older
+    /// version than the current one is ignored, and for equal versions the stricter seal wins [F5].
     pub fn close(&mut self, seal: Seal) -> Vec<Change> {
         let is_superseded = self.seal.as_ref().is_some_and(|old| {
             old.record_version > seal.record_version
@@ -466,7 +473,7 @@ impl Stream {
         vec![Change::PutMeta]
     }
 
-    /// Whether an operation that acts on this record version may do what `closes` would close.
+    /// Checks that the seal permits an operation of the kind `closes` under this record version.
     fn check_seal(&self, closes: SealScope, record_version: u64) -> Result<(), ReplicaError> {
         match &self.seal {
             Some(seal)
@@ -481,7 +488,8 @@ impl Stream {
     }
 }
 
-/// A row is written once per decision, however many reasons there are.
+/// Appends a change unless it is already in the list, so that each row is written once per
+/// decision.
 fn push_unique(changes: &mut Vec<Change>, change: Change) {
     if !changes.contains(&change) {
         changes.push(change);

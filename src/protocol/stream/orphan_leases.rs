@@ -1,7 +1,8 @@
-//! Grants without a holder: the requester died, or its answer was lost, before a majority granted. Such a
-//! grant hides its messages at this replica until it runs out. An old one is checked with the other
-//! replicas: each that has no lease of the request first durably refuses its ballot, and then reports that.
-//! When so many refuse it that no majority can have it, the grant is dropped [F10].
+//! Orphaned grants: the requester crashed, or a response was lost, before a majority granted the
+//! lease. Such a grant hides its messages on this replica until it expires. Old grants are checked
+//! against the other replicas. Each replica that has no lease for the request durably rejects its
+//! ballot and then reports that. The grant is dropped once so many replicas have rejected it that
+//! it cannot have a majority [F10].
 
 use super::reader::{AttemptEntry, GrantEntry, Reader};
 use super::settle::SettleContext;
@@ -16,14 +17,15 @@ use tertulia_base::ids::{Incarnation, NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::{OPERATION_TIMEOUT, WITHDRAWN_REQUESTS_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 
-/// How long a withdrawn request is remembered: longer than any part of it can be under way [R54].
+/// How long a withdrawn request is remembered. This exceeds the time that any part of the request
+/// can be in flight [R54].
 const WITHDRAWN_TTL_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
 
-/// No dot is before it.
+/// The smallest possible dot.
 const MIN_DOT: Dot = Dot::Sequenced { node: NodeId(0), incarnation: Incarnation(0), seq: 0 };
 
 impl Stream {
-    /// Grants from before a time that were not checked yet.
+    /// Returns up to `max` active grants that have been unchecked since `before_ms` or earlier.
     #[must_use]
     pub fn unchecked_grants(
         &self,
@@ -37,7 +39,7 @@ impl Stream {
             };
             let mut old: Vec<_> = reader.grants.iter().filter(|(_, grant)| is_old(grant)).collect();
             if !old.is_empty() {
-                // One walk over the attempts for all grants.
+                // A single pass over the attempts serves all grants.
                 let holders = reader.lease_holders(now_ms);
                 old.retain(|(requester, _)| holders.contains(requester));
             }
@@ -48,7 +50,8 @@ impl Stream {
         self.readers.iter().flat_map(reader_grants).take(max).collect()
     }
 
-    /// Refuses a ballot for ever, unless a lease of that request runs here. Returns whether it is refused.
+    /// Permanently rejects a ballot, unless its request has an active lease on this replica.
+    /// Returns whether the ballot is rejected.
     pub fn reject_ballot(
         &mut self,
         id: SubscriptionId,
@@ -68,8 +71,8 @@ impl Stream {
         (true, vec![Change::PutReader(id)])
     }
 
-    /// Notes that a grant was checked. `unchecked_since_ms`: it counts as unchecked since then, as some replica did
-    /// not answer.
+    /// Records that a grant was checked. If some replica did not respond, pass
+    /// `unchecked_since_ms`, and the grant counts as unchecked from that time.
     pub fn mark_grant_checked(
         &mut self,
         id: SubscriptionId,
@@ -82,8 +85,9 @@ impl Stream {
         }
     }
 
-    /// Drops a grant that no majority can have: its messages are free again. Keeps those whose lease was
-    /// extended since the check: a majority has counted that, so a consumer holds them [G3].
+    /// Drops a grant that cannot have a majority, which frees its messages. Leases that were
+    /// extended since the check are kept: a majority accepted the extension, so a consumer has
+    /// those messages [G3].
     pub fn drop_grant(
         &mut self,
         id: SubscriptionId,
@@ -96,8 +100,8 @@ impl Stream {
         })
     }
 
-    /// Up to `max` messages under leases that end after a given time. Each call returns the next ones, and
-    /// begins anew after the last.
+    /// Returns up to `max` messages whose leases expire after `beyond_ms`. Each call continues
+    /// where the previous one stopped, and wraps around at the end.
     pub fn next_long_leases(&mut self, id: SubscriptionId, beyond_ms: u64, max: usize) -> DotSet {
         let Some(reader) = self.readers.get_mut(&id) else { return DotSet::new() };
         let last = reader.lease_check_cursor.filter(|last| last.0 > beyond_ms);
@@ -108,8 +112,8 @@ impl Stream {
         next.into_iter().map(|(_, dot)| dot).collect()
     }
 
-    /// Ends leases that were released at another replica, or by which their messages died there. Their
-    /// holders have given them up, whether or not a majority knows it [R29].
+    /// Ends leases that another replica recorded as released or dead-lettered. The lease holders
+    /// have given them up, even if no majority has recorded that [R29].
     pub fn merge_releases(
         &mut self,
         id: SubscriptionId,
@@ -126,7 +130,8 @@ impl Stream {
             if self.attempt(id, position.1).filter(is_same_lease).is_none() {
                 continue;
             }
-            // Other replicas may have it paused: their votes on the next lease say for how long [F11].
+            // The message may be in backoff on other replicas. Their votes on the next lease report
+            // the remaining time [F11].
             let hold = match remote.state {
                 LeaseState::Leased { .. } => continue,
                 LeaseState::Released { .. } => LeaseState::Released { ready_ms: now_ms },
@@ -160,11 +165,11 @@ impl Stream {
         changes
     }
 
-    /// Undoes all grants of a request whose answer was lost, as if they had never been made, and grants it
-    /// nothing more [R25].
+    /// Rolls back all grants of a request whose response was lost, and rejects further grants to
+    /// it [R25].
     ///
     /// # Errors
-    /// [`ReplicaError::Overloaded`] when too many are remembered.
+    /// Returns [`ReplicaError::Overloaded`] if too many withdrawn requests are being tracked.
     pub fn withdraw_request(
         &mut self,
         id: SubscriptionId,
@@ -184,9 +189,9 @@ impl Stream {
         self.readers.get(&id).is_some_and(|reader| reader.withdrawn.contains_key(&requester))
     }
 
-    /// Undoes a grant by which no consumer ever had the message. Its ballot is refused from now on, and the
-    /// attempt that it displaced counts again. The holder of a lease that was extended elsewhere, or that
-    /// this replica missed, can settle the message here as before [F4].
+    /// Rolls back a grant under which the message never reached a consumer. Its ballot is rejected
+    /// from now on, and the displaced attempt is restored. The holder of a lease that was extended
+    /// elsewhere, or that this replica missed, can still settle the message here [F4].
     pub(super) fn undo_grant(
         &mut self,
         id: SubscriptionId,
@@ -209,13 +214,13 @@ impl Stream {
     }
 }
 
-/// The attempt that is left of a message when its last grant is undone. It keeps failures that were counted
-/// meanwhile.
+/// Returns the attempt that remains after a message's last grant is rolled back. Failures counted
+/// in the meantime are preserved.
 fn restore_attempt(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64) -> Attempt {
     match displaced {
         Some(previous) => {
-            // A lapse was counted when the undone grant began; from now on `Attempt::failures` adds it
-            // again [F19].
+            // The lease expiry was counted as a failure when the undone grant started.
+            // `Attempt::failures` now counts it again, so subtract it [F19].
             let lapse = u32::from(previous.is_lease_expired(now_ms));
             Attempt { failure_count: undone.failure_count.saturating_sub(lapse), ..*previous }
         }

@@ -11,11 +11,13 @@ use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
 impl Stream {
-    /// Settles exactly these dots for a reader, whatever grants exist [R32], in one change: their
-    /// rows are removed afterwards, piece by piece, by [`Stream::sweep`]. Returns how many.
+    /// Settles exactly these dots for a reader in one change, regardless of any grants [R32].
+    /// [`Stream::sweep`] later deletes their rows in batches. Returns the number of messages
+    /// settled.
     ///
     /// # Errors
-    /// [`ReplicaError::Sealed`]; [`ReplicaError::NoReader`]; [`ReplicaError::Behind`] if a message is missing.
+    /// Returns [`ReplicaError::Sealed`] if the stream is being deleted, [`ReplicaError::NoReader`]
+    /// if the reader is unknown, and [`ReplicaError::Behind`] if a message is missing.
     pub fn purge(
         &mut self,
         record_version: u64,
@@ -27,8 +29,8 @@ impl Stream {
         if !self.readers.contains_key(&id) {
             return Err(ReplicaError::NoReader);
         }
-        // A keyed message that is not here cannot be recorded as settled, as it has no identity without its
-        // content [F1, F23]. A replica that still has it open would bring it back.
+        // An unknown keyed message cannot be recorded as settled, because its identity requires its
+        // content [F1, F23]. A replica that still has it pending would resurrect it.
         if rule_on(Rule::PurgeCoversMissingMessages)
             && dots.keyed().any(|id| !self.is_known(Dot::Keyed(id)))
         {
@@ -38,8 +40,8 @@ impl Stream {
         let mut unseen = dots.numbered();
         unseen.subtract(&self.context);
         if rule_on(Rule::PurgeCoversMissingMessages) && !unseen.is_empty() {
-            // A topic's context speaks for all readers: a message that is not here cannot be settled for
-            // one alone [F23].
+            // A topic's context is shared by all readers, so an unknown message cannot be settled
+            // for just one of them [F23].
             if self.is_topic() {
                 return Err(ReplicaError::Behind);
             }
@@ -50,7 +52,8 @@ impl Stream {
         Ok((count, changes))
     }
 
-    /// Settles those of some dots that a reader has open, in one change.
+    /// Settles the dots in `dots` that are pending for a reader, in one change. Returns their
+    /// number.
     pub(super) fn purge_pending(
         &mut self,
         id: SubscriptionId,
@@ -77,7 +80,7 @@ impl Stream {
         count
     }
 
-    /// Readers whose purged rows are still to be removed.
+    /// Returns the readers that still have rows to sweep.
     #[must_use]
     pub fn unswept_readers(&self) -> Vec<SubscriptionId> {
         let needs_sweep = |(id, reader): (&SubscriptionId, &Reader)| {
@@ -87,7 +90,7 @@ impl Stream {
         self.readers.iter().filter_map(needs_sweep).collect()
     }
 
-    /// Removes the rows of the purged messages among some places.
+    /// Deletes the rows of the purged messages among `positions`.
     pub fn sweep(&mut self, id: SubscriptionId, positions: &[Position]) -> Vec<Change> {
         let mut changes = Vec::new();
         for position in positions {
@@ -104,15 +107,15 @@ impl Stream {
         changes
     }
 
-    /// The messages that a reader's sweep is about to remove; what is purged during it is left to the next
-    /// one.
+    /// Returns the messages that a reader's next sweep deletes. Messages purged during that sweep
+    /// are left to the following one.
     #[must_use]
     pub fn dots_to_sweep(&self, id: SubscriptionId) -> DotSet {
         self.readers.get(&id).map(|reader| reader.purged.clone()).unwrap_or_default()
     }
 
-    /// Ends a sweep that has looked at all rows. Removes a reader that has left, once nothing of it
-    /// remains.
+    /// Finishes a sweep that has visited all rows. Deletes the reader of a removed subscription
+    /// once it has no messages left.
     pub fn finish_sweep(&mut self, id: SubscriptionId, swept: &DotSet) -> Vec<Change> {
         let is_removed = self.is_topic() && !self.subscriptions.filters.contains_key(&id);
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
@@ -126,13 +129,14 @@ impl Stream {
         vec![Change::PutReader(id)]
     }
 
-    /// Takes over a later version of the subscription set: new readers get what is stored from now on, and
-    /// removed ones are purged. An earlier version changes nothing and is no error: the present set was
-    /// built on it.
+    /// Installs a newer subscription set. New readers receive messages stored from now on, and
+    /// removed readers are purged. An older version is ignored without an error, because the
+    /// current set was derived from it.
     ///
     /// # Errors
-    /// [`ReplicaError::Sealed`]; [`ReplicaError::StaleSet`] when there is another set under that version,
-    /// which must never be.
+    /// Returns [`ReplicaError::Sealed`] if the stream is being deleted, and
+    /// [`ReplicaError::StaleSet`] if a different set has the same version, which should never
+    /// happen.
     pub fn put_subscriptions(
         &mut self,
         record_version: u64,
@@ -147,8 +151,8 @@ impl Stream {
         Ok(self.merge_subscriptions(set, rules, now_ms))
     }
 
-    /// Takes over a newer subscription set that other replicas have [R36]. Messages that are already here
-    /// were sent before its new readers began.
+    /// Adopts a newer subscription set from another replica [R36]. Messages that are already stored
+    /// predate the new readers.
     pub fn merge_subscriptions(
         &mut self,
         set: &SubscriptionSet,
@@ -174,12 +178,14 @@ impl Stream {
         changes
     }
 
-    /// Opens messages for a reader that are older than it, as far as they are still here. Once the reader
-    /// has begun, this has no effect: a late retry would bring back what the reader has settled.
+    /// Backfills a new reader with older messages, if they are still stored. Does nothing once the
+    /// reader's backfill has finished, because a late retry would resurrect messages that the
+    /// reader has settled.
     ///
     /// # Errors
-    /// [`ReplicaError::Sealed`]; [`ReplicaError::Behind`] if this replica does not know the reader yet,
-    /// or one of the messages: it would come later, and not for this reader.
+    /// Returns [`ReplicaError::Sealed`] if the stream is being deleted. Returns
+    /// [`ReplicaError::Behind`] if this replica does not know the reader or one of the messages
+    /// yet, because that message would arrive later and skip this reader.
     pub fn backfill(
         &mut self,
         record_version: u64,
@@ -221,7 +227,7 @@ impl Stream {
 }
 
 impl Reader {
-    /// Forgets all that is remembered of messages that are not open any more.
+    /// Removes all state of messages that are no longer pending.
     fn forget_settled(&mut self, changes: &mut Vec<Change>) {
         let pending = &self.pending;
         self.window.retain(|position| pending.contains(position.1));

@@ -1,4 +1,4 @@
-//! A reader: the messages that it is not done with, and the state of each.
+//! The state of one reader: its pending messages and the state of each.
 
 use super::delay_queue::DelayQueue;
 use super::tombstones::{MoveTombstones, SettledLeases};
@@ -17,23 +17,23 @@ use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 
-/// A message's times and group, for those that have some.
+/// The delay, TTL and group of a message. Stored only for messages that have at least one of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryMeta {
-    /// Its stamp: with the dot, its place.
+    /// The message's timestamp. Together with the dot, it forms the position.
     pub hlc: Hlc,
-    /// When it entered the stream [F11].
+    /// When the message entered the stream [F11].
     pub enqueued_at: Moment,
-    /// It is due this long after that, in ms.
+    /// The message is due this many ms after it entered the stream.
     pub delay_ms: u64,
-    /// It expires this long after that, in ms; 0: by retention only.
+    /// The message expires this many ms after it entered the stream. With 0, only retention
+    /// applies.
     pub ttl_ms: u64,
-    /// Its group.
     pub group: Option<GroupHash>,
 }
 
 impl DeliveryMeta {
-    /// The mark of a stored message; `None`: it has no delay, TTL or group.
+    /// Returns the delivery metadata of a message, or `None` if it has no delay, TTL or group.
     #[must_use]
     pub fn from_message(message: &StoredMessage) -> Option<Self> {
         let header = &message.envelope.header;
@@ -47,7 +47,7 @@ impl DeliveryMeta {
         })
     }
 
-    /// When its TTL ends, on the service clock, in ms.
+    /// Returns when the TTL expires, in ms on the service clock, or `None` if there is no TTL.
     pub(super) fn expires_at_ms(&self, offset: ClockOffset) -> Option<u64> {
         (self.ttl_ms > 0).then(|| self.enqueued_at.deadline_ms(self.ttl_ms, offset))
     }
@@ -56,103 +56,109 @@ impl DeliveryMeta {
 /// The state of a message for a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MessageState {
-    /// The reader is done with it, or never got it.
+    /// The reader has settled the message, or never received it.
     Settled,
-    /// Under a running lease.
+    /// The message is under an active lease.
     Leased,
-    /// Not due yet.
+    /// The message is not due yet.
     Delayed,
-    /// Dead.
+    /// The message has been dead-lettered.
     Dead,
-    /// Its time is over: it is about to be dropped.
+    /// The message has expired and is about to be dropped.
     Expired,
-    /// It failed too often: it is about to be dead.
+    /// The message has reached the failure limit and is about to be dead-lettered.
     Failed,
-    /// An older message of its group comes first.
+    /// The message is waiting for another message of its group.
     Blocked,
-    /// Free to be leased.
+    /// The message can be leased.
     Ready,
 }
 
-/// What a replica remembers of one leased, unsettled message.
+/// The in-memory state of a pending message that has been leased.
 #[derive(Debug)]
 pub(super) struct AttemptEntry {
     pub(super) attempt: Attempt,
-    /// It has a row of its own, which overrides the grant's row.
+    /// Whether the attempt has its own row, which overrides the grant's row.
     pub(super) has_row: bool,
-    /// Its lease was extended, so a consumer has it for certain.
+    /// Whether the lease was extended, which proves that a consumer received the message.
     pub(super) is_extended: bool,
-    /// Its last failure has a reason, in a row of its own.
+    /// Whether a row stores the reason for the last failure.
     pub(super) has_reason: bool,
-    /// The grant whose row carries it.
+    /// The grant whose row contains the attempt.
     pub(super) grant: Option<RequesterId>,
-    /// The attempt that this grant displaced: it had ended here, but may still run at other replicas.
+    /// The attempt that this grant displaced. It had ended on this replica but may still be active
+    /// on others.
     pub(super) displaced: Option<Box<Attempt>>,
 }
 
-/// A grant row on disk and how many messages still need it.
+/// A stored grant row and the number of messages that still refer to it.
 #[derive(Clone, Debug)]
 pub(super) struct GrantEntry {
     pub(super) counter: u64,
     pub(super) message_count: usize,
     pub(super) holder: Arc<str>,
-    /// Since when it is to be checked whether other replicas have the grant, too, on the service clock in
-    /// ms; `None`: they do [F10].
+    /// Since when the grant has been waiting to be checked against the other replicas, in ms on the
+    /// service clock. `None` means that they have confirmed it [F10].
     pub(super) unchecked_since_ms: Option<u64>,
 }
 
-/// A reader's state. Every open message whose place the window has come to is in exactly one of
-/// `leases`, `delays`, `dead`, `failed`, `expired`, `window` or picked, or behind the head of its
-/// group.
+/// The state of a reader. Each pending message that the window has reached is either picked,
+/// blocked by its group, or in exactly one of `leases`, `delays`, `dead`, `failed`, `expired` and
+/// `window`.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) id: SubscriptionId,
     pub(super) rules: Rules,
-    /// The offset with which `delays` and `ends` were computed.
+    /// The offset with which `delays` and `expiries` were computed.
     pub(super) offset: ClockOffset,
-    /// What it is not done with. For a queue these are the messages that are here [F29].
+    /// The unsettled messages. For a queue, these are the stored messages [F29].
     pub(super) pending: DotSet,
-    /// How many these are: to count the set itself takes a walk over its intervals.
+    /// The size of `pending`, cached because counting the set visits all its intervals.
     pub(super) pending_count: u64,
     pub(super) bytes: u64,
-    /// Messages that were stored for it, for rates. In memory only; see [`super::Stream::arrivals`].
+    /// The number of messages stored for this reader, used for rates. Not persisted; see
+    /// [`super::Stream::arrivals`].
     pub(super) arrivals: u64,
     pub(super) floor: u64,
-    /// The highest counter ever granted or refused here.
+    /// The highest counter that this replica has granted or rejected.
     pub(super) max_counter: u64,
     pub(super) attempts: BTreeMap<Dot, AttemptEntry>,
     pub(super) grants: BTreeMap<RequesterId, GrantEntry>,
     pub(super) settled_leases: SettledLeases,
     pub(super) moves: MoveTombstones,
-    /// Running leases by their end on the service clock.
+    /// Active leases, ordered by expiry time on the service clock.
     pub(super) leases: BTreeSet<(u64, Dot)>,
-    /// The last lease of which other replicas were asked whether it is over.
+    /// The last lease that was checked against the other replicas for an early release.
     pub(super) lease_check_cursor: Option<(u64, Dot)>,
     pub(super) delays: DelayQueue,
-    /// Ends of messages with a time to live.
+    /// Messages that have a TTL, ordered by expiry time.
     pub(super) expiries: BTreeSet<(u64, Dot)>,
     pub(super) dead: BTreeSet<Position>,
-    /// Dead messages that a request has picked: no other one gets them until they are granted or put back.
+    /// Dead messages that a request has picked. Other requests skip them until they are granted or
+    /// unpicked.
     pub(super) picked_dead: BTreeSet<Position>,
-    /// Failed too often: never handed out, left to the broker to bury.
+    /// Messages that reached the failure limit. They are not delivered, and the broker dead-letters
+    /// them.
     pub(super) failed: BTreeSet<Position>,
-    /// Their time is over: never handed out, left to the broker to drop.
+    /// Expired messages. They are not delivered, and the broker drops them.
     pub(super) expired: BTreeSet<Position>,
-    /// The places of each group's messages, without the dead ones, for a reader that keeps groups in order.
+    /// The positions of each group's messages, excluding dead ones. Used only if the reader
+    /// enforces group order.
     pub(super) groups: BTreeMap<GroupHash, BTreeSet<Position>>,
-    /// The message of each group that was leased last, unless it is dead: while its lease runs, no other
-    /// one of the group is handed out, not even an older one that was redriven [F25].
+    /// The most recently leased message of each group, unless it is dead. While its lease is
+    /// active, no other message of the group is delivered, not even an older one that was
+    /// redriven [F25].
     pub(super) group_locks: BTreeMap<GroupHash, Dot>,
     pub(super) window: Window,
-    /// Ready messages that are not handed out until then, on the service clock in ms: requests for them
-    /// fail until the replicas agree on their content, or while other replicas have them under lease. In
-    /// memory only.
+    /// Ready messages whose delivery is deferred until the given time, in ms on the service clock.
+    /// Lease requests for them would fail while the replicas disagree on their content or other
+    /// replicas have them leased. Not persisted.
     pub(super) deferred: BTreeMap<Dot, (u64, Position)>,
-    /// Messages that a purge has settled, and whose rows are still being removed.
+    /// Purged messages whose rows have not been swept yet.
     pub(super) purged: DotSet,
-    /// Requests that are granted nothing more, until then on the service clock in ms: all that is still
-    /// under way for them has expired by then [R54]. In memory only: a restart breaks the connections, and
-    /// so ends what is under way.
+    /// Withdrawn requests, which get no further grants until the given time, in ms on the service
+    /// clock. By then all their in-flight operations have expired [R54]. Not persisted, because a
+    /// restart closes the connections and so aborts those operations.
     pub(super) withdrawn: BTreeMap<RequesterId, u64>,
 }
 
@@ -190,7 +196,7 @@ impl Reader {
         }
     }
 
-    /// Opens a message for the reader; returns whether it was not open before.
+    /// Marks a message as pending. Returns `false` if it already was.
     pub(super) fn add_pending(&mut self, dot: Dot, bytes: u64) -> bool {
         let is_new = self.pending.insert(dot);
         if is_new {
@@ -200,7 +206,7 @@ impl Reader {
         is_new
     }
 
-    /// Closes a message for the reader; returns whether it was open.
+    /// Removes a message from the pending set. Returns whether it was pending.
     pub(super) fn remove_pending(&mut self, dot: Dot, bytes: u64) -> bool {
         let was_pending = self.pending.remove(dot);
         if was_pending {
@@ -224,8 +230,8 @@ impl Reader {
         [lease_expiry, ttl_expiry, self.delays.next_due_ms()].into_iter().flatten().min()
     }
 
-    /// The state of a message at this time, whether or not [`super::Stream::wake`] has run since it
-    /// changed.
+    /// Returns the state of a message at `now_ms`, even if [`super::Stream::wake`] has not run
+    /// since the state changed.
     pub(super) fn message_state(
         &self,
         position: Position,
@@ -262,7 +268,7 @@ impl Reader {
         }
     }
 
-    /// From when on a message is due, on the service clock; 0: from the beginning.
+    /// Returns when a message is due, in ms on the service clock, or 0 if it was never delayed.
     pub(super) fn due_ms(&self, dot: Dot, meta: Option<&DeliveryMeta>) -> u64 {
         let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
         let delay = match attempt.and_then(|it| Some((it, it.last_change()?, it.schedule?))) {
@@ -276,13 +282,13 @@ impl Reader {
         delayed_until_ms.max(attempt.map_or(0, |it| it.due_ms(&self.rules)))
     }
 
-    /// Starts the timer of a message's TTL, if it has one.
+    /// Starts the TTL timer of a message, if it has a TTL.
     pub(super) fn start_ttl_timer(&mut self, dot: Dot, meta: &DeliveryMeta) {
         self.expiries
             .extend(meta.expires_at_ms(self.offset).map(|expires_at_ms| (expires_at_ms, dot)));
     }
 
-    /// Whether an older message of its group goes first, or another one of it is under lease.
+    /// Returns whether the message's group has an older message, or another message under lease.
     pub(super) fn is_blocked(
         &self,
         position: Position,
@@ -302,8 +308,9 @@ impl Reader {
         head.is_some_and(|head| *head < position) || lock_holder.is_some_and(is_leased)
     }
 
-    /// Notes that a message is leased and blocks its group. Dead messages have no group. A lease by which
-    /// the broker drops a message does not take the place of another one that runs.
+    /// Records that a leased message blocks its group. Dead messages do not belong to a group. A
+    /// lease that the broker takes to drop a message does not replace another active lease as the
+    /// lock holder.
     pub(super) fn lock_group(
         &mut self,
         attempt: &Attempt,
@@ -323,8 +330,8 @@ impl Reader {
         }
     }
 
-    /// Notes that a message is not under lease any more. Returns the head of its group if it waited for
-    /// this: the caller seats it.
+    /// Releases the group lock if this message holds it. Returns the head of the group if that was
+    /// waiting for the lock. The caller must then index it.
     pub(super) fn unlock_group(
         &mut self,
         position: Position,
@@ -339,7 +346,8 @@ impl Reader {
         head.filter(|head| *head != position)
     }
 
-    /// Puts a message into the collection for its state; returns whether that is the window.
+    /// Inserts a message into the collection for its current state. Returns whether that is the
+    /// window.
     pub(super) fn index(
         &mut self,
         position: Position,
@@ -380,7 +388,7 @@ impl Reader {
                     self.delays.set(dot, *until_ms);
                     return false;
                 }
-                // In a group a message keeps its place: the others of the group wait for it.
+                // A grouped message keeps its position, because the rest of its group waits for it.
                 let is_grouped = self.rules.is_grouped && meta.is_some_and(|it| it.group.is_some());
                 match self.attempts.get(&dot).is_some_and(|it| it.attempt.receive_count > 0)
                     && !is_grouped
@@ -393,7 +401,7 @@ impl Reader {
         }
     }
 
-    /// Removes a message from the collection that holds it, before its state changes.
+    /// Removes a message from the collection for its state. Call this before the state changes.
     pub(super) fn unindex(&mut self, position: Position) -> Option<StoredMessage> {
         let dot = position.1;
         if let Some(entry) = self.attempts.get(&dot)
@@ -409,7 +417,8 @@ impl Reader {
         self.window.remove(position).flatten()
     }
 
-    /// Forgets messages that are not set aside any more, but for those in `delays`, whose places are needed.
+    /// Removes expired deferrals, except for messages in `delays`, whose positions are still
+    /// needed.
     pub(super) fn prune_deferred(&mut self, now_ms: u64) {
         let delays = &self.delays;
         self.deferred.retain(|dot, (until_ms, _)| *until_ms > now_ms || delays.contains(*dot));
@@ -421,8 +430,8 @@ impl Reader {
         }
     }
 
-    /// Removes a message that is settled or dead from its group. Returns the place of the next one if it
-    /// waited for this: the caller seats it.
+    /// Removes a settled or dead message from its group. Returns the next message of the group if
+    /// this unblocks it. The caller must then index that message.
     pub(super) fn leave_group(
         &mut self,
         position: Position,
@@ -440,8 +449,8 @@ impl Reader {
         next.filter(|_| was_head || unblocked.is_some())
     }
 
-    /// Removes a message from its grant's row. A row without messages is deleted, and its counter stays as
-    /// the floor [R24].
+    /// Removes a message from its grant. The row of an empty grant is deleted, and the floor is
+    /// raised to its counter [R24].
     pub(super) fn leave_grant(&mut self, grant: Option<RequesterId>, changes: &mut Vec<Change>) {
         let Some(requester) = grant else { return };
         let Some(entry) = self.grants.get_mut(&requester) else { return };
@@ -454,13 +463,13 @@ impl Reader {
         }
     }
 
-    /// The messages that a grant's row carries.
+    /// Returns the attempts that belong to a grant's row.
     pub(super) fn granted_attempts(&self, requester: RequesterId) -> Vec<Attempt> {
         let is_in_grant = |entry: &&AttemptEntry| entry.grant == Some(requester);
         self.attempts.values().filter(is_in_grant).map(|entry| entry.attempt).collect()
     }
 
-    /// A grant's row with these attempts, and with those that they displaced.
+    /// Builds a grant's row from these attempts and the attempts that they displaced.
     pub(super) fn grant_row(
         &self,
         requester: RequesterId,
@@ -475,7 +484,7 @@ impl Reader {
         Some(GrantRow { counter, holder, attempts, previous: displaced })
     }
 
-    /// No counter up to this one is granted any more [R24].
+    /// Rejects all counters up to and including `counter` from now on [R24].
     pub(super) fn raise_floor(&mut self, counter: u64, changes: &mut Vec<Change>) {
         if counter > self.floor {
             self.floor = counter;

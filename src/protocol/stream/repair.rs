@@ -1,12 +1,14 @@
-//! Repair: what two replicas of a stream exchange, and how one takes over what it lacks.
+//! Anti-entropy repair: the state that two replicas of a stream exchange, and how they merge it.
 //!
-//! A summary is all that replicas have to agree on: which dots were seen, which of them each
-//! reader is not done with, which are dead. Grants and pauses are not in it. Merging is union:
-//! seen grows, open shrinks, in any order and any number of times.
+//! A summary contains everything that replicas must agree on: the dots seen, the dots pending for
+//! each reader, and the dead messages. Grants and backoff times are not included. Merging is
+//! commutative and idempotent: the set of seen dots only grows, and a settled dot never becomes
+//! pending again.
 //!
-//! Seen and not open is evidence of a settlement, and the only one that replicas exchange [R12]; a dot that
-//! is open at some replica enters a context only together with its payload. A replica that has lost rows
-//! first resets its context to the messages that it still has [R13].
+//! A dot that is seen but not pending is the only evidence of a settlement that replicas
+//! exchange [R12]. A dot that is pending on the other replica enters the context only together with
+//! its payload. A replica that has lost rows first resets its context to the messages that it still
+//! has [R13].
 
 use super::deadlines::inherit_change_time;
 use super::reader::{AttemptEntry, Reader};
@@ -24,47 +26,47 @@ use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// Dead, redriven and rescheduled dots.
+/// The dots of dead, redriven and rescheduled messages, grouped by state.
 pub type DeadLetterStates = BTreeMap<DeadLetterState, DotSet>;
 
-/// What a replica knows of a stream, without its keyed messages.
+/// A replica's state of a stream, with keyed messages reduced to digests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// Every minted and derived dot seen.
+    /// All sequenced and derived dots seen so far.
     pub context: DotSet,
-    /// What each reader is not done with, holes included.
+    /// The pending messages of each reader, including corrupt ones.
     pub pending: BTreeMap<SubscriptionId, DotSet>,
-    /// Open messages whose payload cannot be read here: asked for, never given [R13].
+    /// Pending messages whose payload is unreadable. The replica requests them and never serves
+    /// them [R13].
     pub corrupt: DotSet,
-    /// Dead, redriven and rescheduled messages of each reader.
+    /// The dead, redriven and rescheduled messages of each reader.
     pub dead_letter_states: BTreeMap<SubscriptionId, DeadLetterStates>,
-    /// One digest per bucket of keyed messages ([`KeyedId`]'s first byte) that is not empty.
+    /// One digest per non-empty bucket of keyed messages. The bucket is the first byte of the
+    /// [`KeyedId`].
     pub keyed: BTreeMap<u8, u64>,
-    /// The subscription set, by version and hash.
+    /// The version and hash of the subscription set.
     pub subscriptions: SetFingerprint,
-    /// The seal.
     pub seal: Option<Seal>,
 }
 
-/// A message on its way to a replica that lacks it.
+/// A message sent to a replica that is missing it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RepairMessage {
-    /// The message.
     pub envelope: Arc<Envelope>,
-    /// The readers that have it open at the sending replica.
+    /// The readers for which the message is pending on the sending replica.
     pub pending: Vec<SubscriptionId>,
     /// See [`Moment::retained_from_ms`].
     pub retained_from_ms: u64,
 }
 
 impl Summary {
-    /// Whether a dot is open for any reader.
+    /// Returns whether a dot is pending for any reader.
     #[must_use]
     pub fn is_pending(&self, dot: Dot) -> bool {
         self.pending.values().any(|pending| pending.contains(dot))
     }
 
-    /// All dots that are open for any reader.
+    /// Returns all dots that are pending for any reader.
     #[must_use]
     pub fn all_pending(&self) -> DotSet {
         let mut dots = DotSet::new();
@@ -72,25 +74,26 @@ impl Summary {
         dots
     }
 
-    /// A digest of everything but holes. It is equal at two replicas if neither lacks anything.
+    /// Returns a digest of everything except the corrupt messages. Two replicas that are in sync
+    /// have equal digests.
     #[must_use]
     pub fn digest(mut self) -> u64 {
         self.corrupt = DotSet::new();
-        // A reader without open messages counts like one that is not known.
+        // A reader without pending messages is equivalent to an unknown reader.
         self.pending.retain(|_, pending| !pending.is_empty());
         self.dead_letter_states.retain(|_, states| !states.is_empty());
         fnv(&postcard::to_stdvec(&self).expect("serializing a summary cannot fail"))
     }
 }
 
-/// FNV-1a: it only has to find accidental differences.
+/// Computes FNV-1a, which is sufficient to detect accidental differences.
 pub(super) fn fnv(bytes: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
 impl Stream {
-    /// What this replica knows.
+    /// Returns a summary of this replica's state.
     #[must_use]
     pub fn summary(&self, now_ms: u64) -> Summary {
         let reader_pending =
@@ -108,7 +111,7 @@ impl Stream {
         }
     }
 
-    /// The readers that have a message open.
+    /// Returns the readers for which a message is pending.
     #[must_use]
     pub fn pending_readers(&self, dot: Dot) -> Vec<SubscriptionId> {
         let id_if_pending =
@@ -116,14 +119,14 @@ impl Stream {
         self.readers.iter().filter_map(id_if_pending).collect()
     }
 
-    /// The messages whose payloads this replica has to ask another one for: those that it lacks, and those
-    /// of its holes that the other one can fill.
+    /// Returns the messages to fetch from another replica: those that this replica is missing, and
+    /// the corrupt ones that the other replica can supply.
     #[must_use]
     pub fn missing_messages(&self, remote: &Summary) -> DotSet {
         let mut missing = remote.all_pending();
         missing.subtract(&self.context);
         for (_, dot) in &self.corrupt {
-            // The summary does not list keyed messages: the other replica sends those that it has.
+            // The summary does not list keyed messages. The other replica sends those that it has.
             if matches!(dot, Dot::Keyed(_)) || remote.is_pending(*dot) {
                 missing.insert(*dot);
             }
@@ -132,14 +135,14 @@ impl Stream {
         missing
     }
 
-    /// Takes over what another replica has settled, and its seal, whatever leases run here: what is settled
-    /// at one replica is settled [F4].
+    /// Merges another replica's settlements and seal, regardless of local leases. A message that is
+    /// settled on one replica is settled everywhere [F4].
     pub fn merge_settled(&mut self, remote: &Summary, now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         if let Some(seal) = &remote.seal {
             changes.extend(self.close(seal.clone()));
         }
-        // Replicas with different sets of readers cannot compare what is settled [R36].
+        // Replicas with different subscription sets cannot compare settlements [R36].
         if remote.subscriptions != self.subscriptions.fingerprint() {
             return changes;
         }
@@ -162,7 +165,8 @@ impl Stream {
         changes
     }
 
-    /// Readers for which another replica with the same set gives evidence of what is settled.
+    /// Returns the readers that are not being backfilled. Only for these does a replica with the
+    /// same subscription set provide evidence of settlements.
     pub(super) fn backfilled_readers(&self) -> Vec<SubscriptionId> {
         let is_backfilling = |id: &&SubscriptionId| {
             rule_on(Rule::KeyedPublishSeesAllReaders) && self.subscriptions.backfilling.contains(id)
@@ -181,8 +185,8 @@ impl Stream {
             return;
         }
         let Some(reader) = self.readers.get(&id) else { return };
-        // Messages whose places are in memory are settled one by one; the rows of the others are removed by
-        // a sweep, as after a purge.
+        // Messages whose positions are in memory are settled individually. The rows of the rest are
+        // deleted by a sweep, as after a purge.
         let mut pending = reader.pending.intersection(dots);
         let waiting = reader.window.positions().filter(|position| pending.contains(position.1));
         let mut positions: BTreeMap<Dot, Position> =
@@ -196,7 +200,8 @@ impl Stream {
         self.purge_pending(id, &pending, now_ms, changes);
     }
 
-    /// The place of a message, if memory has it: from an attempt, a mark or an identity.
+    /// Returns the position of a message if an attempt, its delivery metadata or its identity has
+    /// it in memory.
     fn cached_position(&self, id: SubscriptionId, dot: Dot) -> Option<Position> {
         let reader = self.readers.get(&id)?;
         if let Some(entry) = reader.attempts.get(&dot) {
@@ -211,7 +216,7 @@ impl Stream {
         }
     }
 
-    /// Stores messages that this replica lacks, each in one batch with its context [R12].
+    /// Stores missing messages, each in the same batch as its context update [R12].
     pub fn merge_messages(&mut self, messages: &[RepairMessage], now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         for RepairMessage { envelope, pending, retained_from_ms } in messages {
@@ -221,7 +226,7 @@ impl Stream {
             {
                 continue;
             }
-            // A reader that is done with it at the sending replica is done with it here.
+            // If a reader has settled the message on the sending replica, settle it here too.
             let settled_readers: Vec<SubscriptionId> = self
                 .pending_readers(header.dot)
                 .into_iter()
@@ -237,8 +242,8 @@ impl Stream {
         changes
     }
 
-    /// Gives a hole its payload back, under the place that the message has here. Its age goes on. Returns
-    /// whether there was such a hole.
+    /// Restores the payload of a corrupt message at its local position, without resetting its age.
+    /// Returns whether the message was corrupt.
     pub(super) fn restore_corrupt(
         &mut self,
         envelope: &Arc<Envelope>,
@@ -260,7 +265,7 @@ impl Stream {
             reader.bytes = reader.bytes - old_size + row.len() as u64;
         }
         changes.push(Change::PutMessage(corrupt, row));
-        // The request that found the hole has picked the message: it goes back to its place.
+        // The request that detected the corruption had picked the message, so put it back.
         for id in self.pending_readers(dot) {
             if let Some(reader) = self.readers.get_mut(&id) {
                 reader.picked_dead.remove(&corrupt);
@@ -270,24 +275,25 @@ impl Stream {
         true
     }
 
-    /// Notes that the payload of a message here cannot be read; returns whether that is new.
+    /// Marks a stored message as corrupt. Returns `true` if it was not marked before.
     pub fn mark_corrupt(&mut self, position: Position) -> bool {
         self.is_present(position.1) && self.corrupt.insert(position)
     }
 
-    /// The number of messages here whose payload cannot be read.
+    /// Returns the number of stored messages whose payload is unreadable.
     #[must_use]
     pub fn corrupt_count(&self) -> usize {
         self.corrupt.len()
     }
 
-    /// Whether the payload of a message here cannot be read.
+    /// Returns whether the payload of a stored message is known to be unreadable.
     #[must_use]
     pub fn is_corrupt(&self, position: Position) -> bool {
         !self.corrupt.is_empty() && self.corrupt.contains(&position)
     }
 
-    /// Messages of which another replica knows a later death, redrive or schedule.
+    /// Returns the messages for which another replica has a later dead-lettering, redrive or
+    /// schedule.
     #[must_use]
     pub fn outdated_dead_letter_states(
         &self,
@@ -307,7 +313,8 @@ impl Stream {
         missing
     }
 
-    /// What is remembered of the attempts at some messages.
+    /// Returns up to `max` attempts of the given messages, converted for sending to another
+    /// replica.
     #[must_use]
     pub fn export_attempts(&self, id: SubscriptionId, dots: &DotSet, max: usize) -> Vec<Attempt> {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
@@ -316,7 +323,8 @@ impl Stream {
         dots.iter().filter_map(export).take(max).collect()
     }
 
-    /// Takes over that messages died, were redriven or were rescheduled. A lease that runs here stays.
+    /// Merges dead-letterings, redrives and reschedules from another replica. Skips messages that
+    /// are leased on this replica.
     pub fn merge_dead_letter_states(
         &mut self,
         id: SubscriptionId,
@@ -325,7 +333,7 @@ impl Stream {
     ) -> Vec<Change> {
         let mut changes = Vec::new();
         for remote in attempts {
-            // This replica may have a keyed message under another stamp.
+            // This replica may store a keyed message under a different timestamp.
             let remote = Attempt { position: self.local_position(remote.position), ..*remote };
             let dot = remote.position.1;
             let Some(reader) = self.readers.get_mut(&id) else { break };
@@ -386,8 +394,8 @@ impl Stream {
     }
 }
 
-/// The attempt by which a replica records the death or redrive in another replica's attempt. A lease is not
-/// copied, and is not recorded as given back either: it may still run [R29].
+/// Builds the local attempt that records the dead-lettering or redrive in a remote attempt. A lease
+/// is neither copied nor recorded as released, because it may still be active [R29].
 fn copy_dead_letter_state(remote: Attempt, local_counter: u64, now_ms: u64) -> Attempt {
     let hold = if remote.dead_letter.is_some() {
         LeaseState::Dead
@@ -396,8 +404,8 @@ fn copy_dead_letter_state(remote: Attempt, local_counter: u64, now_ms: u64) -> A
     };
     let mut copy = Attempt { state: hold, is_move: false, ..remote };
     if matches!(remote.state, LeaseState::Leased { .. }) && rule_on(Rule::OnlyHoldersRelease) {
-        // The counter stays below the lease's, so that the holder can settle here as at any replica that
-        // missed the grant.
+        // Keep the counter below the lease's, so that the lease holder can settle here as on any
+        // replica that missed the grant.
         copy = Attempt { counter: remote.counter.saturating_sub(1), ..copy.without_holder() };
     }
     if local_counter > copy.counter {

@@ -1,4 +1,4 @@
-//! Settling: the holder of a lease acknowledges, extends or releases a message.
+//! Settlement: a lease holder acks or releases a message, or extends its lease.
 
 use super::{Position, Stream, push_unique};
 use crate::crdt::dot::Dot;
@@ -12,19 +12,20 @@ use crate::stream::replica_lease_ms;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// A settlement under way.
+/// The context of a settlement in progress.
 pub(super) struct SettleContext<'a> {
     id: SubscriptionId,
     now_ms: u64,
     wall_ms: u64,
     reasons: &'a Reasons,
-    /// Another replica reported it: this one was not asked for a vote.
+    /// Whether another replica reported the settlement, so that this replica did not vote on it.
     is_repair: bool,
     changes: &'a mut Vec<Change>,
 }
 
 impl<'a> SettleContext<'a> {
-    /// A settlement that other replicas have counted. It records no new death, so it needs no wall time.
+    /// Creates the context for a settlement that other replicas have accepted. It never
+    /// dead-letters a message itself, so it needs no wall time.
     pub(super) fn for_repair(
         id: SubscriptionId,
         now_ms: u64,
@@ -36,10 +37,11 @@ impl<'a> SettleContext<'a> {
 }
 
 impl Stream {
-    /// Votes on a settlement, item by item, and remembers what it counted.
+    /// Votes on each item of a settlement and applies the accepted ones.
     ///
     /// # Errors
-    /// [`ReplicaError::Sealed`] when the stream is being deleted; [`ReplicaError::NoReader`].
+    /// Returns [`ReplicaError::Sealed`] if the stream is being deleted, and
+    /// [`ReplicaError::NoReader`] if the reader is unknown.
     pub fn settle(
         &mut self,
         op: &SettleOp,
@@ -69,9 +71,10 @@ impl Stream {
 
     fn vote_on_item(&self, id: SubscriptionId, item: &SettleItem, now_ms: u64) -> SettleVote {
         let dot = item.position.1;
-        // A queue can record the ack of a message that never came here, in its context. A topic cannot, as
-        // its context speaks for every reader; nor can a keyed message be recorded, as it has no identity
-        // without its content [F1, F23]. A withdrawal is about a ballot, not a message.
+        // A queue can record the ack of an unknown message in its context. A topic cannot, because
+        // all readers share its context. An unknown keyed message cannot be recorded either,
+        // because its identity requires its content [F1, F23]. A withdrawal refers to a ballot, not
+        // to a message.
         if !self.is_known(dot)
             && (self.is_topic()
                 || (matches!(dot, Dot::Keyed(_)) && rule_on(Rule::KeyedAckRequiresMessage)))
@@ -81,7 +84,7 @@ impl Stream {
         }
         let is_pending = self.is_pending(id, dot);
         let is_settled = self.is_known(dot) && !is_pending;
-        // A lease that has lapsed cannot be extended while another message of its group goes first.
+        // An expired lease cannot be extended while another message of its group blocks this one.
         if matches!(item.action, SettleAction::Extend { .. } | SettleAction::Renew { .. })
             && self.readers.get(&id).is_some_and(|reader| {
                 let is_leased =
@@ -107,7 +110,7 @@ impl Stream {
     fn apply_settlement(&mut self, item: &SettleItem, ctx: &mut SettleContext<'_>) {
         match item.action {
             SettleAction::Ack => {
-                // A message that was never delivered has no earlier holder.
+                // A message that was never delivered has no earlier lease holder.
                 let needs_tombstone = |it: &&Attempt| {
                     it.dead_letter.is_some() || (it.is_move && item.receive_count > 0)
                 };
@@ -142,8 +145,8 @@ impl Stream {
         }
     }
 
-    /// Settles a message for a reader, for ever: its dot stays in the context as the tombstone. The message
-    /// is dropped when no reader has it open.
+    /// Permanently settles a message for a reader. Its dot stays in the context as a tombstone. The
+    /// message is deleted once it is not pending for any reader.
     pub(super) fn settle_message(&mut self, position: Position, ctx: &mut SettleContext<'_>) {
         let (id, dot) = (ctx.id, position.1);
         if !matches!(dot, Dot::Keyed(_)) && self.context.insert(dot) {
@@ -182,7 +185,7 @@ impl Stream {
         self.drop_if_settled(position, ctx.changes);
     }
 
-    /// Drops a message that no reader has open [R36].
+    /// Deletes a message if it is not pending for any reader [R36].
     pub(super) fn drop_if_settled(&mut self, position: Position, changes: &mut Vec<Change>) {
         let dot = position.1;
         if self.readers.values().any(|reader| reader.pending.contains(dot)) {
@@ -231,13 +234,14 @@ impl Stream {
             LeaseState::Released { ready_ms: ctx.now_ms.saturating_add(backoff_ms) }
         };
         self.update_attempt(item, hold, (item.receive_count, failures), dead_letter, ctx);
-        // A dead message that is leased and fails again keeps the reason of its death.
+        // A dead message that is leased and fails again keeps its original reason.
         if outcome != ReleaseOutcome::Requeue && old_record.is_none() {
             self.store_reason(item, ctx);
         }
     }
 
-    /// Stores why the message failed, if its holder gives a reason; else the last reason stays.
+    /// Stores the failure reason if the lease holder gave one. Otherwise the previous reason is
+    /// kept.
     fn store_reason(&mut self, item: &SettleItem, ctx: &mut SettleContext<'_>) {
         let (id, dot) = (ctx.id, item.position.1);
         let Some(reason) = ctx.reasons.get(&(dot, item.counter)) else { return };
@@ -248,8 +252,9 @@ impl Stream {
         }
     }
 
-    /// Undoes a grant as if it had never been made; if it has not arrived here yet, it will be refused. A
-    /// lease that was extended stays: a retry of its keyed request has handed the message out [F26, G3].
+    /// Rolls back a grant. If the grant has not arrived yet, it is rejected when it does. An
+    /// extended lease is kept, because a retry of its keyed request has delivered the
+    /// message [F26, G3].
     fn withdraw(&mut self, item: &SettleItem, ctx: &mut SettleContext<'_>) {
         let current = self.matching_attempt(ctx.id, item);
         if current.is_some_and(|last| matches!(last.state, LeaseState::Leased { .. })) {
@@ -272,7 +277,7 @@ impl Stream {
         }
         reader.unindex(position);
         if let Some(entry) = reader.attempts.get_mut(&dot) {
-            // The lease has run out here, but other replicas may have extended it [R29].
+            // The lease has expired on this replica, but other replicas may have extended it [R29].
             if matches!(entry.attempt.state, LeaseState::Leased { .. }) {
                 entry.attempt = entry.attempt.without_holder();
             }
@@ -302,8 +307,8 @@ impl Stream {
         last.filter(|last| last.counter == item.counter && last.requester == item.requester)
     }
 
-    /// Changes an attempt, and gives it a row of its own: the grant's row is shared with messages that have
-    /// not changed.
+    /// Updates an attempt and writes it to its own row, because the grant's row is shared with
+    /// unchanged messages.
     pub(super) fn update_attempt(
         &mut self,
         item: &SettleItem,
@@ -332,7 +337,7 @@ impl Stream {
             attempt = reader.with_change_time(attempt, ctx.now_ms);
         }
         if last.is_none_or(|last| last.counter != counter) {
-            // This replica missed the grant: the attempt begins here with what follows it.
+            // This replica missed the grant, so the attempt starts with this settlement.
             self.start_attempt(id, attempt, None, ctx.now_ms, ctx.changes);
             return;
         }

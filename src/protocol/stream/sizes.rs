@@ -1,24 +1,24 @@
-//! The size of each message here, in four bytes of memory for each instead of a map's entry. The disk has
-//! the same blocks as rows, so that a long queue is loaded without reading its messages.
+//! The size of each stored message, using four bytes of memory per message instead of a map entry.
+//! The same blocks are stored as rows, so a long queue loads without reading its messages.
 
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId, Origin};
 use std::collections::BTreeMap;
 
-/// Bytes of one size in a row.
+/// The number of bytes per size in a row.
 const SIZE_BYTES: usize = size_of::<u32>();
 
-/// Numbers of an origin that share a block.
+/// The number of consecutive sequence numbers of an origin that share a block.
 const BLOCK_LEN: u64 = 256;
 
-/// A block of sizes; 0: no message.
+/// A block of sizes. A size of 0 means that there is no message.
 #[derive(Debug)]
 struct Block {
     used: usize,
     sizes: Box<[u32; BLOCK_LEN as usize]>,
 }
 
-/// Sizes by dot.
+/// A compact map from dots to message sizes.
 #[derive(Debug, Default)]
 pub struct Sizes {
     blocks: BTreeMap<(Origin, u64), Block>,
@@ -28,12 +28,12 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The number of messages.
+    /// Returns the number of messages.
     pub(super) fn len(&self) -> u64 {
         self.count
     }
 
-    /// Bytes of all messages.
+    /// Returns the total size of all messages, in bytes.
     pub(super) fn total(&self) -> u64 {
         self.total
     }
@@ -44,7 +44,7 @@ impl Sizes {
         Some(((origin, seq / BLOCK_LEN), index))
     }
 
-    /// Bytes of a message; 0 when it is not here.
+    /// Returns the size of a message in bytes, or 0 if it is not stored.
     #[must_use]
     pub fn get(&self, dot: Dot) -> u32 {
         match (Self::slot(dot), dot) {
@@ -58,7 +58,8 @@ impl Sizes {
         self.get(dot) > 0
     }
 
-    /// Adds a message. An empty one counts as one byte, as 0 means that there is no message.
+    /// Adds a message. An empty message counts as one byte, because 0 means that there is no
+    /// message.
     pub fn insert(&mut self, dot: Dot, bytes: usize) {
         self.remove(dot);
         let size = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
@@ -78,7 +79,7 @@ impl Sizes {
         self.total += u64::from(size);
     }
 
-    /// Removes a message; returns its bytes.
+    /// Removes a message and returns its size.
     pub(super) fn remove(&mut self, dot: Dot) -> u32 {
         let size = self.get(dot);
         if size == 0 {
@@ -104,7 +105,7 @@ impl Sizes {
         size
     }
 
-    /// The dots of all messages.
+    /// Returns the dots of all messages.
     #[must_use]
     pub fn dots(&self) -> DotSet {
         let mut dots = DotSet::new();
@@ -128,8 +129,9 @@ impl Sizes {
         dots
     }
 
-    /// The name of the row that has a message's size: for a numbered message a dot of the same origin with
-    /// the block's number, for a keyed one its own dot.
+    /// Returns the key of the row that contains a message's size. For a keyed message, this is its
+    /// own dot. For other messages, it is a dot of the same origin with the block number as its
+    /// sequence number.
     #[must_use]
     pub fn row_key(dot: Dot) -> Dot {
         match dot {
@@ -143,8 +145,9 @@ impl Sizes {
         }
     }
 
-    /// A row for the disk; `None`: none of its messages is here. It begins with the index in the block of
-    /// the first message that is here, followed by one size each from there to the last one (0: not here).
+    /// Encodes a row, or returns `None` if none of its messages is stored. The row starts with the
+    /// block index of the first stored message, followed by the sizes from that message to the last
+    /// stored one, with 0 for each gap.
     #[must_use]
     pub fn encode_row(&self, key: Dot) -> Option<Vec<u8>> {
         let sizes = match (key.origin(), key) {
@@ -160,7 +163,7 @@ impl Sizes {
         Some(bytes)
     }
 
-    /// Reads a row; `false`: it is malformed.
+    /// Decodes a row and adds its sizes. Returns `false` if the row is malformed.
     #[must_use]
     pub fn decode_row(&mut self, key: Dot, bytes: &[u8]) -> bool {
         let Some((first, sizes)) = bytes.split_first() else { return false };
@@ -177,7 +180,7 @@ impl Sizes {
         if key.1.checked_mul(BLOCK_LEN).is_none() || self.blocks.contains_key(&key) {
             return false;
         }
-        // As a whole: a queue may have millions of messages.
+        // Insert the whole block in one step, because a queue may have millions of messages.
         let mut block = Block { used: 0, sizes: Box::new([0; BLOCK_LEN as usize]) };
         for (slot, size) in block.sizes[usize::from(*first)..].iter_mut().zip(sizes) {
             *slot = size;
@@ -189,7 +192,7 @@ impl Sizes {
         true
     }
 
-    /// Bytes of those of some dots that are here.
+    /// Returns the total size of the stored messages among `dots`.
     pub(super) fn total_of(&self, dots: &DotSet) -> u64 {
         dots.iter().map(|dot| u64::from(self.get(dot))).sum()
     }
@@ -228,7 +231,7 @@ mod tests {
             }
             prop_assert_eq!(sizes.total_of(&dots), sizes.total());
             prop_assert_eq!(&sizes.dots(), &dots);
-            // Writing and reading the rows gives the same sizes.
+            // The sizes survive a round trip through the rows.
             let mut decoded = Sizes::default();
             let keys: std::collections::BTreeSet<Dot> =
                 map.keys().map(|dot| Sizes::row_key(*dot)).collect();

@@ -1,4 +1,4 @@
-//! Storing: a message enters the context in the same batch as its payload [R12].
+//! Storing messages. A message enters the context in the same batch as its payload [R12].
 
 use super::known_keys::Identity;
 use super::reader::DeliveryMeta;
@@ -11,28 +11,29 @@ use std::sync::Arc;
 use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 
-/// The limits of a stream and its deduplication window, from its current settings.
+/// The limits and the deduplication window of a stream, taken from its current settings.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreLimits {
-    /// How long keys are remembered, in ms.
+    /// The length of the deduplication window, in ms.
     pub dedup_ms: u64,
-    /// Bytes of all messages; 0: no limit.
+    /// The maximum total size of all messages, or 0 for no limit.
     pub bytes_max: u64,
-    /// Keyed messages that are remembered at once.
+    /// The maximum number of keyed messages remembered at a time.
     pub keys_max: usize,
 }
 
 impl Stream {
-    /// Whether a send may be coordinated here under this record version.
+    /// Checks that the stream accepts sends under this record version.
     ///
     /// # Errors
-    /// [`ReplicaError::Sealed`] when the stream is closed to sends.
+    /// Returns [`ReplicaError::Sealed`] if the stream is closed to sends.
     pub fn check_writable(&self, record_version: u64) -> Result<(), ReplicaError> {
         self.check_seal(SealScope::Sends, record_version)
     }
 
-    /// The dot that this replica mints `index` messages from now. A number is drawn in the very decision
-    /// that stores its message, so the numbers of a running node have no gaps [R10].
+    /// Returns the dot for the message at `index` in this replica's next batch. A sequence number
+    /// is allocated in the same decision that stores its message, so the sequence of a running node
+    /// has no gaps [R10].
     #[must_use]
     pub fn next_dot(&self, index: u64) -> Dot {
         let seq = self.last_sequence() + 1 + index;
@@ -41,31 +42,33 @@ impl Stream {
         Dot::Sequenced { node: self.node_id, incarnation, seq }
     }
 
-    /// The greatest number that this replica has drawn, or skipped, under its present boot.
+    /// Returns the highest sequence number that this incarnation has allocated or skipped.
     #[must_use]
     pub fn last_sequence(&self) -> u64 {
         self.context.max_seq(self.node_id, self.incarnation).max(self.max_allocated)
     }
 
-    /// Never draws a number up to this one again: it has named a message of which nothing is known here any
-    /// more. Unlike [`Stream::skip_sequence`] this does not count the numbers as seen.
+    /// Prevents the reuse of sequence numbers up to `seq`, which was allocated to a message that
+    /// this replica no longer tracks. Unlike [`Stream::skip_sequence`], this does not mark the
+    /// numbers as seen.
     pub fn reserve_sequence(&mut self, seq: u64) {
         self.max_allocated = self.max_allocated.max(seq);
     }
 
-    /// Never draws a number up to this one: other replicas have it in their contexts already [R14].
+    /// Skips the sequence numbers up to `seq`, because other replicas already have them in their
+    /// contexts [R14].
     pub fn skip_sequence(&mut self, seq: u64) -> Vec<Change> {
         let origin = Origin { route: None, node: self.node_id, incarnation: self.incarnation };
         self.context.insert_range(origin, self.last_sequence() + 1, seq);
         vec![Change::PutMeta]
     }
 
-    /// Stores messages; each gets its own verdict. Known minted and derived dots are answered
-    /// "known": the caller has compared their content macs [R11]. `should_cache`: hold the
-    /// payloads in memory until they are delivered.
+    /// Stores messages and returns one vote for each. Sequenced and derived dots that were seen
+    /// before are reported as known, since the caller has compared their content MACs [R11]. If
+    /// `should_cache` is set, the payloads stay in memory until delivery.
     ///
     /// # Errors
-    /// [`ReplicaError`], and nothing has changed.
+    /// Returns a [`ReplicaError`] if the batch is rejected. The stream is then unchanged.
     pub fn store(
         &mut self,
         op: &StoreOp,
@@ -88,22 +91,24 @@ impl Stream {
         Ok((votes, changes))
     }
 
-    /// Whether a message was evaluated on a subscription set that this replica does not have yet.
+    /// Returns whether a message was evaluated against a subscription set that this replica does
+    /// not have yet.
     pub(super) fn is_ahead(&self, envelope: &Envelope) -> bool {
         self.kind == StreamKind::Topic && envelope.header.set_version > self.subscriptions.version
     }
 
-    /// All refusals come before the first change.
+    /// Validates the whole batch before anything is changed.
     fn validate_store(&self, op: &StoreOp, limits: StoreLimits) -> Result<(), ReplicaError> {
         let (mut keyed_count, mut bytes) = (0, 0);
         for envelope in &op.envelopes {
             let header = &envelope.header;
-            // Evaluated on an older set than this replica's: a subscription may be missing [R36].
+            // The message was evaluated against an older set, so a subscription may have been
+            // missed [R36].
             if self.kind == StreamKind::Topic && header.set_version < self.subscriptions.version {
                 return Err(ReplicaError::StaleSet);
             }
-            // Evaluated on a newer set: a reader that is not known here yet would count as done with the
-            // message.
+            // The message was evaluated against a newer set. A reader that is still unknown here
+            // would appear to have settled it.
             if self.is_ahead(envelope) {
                 return Err(ReplicaError::Behind);
             }
@@ -122,12 +127,12 @@ impl Stream {
         Ok(())
     }
 
-    /// Stores from a boot below the highest seen of that node are refused: they come from before
-    /// a crash, and their numbers may have been lost with it [R17].
+    /// Rejects a dot from an incarnation older than the node's latest known one. The request
+    /// predates a crash, in which its sequence numbers may have been lost [R17].
     fn check_incarnation(&self, dot: Dot) -> Result<(), ReplicaError> {
         let Dot::Sequenced { node, incarnation, .. } = dot else { return Ok(()) };
         match self.highest_incarnation(node) {
-            // A node that mints under a fixed boot must not refuse itself.
+            // A node that allocates under a fixed incarnation must not reject its own dots.
             _ if !rule_on(Rule::DotsIncludeIncarnation) => Ok(()),
             Some(highest) if rule_on(Rule::RejectOldIncarnations) && incarnation < highest => {
                 Err(ReplicaError::StaleIncarnation)
@@ -141,7 +146,8 @@ impl Stream {
         self.context.max_incarnation(node).max(current)
     }
 
-    /// The vote on a send whose key another message occupies [F2].
+    /// Returns the vote for a send whose key is occupied by another message, or `None` if there is
+    /// no conflict [F2].
     pub(super) fn key_conflict_vote(&self, header: &Header) -> Option<StoreVote> {
         let occupant = self.conflicting_message(header.dot.key()?, header.dedup?)?;
         let is_same_content = self.identities.get(occupant)?.content_mac == header.content_mac;
@@ -156,7 +162,7 @@ impl Stream {
         changes: &mut Vec<Change>,
     ) -> StoreVote {
         let (header, dot) = (&envelope.header, envelope.header.dot);
-        // "Known" is no reason to skip a message whose payload is gone [F23].
+        // A known message must still be stored if its payload was lost [F23].
         let sent_at = Moment::from_past(header.entered_ms(), now_ms, self.offset);
         if self.restore_corrupt(envelope, sent_at, now_ms, changes) {
             return StoreVote::Stored;
@@ -172,8 +178,8 @@ impl Stream {
         })
     }
 
-    /// Stores a message that another replica had before, if it is new here. `pending`: the readers that have it open
-    /// there. Returns whether it was new.
+    /// Stores a message received from another replica, if it is new. `pending` lists the readers
+    /// for which it is pending on that replica. Returns whether it was stored as a new message.
     pub(super) fn store_replicated(
         &mut self,
         (envelope, pending): (&Arc<Envelope>, &[SubscriptionId]),
@@ -191,7 +197,8 @@ impl Stream {
             return false;
         }
         if let Dot::Keyed(id) = header.dot {
-            // This replica has reported the message as over: the others may have forgotten it [F1].
+            // This replica voted to retire the message, so other replicas may have forgotten
+            // it [F1].
             let is_denied = self.deny_list.contains(id, now_ms);
             if is_denied || header.dedup.is_some_and(|it| !self.admit(id, it, now_ms, changes)) {
                 return false;
@@ -202,7 +209,7 @@ impl Stream {
         true
     }
 
-    /// Stores a message that is new here.
+    /// Stores a message that this replica has not seen before.
     fn store_new(
         &mut self,
         (envelope, pending): (&Arc<Envelope>, &[SubscriptionId]),
@@ -219,14 +226,15 @@ impl Stream {
         let message =
             StoredMessage { received_ms: enqueued_at.service_ms, envelope: envelope.clone() };
         let readers = self.target_readers(envelope, pending);
-        // A message that no reader wants is settled at once: only its name is remembered.
+        // A message that matches no reader is settled immediately, and only its id is remembered.
         if !readers.is_empty() {
             self.store_for_readers(&readers, message, now_ms, should_cache, changes);
         }
     }
 
-    /// The readers that get a message: those whose filters it matched and, if another replica sends it,
-    /// those that adopted it later. Without the latter it would seem that they are done with it.
+    /// Returns the readers that receive a message: those whose filters it matched and, if it comes
+    /// from another replica, those that were backfilled with it. Otherwise the latter would appear
+    /// to have settled it.
     fn target_readers(
         &self,
         envelope: &Envelope,
@@ -256,7 +264,8 @@ impl Stream {
         let position: Position = (header.hlc, header.dot);
         let row = message.to_bytes();
         let bytes = row.len();
-        // A message that repair brings late was counted by the replica that dispatched meanwhile.
+        // A message that arrives late through repair was already counted by the dispatcher at the
+        // time.
         let is_fresh = message.age_ms(now_ms) == 0;
         let meta = DeliveryMeta::from_message(&message);
         self.sizes.insert(position.1, bytes);

@@ -1,4 +1,4 @@
-//! Sends, leases and settlements of a queue; the modules below test the rest.
+//! Tests for sends, leases and settlements on a queue. The submodules cover the remaining behavior.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::lease::{GrantRow, LeaseState};
@@ -56,7 +56,7 @@ fn r12_dot_enters_context_with_payload_and_outlives_it() {
     let items = replica.receive(1, 1_000, 0);
     assert_eq!(replica.settle(items[0], SettleAction::Ack, 1), SettleVote::Accepted);
     assert!(replica.meta.context.contains(dot) && replica.is_clean());
-    // A late copy of the same Store does not bring it back [H16].
+    // A late duplicate of the store request does not resurrect the message [H16].
     let duplicate = store_op(vec![envelope(dot, 1)]);
     let (votes, changes) = replica.stream.store(&duplicate, LIMITS, 0, true).unwrap();
     assert_eq!((votes, changes), (vec![StoreVote::KnownUpTo(1)], vec![]));
@@ -164,8 +164,8 @@ fn withdrawn_grant_does_not_change_counts() {
     assert!(redelivered.counter > item.counter);
 }
 
-/// A request is repeated, and the repeat hands its messages out; then the first try is withdrawn, as no
-/// client waited for its answer.
+/// A request is retried, and the retry delivers its messages. The first attempt is then withdrawn
+/// because no client is waiting for its response.
 #[test]
 fn g3_f26_withdrawal_keeps_lease_extended_by_retry() {
     let mut replica = TestReplica::new();
@@ -268,7 +268,7 @@ fn message_stored_during_disk_read_is_not_skipped() {
     replica.stream.set_reading(Q, true);
     let read_positions: Vec<Position> =
         replica.messages.keys().copied().filter(|p| *p > after).collect();
-    // Repair brings one message into the middle of what has been read, and one after it.
+    // Repair inserts one message inside the range that was just read and one after it.
     let (early, late) = (after.0.wall_ms + 3, after.0.wall_ms + 1_001);
     replica.send(early);
     replica.send(late);
@@ -283,7 +283,7 @@ fn message_stored_during_disk_read_is_not_skipped() {
         "the later message should still be unread"
     );
     assert_eq!(replica.stream.unread_after(Q), Some(read_positions[4]));
-    // No read is under way any more: nothing is kept of what comes.
+    // Once no read is in progress, the stream stops buffering incoming messages.
     replica.stream.set_reading(Q, false);
     for (position, payload) in head {
         replica.stream.unpick(Q, position, payload, 0);
@@ -311,9 +311,9 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Whatever happens on one replica: leases exclude each other [G3], acknowledged messages
-    /// never come back [G4], fences rise [G5], nothing unacknowledged is lost [G1], and no row
-    /// outlives its message.
+    /// For any sequence of steps on one replica, leases are exclusive [G3], acknowledged messages
+    /// are never redelivered [G4], fencing tokens increase [G5], no unacknowledged message is
+    /// lost [G1], and no row outlives its message.
     #[test]
     fn single_replica_upholds_invariants(steps in prop::collection::vec(step(), 1..120)) {
         let mut replica = TestReplica::new();
@@ -321,7 +321,8 @@ proptest! {
         let mut unsettled: BTreeSet<Dot> = BTreeSet::new();
         let mut acked: BTreeSet<Dot> = BTreeSet::new();
         let mut fences: BTreeMap<Dot, u64> = BTreeMap::new();
-        // What each holder believes: until when its lease runs.
+        // Each lease as its holder sees it: the item, its expiry time, and whether it is still
+        // active.
         let mut leases: Vec<(SettleItem, u64, bool)> = Vec::new();
         for step in steps {
             match step {
@@ -433,7 +434,7 @@ fn f16_single_node_forgets_incarnations_without_messages() {
             .store(&store_op(vec![envelope(dot, incarnation)]), LIMITS, 0, true)
             .unwrap();
         replica.commit(changes);
-        // The message that the tenth boot has sent stays.
+        // The message sent by incarnation 10 stays pending.
         if incarnation != 11 {
             let (_, changes) = replica.stream.purge(1, Q, &DotSet::from_iter([dot]), 0).unwrap();
             replica.commit(changes);
@@ -445,7 +446,8 @@ fn f16_single_node_forgets_incarnations_without_messages() {
         let (_, changes) = replica.stream.store(&op, LIMITS, 0, true).unwrap();
         replica.commit(changes);
     }
-    // Entries for the tenth boot and all after it, and one for those before.
+    // The context has entries for incarnation 10 and later, and a single entry for all earlier
+    // ones.
     assert_eq!(replica.stream.incarnation_ranges(None)[&NODE_ID].first, Incarnation(10));
     assert!(replica.stream.has_retired_incarnations() && replica.stream.count() == 1);
 }

@@ -1,4 +1,4 @@
-//! What a reader remembers of messages that are settled.
+//! State that a reader retains for settled messages.
 
 use super::push_unique;
 use super::reader::Reader;
@@ -9,11 +9,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tertulia_base::limits::MOVE_TOMBSTONES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// How long a move is remembered, in ms.
+/// How long the tombstone of a moved message is retained, in ms.
 const TOMBSTONE_TTL_MS: u64 = 3_600_000;
 
-/// Leases that still ran when another replica reported their messages as settled. The holder may yet get the
-/// message, so until its lease ends this replica confirms no other holder's acknowledgement [F4]. In memory only.
+/// Leases that were still active when another replica reported their messages as settled. The lease
+/// holder may still receive the message, so this replica rejects acks under other leases until the
+/// lease expires [F4]. Not persisted.
 #[derive(Debug, Default)]
 pub(super) struct SettledLeases {
     by_expiry: BTreeSet<(u64, Dot)>,
@@ -21,7 +22,7 @@ pub(super) struct SettledLeases {
 }
 
 impl SettledLeases {
-    /// Remembers a lease while it runs, and forgets those that have ended.
+    /// Records a lease if it is still active, and removes expired ones.
     pub(super) fn insert(&mut self, attempt: Attempt, now_ms: u64) {
         while let Some((until_ms, dot)) = self.by_expiry.first().copied()
             && until_ms <= now_ms
@@ -45,15 +46,17 @@ impl SettledLeases {
     }
 }
 
-/// Tombstones of settled messages that may live on in another queue. The acknowledgement of an earlier lease is
-/// rejected, because 204 would promise that the message is gone [R58]. A tombstone is the row of the last attempt.
+/// Tombstones of settled messages that may have been moved to another queue. An ack under an
+/// earlier lease is rejected, because a 204 would promise that the message is gone [R58]. A
+/// tombstone is stored as the row of the last attempt.
 #[derive(Debug, Default)]
 pub(super) struct MoveTombstones {
-    /// The counter of the lease under which each message left.
+    /// The counter of the lease under which each message was moved.
     fences: BTreeMap<Dot, u64>,
-    /// The same messages, oldest first, with the time when each may be forgotten.
+    /// The same messages, oldest first, each with the time at which its tombstone expires.
     order: VecDeque<(u64, Dot)>,
-    /// The greatest fence among tombstones that were forgotten, or that only a former replica had.
+    /// The highest fencing token among tombstones that were dropped or that only a former replica
+    /// had.
     pub(super) max_forgotten: u64,
 }
 
@@ -68,14 +71,15 @@ impl MoveTombstones {
         self.fences.keys().copied()
     }
 
-    /// The greatest fence under which any message left.
+    /// Returns the highest fencing token under which any message was moved.
     pub(super) fn max_fence(&self) -> u64 {
         self.fences.values().copied().fold(self.max_forgotten, u64::max)
     }
 }
 
 impl Reader {
-    /// Writes the tombstone of a message that is settled under this attempt, and drops old ones.
+    /// Writes the tombstone of a message that was settled under this attempt, and drops old
+    /// tombstones.
     pub(super) fn record_move(&mut self, attempt: Attempt, now_ms: u64, changes: &mut Vec<Change>) {
         while let Some((until_ms, dot)) = self.moves.order.front().copied()
             && (until_ms <= now_ms || self.moves.order.len() >= MOVE_TOMBSTONES_MAX)
@@ -91,7 +95,8 @@ impl Reader {
         changes.push(Change::PutAttempt(self.id, attempt.position.1, attempt));
     }
 
-    /// Notes that messages without a tombstone here may have left under fences up to this one.
+    /// Records that messages without a local tombstone may have been moved under fencing tokens up
+    /// to `fence`.
     pub(super) fn forget_moves_up_to(&mut self, fence: u64, changes: &mut Vec<Change>) {
         if fence > self.moves.max_forgotten {
             self.moves.max_forgotten = fence;
@@ -99,7 +104,7 @@ impl Reader {
         }
     }
 
-    /// Whether a settled message may have left for another queue after this lease.
+    /// Returns whether a settled message may have been moved to another queue after this lease.
     pub(super) fn may_have_moved_after(&self, lease: &SettleItem) -> bool {
         let dot = lease.position.1;
         let is_last = self.settled_leases.get(dot).is_some_and(|it| it.matches(lease));

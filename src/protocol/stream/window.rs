@@ -1,4 +1,4 @@
-//! The messages that wait to be dispatched: the head of the queue in memory, the rest on disk.
+//! The messages waiting for dispatch. The head of the queue is in memory and the rest is on disk.
 
 use super::Position;
 use crate::message::envelope::StoredMessage;
@@ -7,40 +7,41 @@ use tertulia_base::limits;
 
 /// The ready messages at the head of a stream.
 ///
-/// Invariant: every present, unleased message whose place is at or before `scanned` is in
-/// `ready` or `returned` (or was just taken from there); with `scanned` absent that is every one of the stream.
+/// Invariant: every stored, unleased message at or before `scanned` is in `ready` or `requeued`, or
+/// has just been taken from there. If `scanned` is `None`, this applies to the whole stream.
 #[derive(Debug, Default)]
 pub struct Window {
-    /// Ready messages; the payload while it is still in memory.
+    /// Ready messages, with their payloads if these are cached.
     ready: BTreeMap<Position, Option<StoredMessage>>,
-    /// How far the disk has been read; `None`: to its end.
+    /// The position up to which the disk has been read. `None` means to the end.
     scanned: Option<Position>,
-    /// While the disk is being read: places after `scanned` that arrived meanwhile. The read may already
-    /// have passed the place of a message that repair brought.
+    /// Positions after `scanned` that arrived during the current disk scan. The scan may already
+    /// have passed the position of a message that repair added.
     missed: Option<BTreeSet<Position>>,
-    /// Bytes of sealed payloads held here.
+    /// The total encrypted size of the cached payloads.
     bytes: usize,
-    /// Ready messages that were leased before, in the order of their turns. They wait behind those that were
-    /// ready when they came back, so that one bad message hides no good ones.
+    /// Ready messages that were leased before, in redelivery order. Each waits behind the messages
+    /// that were ready when it was requeued, so that a failing message does not starve the rest.
     requeued: BTreeMap<RequeuePosition, Position>,
-    /// The turn of each message in `returned`.
+    /// The key of each message in `requeued`.
     requeue_positions: BTreeMap<Position, RequeuePosition>,
-    /// How many messages were taken so far.
+    /// The number of messages taken so far.
     taken_count: u64,
-    /// How many messages have come back so far.
+    /// The number of messages requeued so far.
     requeue_count: u64,
 }
 
-/// After how many taken messages a returned one is next, and the number of its return.
+/// The value of `taken_count` at which a requeued message is next, and its `requeue_count` as a
+/// tiebreaker.
 type RequeuePosition = (u64, u64);
 
 impl Window {
-    /// The places that wait in memory.
+    /// Returns the positions of the messages in the window.
     pub(super) fn positions(&self) -> impl Iterator<Item = Position> + '_ {
         self.ready.keys().chain(self.requeue_positions.keys()).copied()
     }
 
-    /// The earliest place of those that wait in memory.
+    /// Returns the earliest position in the window.
     pub(super) fn oldest(&self) -> Option<Position> {
         let heads =
             self.ready.keys().next().into_iter().chain(self.requeue_positions.keys().next());
@@ -51,13 +52,14 @@ impl Window {
         self.ready.last_key_value().map(|(position, _)| *position)
     }
 
-    /// Whether no message can be taken without reading the disk.
+    /// Returns `true` if no message can be taken without reading the disk.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ready.is_empty() && !self.is_requeued_next()
     }
 
-    /// Whether the next message is one that came back: its turn has come, or no other message is left.
+    /// Returns whether a requeued message is next, because it has waited long enough or no other
+    /// message is left.
     fn is_requeued_next(&self) -> bool {
         let is_last = self.ready.is_empty() && self.scanned.is_none();
         self.requeued
@@ -65,7 +67,8 @@ impl Window {
             .is_some_and(|((due_after, _), _)| *due_after <= self.taken_count || is_last)
     }
 
-    /// Puts a message that was leased before behind so many others. One that waits already keeps its turn.
+    /// Requeues a previously leased message behind `ahead` other messages. Does nothing if it is
+    /// already requeued.
     pub(super) fn requeue(&mut self, position: Position, ahead: u64) {
         if !self.requeue_positions.contains_key(&position) {
             self.remove(position);
@@ -76,7 +79,7 @@ impl Window {
         }
     }
 
-    /// Lets a returned message be next: it had its turn, and was not handed out.
+    /// Moves a requeued message to the front, because it was taken but not delivered.
     pub(super) fn move_to_front(&mut self, position: Position) {
         if self.requeue_positions.contains_key(&position) {
             self.remove(position);
@@ -84,13 +87,14 @@ impl Window {
         }
     }
 
-    /// The place after which messages are still to be read from the disk; `None`: all were read.
+    /// Returns the position after which messages have yet to be read from disk, or `None` if all
+    /// have been read.
     #[must_use]
     pub fn unread_after(&self) -> Option<Position> {
         self.scanned
     }
 
-    /// Bytes of sealed payloads held.
+    /// Returns the total encrypted size of the cached payloads.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -107,7 +111,8 @@ impl Window {
         self.insert(position, payload);
     }
 
-    /// Puts a message in its place in the order: one that was not handed out, or that repair brought late [F34].
+    /// Inserts a message at its position in the order, for example one that was not delivered or
+    /// that repair added late [F34].
     pub(super) fn insert(&mut self, position: Position, payload: Option<StoredMessage>) {
         if self.requeue_positions.contains_key(&position) {
             return;
@@ -124,8 +129,8 @@ impl Window {
         if self.ready.len() > limits::WINDOW_MESSAGES_MAX
             && let Some((position, payload)) = self.ready.pop_last()
         {
-            // This message is read from the disk again later; a read that is under way may already have
-            // passed it.
+            // The evicted message is read from disk again later, but a scan in progress may already
+            // have passed it.
             self.bytes -= payload_bytes(payload.as_ref());
             self.scanned = self.last();
             if let Some(missed) = &mut self.missed {
@@ -134,7 +139,7 @@ impl Window {
         }
     }
 
-    /// Keeps the messages that `keep` accepts.
+    /// Retains only the messages for which `keep` returns `true`.
     pub(super) fn retain(&mut self, keep: impl Fn(Position) -> bool) {
         self.ready.retain(|position, _| keep(*position));
         self.requeue_positions.retain(|position, _| keep(*position));
@@ -163,13 +168,13 @@ impl Window {
         Some((position, payload))
     }
 
-    /// Notes that a read of the disk after `unread_after` begins, or that it was given up.
+    /// Records that a disk scan after `unread_after` has started or was aborted.
     pub(super) fn set_reading(&mut self, is_reading: bool) {
         self.missed = is_reading.then(BTreeSet::new);
     }
 
-    /// Notes that the disk was read up to a place (`None`: to its end). Returns what came in before
-    /// that place since the reading began.
+    /// Records that the disk was scanned up to `position`, or to the end if it is `None`. Returns
+    /// the messages up to that position that arrived during the scan.
     pub(super) fn finish_scan(&mut self, position: Option<Position>) -> Vec<Position> {
         self.scanned = position;
         let missed = self.missed.take().unwrap_or_default();
@@ -225,7 +230,7 @@ mod tests {
         assert_eq!(drain(&mut window), [2, 1]);
     }
 
-    /// A lost message would be counted as ready, and not handed out until a restart.
+    /// A lost message would count as ready but would not be delivered until a restart.
     #[test]
     fn message_evicted_during_scan_is_not_lost() {
         let position = |seq: usize| position(seq as u64);

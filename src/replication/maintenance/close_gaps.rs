@@ -1,5 +1,5 @@
-//! Contexts stay small [F16]: gaps between the numbers of copies are closed, and ended boots of nodes (a
-//! "life" is one boot) are forgotten once no message of theirs is open.
+//! Keeps contexts small [F16]. Closes the gaps between the sequence numbers of link copies, and
+//! forgets past incarnations of a node once all their messages are settled.
 
 use super::Maintenance;
 use super::links::Link;
@@ -18,13 +18,14 @@ use tertulia_protocol::stream::{
 };
 
 impl Maintenance {
-    /// Notes that copies went along a link, and closes their gaps in the background when there are many.
+    /// Counts the copies forwarded over a link, and closes their gaps in the background once enough
+    /// have accumulated.
     pub(crate) fn record_copies(self: &Arc<Self>, cell: &StreamCell, link: &Link, copies: usize) {
         let (should_close, should_prune) = cell.compaction.record_copies(link.id, copies);
         if should_close {
             let (maintenance, link) = (self.clone(), link.with_new_deadline());
             self.replica.spawn().task(Box::pin(async move {
-                // If a replica does not answer, this is tried again after the next copies.
+                // If a replica does not respond, the next batch of copies triggers a retry.
                 let _ = maintenance.close_gaps(&link).await;
                 if should_prune {
                     let _ = maintenance.prune_copy_incarnations(&link).await;
@@ -33,8 +34,8 @@ impl Maintenance {
         }
     }
 
-    /// Forgets ended boots in a stream that this node dispatches, when its context has many of them. Returns
-    /// whether it tried.
+    /// Forgets past incarnations in a stream that this node dispatches, if its context has
+    /// accumulated many. Returns whether an attempt was made.
     pub(crate) async fn prune_if_due(&self, cell: &StreamCell) -> bool {
         if cell.decide(|stream| stream.count_retirable_incarnations()) < PAST_INCARNATIONS_MAX {
             return false;
@@ -52,8 +53,8 @@ impl Maintenance {
         true
     }
 
-    /// Forgets the ended boots of which no replica has an open message. `None` when a replica does not
-    /// answer: it may be the only one that has one open.
+    /// Forgets the past incarnations that have no unsettled message on any replica. Returns `None`
+    /// if a replica does not respond, because it may be the only one with such a message.
     pub async fn prune_incarnations(&self, stream: &StreamRef) -> Option<()> {
         let reports = self.query_incarnations(stream, None).await?;
         self.mark_seen(
@@ -64,10 +65,10 @@ impl Maintenance {
         Some(())
     }
 
-    /// Forgets ended boots among the copies that a link has left in its target.
+    /// Forgets past incarnations among the copies that a link has stored in its target.
     pub async fn prune_copy_incarnations(&self, link: &Link) -> Option<()> {
         let source = retirable_incarnations(&self.query_incarnations(&link.source, None).await?);
-        // The target is asked after the source: what was copied before is there by now.
+        // Query the target after the source, so that all earlier copies have arrived.
         let route = Some((link.id, 1));
         let reports = self.query_incarnations(&link.target, route).await?;
         self.mark_seen(
@@ -98,7 +99,7 @@ impl Maintenance {
         responses.into_iter().map(report).collect()
     }
 
-    /// Has replicas count dots as seen. One that is not reached learns of them by repair.
+    /// Marks dots as seen on the replicas. An unreachable replica learns of them through repair.
     async fn mark_seen(&self, stream: &StreamRef, closed: DotSet) {
         if closed.is_empty() {
             return;
@@ -108,8 +109,8 @@ impl Maintenance {
         self.coordinator.poll_all(stream, Request::Store(op), is_stored).await;
     }
 
-    /// Closes the gaps that a link has left in its target. `None` when a replica of either stream does not
-    /// answer: it may be the only one that has seen a number.
+    /// Closes the gaps that a link has left in its target. Returns `None` if a replica of either
+    /// stream does not respond, because it may be the only one that has seen a sequence number.
     pub async fn close_gaps(&self, link: &Link) -> Option<()> {
         let request = RepairRequest::Progress(link.source.generation, link.reader);
         let mut reports = Vec::new();
@@ -117,7 +118,7 @@ impl Maintenance {
             let RepairResponse::Progress(progress) = response else { return None };
             reports.push((node, progress));
         }
-        // The target is asked after the source: what was copied before is there by now.
+        // Query the target after the source, so that all earlier copies have arrived.
         let route = Some((link.id, 1));
         let origin = |((node, boot), below)| (Origin { route, node, incarnation: boot }, below);
         let below: Vec<(Origin, u64)> =
@@ -132,7 +133,7 @@ impl Maintenance {
             closed = Some(closed.map_or(gaps.clone(), |closed| closed.intersection(&gaps)));
         }
         let mut closed = closed?;
-        // A boot that sent nothing along this link needs no entry.
+        // An incarnation that sent nothing over this link needs no entry.
         for (origin, below) in below {
             if closed.has_range(origin, 1, below) {
                 closed.remove_origin(origin);

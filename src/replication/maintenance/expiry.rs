@@ -1,7 +1,7 @@
-//! What the broker does to messages by itself: drops those whose time is over, buries those that
-//! failed too often, removes the rows of a purge.
+//! Automatic message cleanup: drops expired messages, dead-letters those that failed too often, and
+//! deletes purged rows.
 //!
-//! It acts like a consumer: majority lease, act, settle [F18].
+//! The broker follows the same steps as a consumer: lease on a majority, act, settle [F18].
 
 use super::Maintenance;
 use crate::operations::internal_leases::{CHUNK, with_purpose};
@@ -21,22 +21,24 @@ use tertulia_protocol::op::{Purpose, ReplicaError};
 use tertulia_protocol::stream::{MessageState, Position};
 use tertulia_store::WriteClass;
 
-/// What was done.
+/// The result of one maintenance pass over a reader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MaintenanceReport {
-    /// Messages dropped because their time was over.
+    /// Number of expired messages.
     pub expired: u64,
-    /// Messages that are dead now.
+    /// Number of dead-lettered messages.
     pub dead_lettered: u64,
-    /// Some could not be won: no majority, or others hold them.
+    /// Whether some due messages could not be leased, because there was no majority or they are
+    /// already leased.
     pub has_remaining: bool,
 }
 
 impl Maintenance {
-    /// Drops and buries the messages of a reader that are due for it, and removes purged rows.
+    /// Expires and dead-letters a reader's due messages, and deletes purged rows.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or overloaded: what is left stays noted.
+    /// Returns [`ReplicaError`] if the stream is deleted or overloaded. The remaining messages stay
+    /// due.
     pub async fn maintain(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -45,7 +47,8 @@ impl Maintenance {
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
         let mut report = MaintenanceReport::default();
-        // Only the dispatcher does it: replicas that ask at once would split the votes, and win nothing.
+        // Only the dispatcher does this. Concurrent requests from several replicas would split the
+        // votes.
         while matches!(self.coordinator.route_to_dispatcher(stream), Route::Local) {
             let stream = &stream.with_new_deadline();
             let dead_lettered =
@@ -56,7 +59,7 @@ impl Maintenance {
                 self.expire(&cell, stream, reader, with_purpose(&due, Purpose::Expire)).await?;
             report.dead_lettered += dead_lettered;
             report.expired += expired;
-            // What could not be won is tried again the next time, if it is still doomed then.
+            // Messages that could not be leased are retried in the next pass if they are still due.
             if dead_lettered + expired == 0 {
                 report.has_remaining = !due.is_empty();
                 let remaining: Vec<Position> = due.iter().map(|(position, _)| *position).collect();
@@ -70,11 +73,11 @@ impl Maintenance {
         Ok(report)
     }
 
-    /// Drops messages at the head of a reader's backlog whose retention is over, also behind leased ones.
-    /// Reads little more of the disk than these.
+    /// Drops expired messages from the head of a reader's backlog, including those behind leased
+    /// messages. Reads little from disk beyond the expired messages.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     pub async fn expire_head(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -91,7 +94,8 @@ impl Maintenance {
             let stream = &stream.with_new_deadline();
             let (mut positions, next) =
                 self.operations.scan_positions(stream, reader, after, limit).await?;
-            // What is leased cannot be won now, and old dead letters say nothing of the messages behind them.
+            // Skip leased messages, which cannot be taken now, and old dead letters, whose age
+            // implies nothing about the messages behind them.
 
             replica.decide(&cell, reader, |state, now_ms| {
                 positions.retain(|at| {
@@ -103,15 +107,16 @@ impl Maintenance {
             });
             let (expired_now, read_count) =
                 self.find_expired((stream, &cell), &positions, (reader, retention_ms)).await;
-            // A single message may end late because it was delayed. When a whole chunk is young, so is the
-            // rest.
+            // A single message may expire late because it was delayed. If a whole chunk is
+            // unexpired, so is the rest.
             if expired_now.is_empty() && !positions.is_empty() && limit == CHUNK {
                 return Ok(expired);
             }
             if !expired_now.is_empty() {
                 expired += self.expire(&cell, stream, reader, expired_now).await?;
             }
-            // Only ever forward: a message that is leased and given back meanwhile has its turn later.
+            // The scan never moves backward. A message that is leased and released during the scan
+            // is handled in a later pass.
             after = if read_count < positions.len() {
                 positions[..read_count].last().copied()
             } else {
@@ -124,7 +129,7 @@ impl Maintenance {
         }
     }
 
-    /// Those of some messages that are over, and how many could be read.
+    /// Returns the expired messages among `positions`, and the number of messages that were read.
     async fn find_expired(
         &self,
         (stream, cell): (&StreamRef, &StreamCell),
@@ -147,7 +152,8 @@ impl Maintenance {
         (positions.iter().zip(read_result).filter_map(if_expired).collect(), read_count)
     }
 
-    /// Drops expired messages, or makes dead letters of them where the queue says so; returns how many.
+    /// Drops expired messages, or dead-letters them if the queue is configured to. Returns their
+    /// number.
     async fn expire(
         self: &Arc<Self>,
         cell: &StreamCell,
@@ -179,7 +185,7 @@ impl Maintenance {
         Ok(dead_lettered + count)
     }
 
-    /// Removes the rows of what was purged, piece by piece, and readers that left.
+    /// Deletes the rows of purged messages and removed readers, in chunks.
     async fn sweep_purged(
         &self,
         cell: &Arc<StreamCell>,
@@ -210,11 +216,11 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Whether a reader's first message on the disk has been there for the whole retention: then something
-    /// may be over. Loads the stream only if there is room, or to note damage.
+    /// Returns whether a reader's first message on disk has outlived its retention or TTL, so that
+    /// messages may have expired. Loads the stream only if memory allows, or to record corruption.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the disk cannot be read.
+    /// Returns [`ReplicaError`] if the disk cannot be read.
     pub async fn is_head_expired(
         &self,
         stream: &StreamRef,
@@ -229,11 +235,13 @@ impl Maintenance {
         let Some(first) = positions.pop() else { return Ok(false) };
         let message = match self.replica.read_messages(generation, vec![first]).await?.pop() {
             Some(MessageRow::Intact(message)) => message,
-            // A hole may stay for long, and must not keep the messages behind it from expiring.
+            // A corrupt message may remain for a long time, and must not block expiry of the
+            // messages behind it.
             Some(MessageRow::Corrupt) => return Ok(true),
             Some(MessageRow::Absent) | None => return Ok(false),
         };
-        // Loaded now, a long queue keeps no client waiting later; and the metrics count what is in memory.
+        // Loading a long queue now saves a client the wait later. Also, metrics only cover loaded
+        // streams.
         if self.replica.loaded.has_capacity() {
             self.coordinator.preload(stream).await;
         }

@@ -1,6 +1,7 @@
-//! Keyed messages are forgotten when their window is over and *no* replica has them open: one that
-//! missed the ack would otherwise bring the message back to those that forgot it [F1]. Copies made by
-//! links are forgotten when their originals are over, too [F17].
+//! Garbage collection of deduplication keys. A keyed message is forgotten once its window has
+//! expired and *every* replica has settled it. Otherwise a replica that missed the ack would
+//! restore the message on the replicas that forgot it [F1]. A link copy is forgotten once its
+//! original is settled too [F17].
 
 use super::Maintenance;
 use crate::quorum::coordinator::StreamRef;
@@ -15,16 +16,17 @@ use tertulia_base::tasks::Task;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_store::WriteClass;
 
-/// Keyed messages looked at in one go.
+/// Number of keyed messages checked per request.
 const CHUNK: usize = 2_048;
-/// Keyed messages of one stream that are looked at in a row, before the next stream has its turn.
+/// Maximum number of keyed messages checked in one stream before moving on to the next stream.
 const PER_STREAM_MAX: usize = 100 * CHUNK;
-/// How long a message is remembered after its window. A retry from the window's last moment may be on its way for
-/// that long, and would store the message again at a replica that had forgotten it.
+/// How long a message is remembered after its window expires. A retry sent at the very end of the
+/// window can be in flight for this long, and would store the message again on a replica that had
+/// forgotten it.
 const GRACE_MS: u64 = (OPERATION_TIMEOUT.as_secs() + 1) * 1_000;
 
 impl Maintenance {
-    /// Worker: forgets keyed messages that are over. Runs for ever.
+    /// Runs the background task that forgets expired keyed messages. Never returns.
     pub async fn run_key_gc(self: Arc<Self>, task: Task) {
         loop {
             tokio::time::sleep(DEDUP_KEY_GC_INTERVAL).await;
@@ -37,7 +39,8 @@ impl Maintenance {
         }
     }
 
-    /// Forgets keyed messages that are over at every replica, in all streams in memory.
+    /// Forgets the keyed messages that are expired and settled on every replica, in all loaded
+    /// streams.
     pub async fn collect_keys(&self) {
         for cell in self.replica.cells_needing_maintenance() {
             if let Some(stream) = self.coordinator.find_stream(cell.generation) {
@@ -48,7 +51,7 @@ impl Maintenance {
     }
 
     async fn collect_stream_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
-        // One walk: there may be many that are open still.
+        // Scan only once, because many of the messages may still be unsettled.
         let ids = self.replica.with_state(cell, |state, now_ms| {
             state.retirable_keys(now_ms, GRACE_MS, PER_STREAM_MAX)
         });
@@ -59,10 +62,11 @@ impl Maintenance {
         }
     }
 
-    /// Forgets linked copies whose originals are settled at every replica of their source [F17].
+    /// Forgets link copies whose originals are settled on every replica of the source [F17].
     async fn collect_copy_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
         let replica = &self.replica;
-        // A source that does not answer is not asked again before the next round, and holds up no other.
+        // Skip an unresponsive source until the next round, so that it does not delay the other
+        // sources.
         let (mut after, mut unresponsive) = (None, BTreeSet::new());
         loop {
             let (copies, next) =
@@ -99,8 +103,8 @@ impl Maintenance {
         }
     }
 
-    /// Which copies have an original that no replica has open for the link's reader; `None` when a replica of
-    /// the source did not answer.
+    /// Returns, for each copy, whether every replica of the source has settled its original for the
+    /// link's reader. Returns `None` if a replica did not respond.
     async fn query_source(
         &self,
         (stream, reader): (Generation, SubscriptionId),
@@ -118,8 +122,9 @@ impl Maintenance {
         Some(copies.iter().map(|(id, _)| *id).zip(are_settled).collect())
     }
 
-    /// For which messages every replica says yes; `None` when one did not answer. A majority is not enough:
-    /// the replica that is away may be the one that missed the ack.
+    /// Returns, for each message, whether every replica confirms it, or `None` if a replica did not
+    /// respond. A majority is not enough, because the offline replica may be the one that missed
+    /// the ack.
     async fn confirm_on_all(
         &self,
         stream: &StreamRef,
@@ -136,8 +141,8 @@ impl Maintenance {
         Some(confirmed)
     }
 
-    /// Forgets those of some keyed messages that are over at every replica; `None` when that is not known, or
-    /// could not be written.
+    /// Forgets those of `ids` that are expired and settled on every replica. Returns `None` if that
+    /// could not be determined or the write failed.
     async fn collect_chunk(
         &self,
         stream: &StreamRef,
@@ -155,7 +160,7 @@ impl Maintenance {
             let changes = state.retire_keys(&ids, now_ms);
             replica.submit(admission, cell.generation, state, changes)
         });
-        // So that no more are forgotten than the disk keeps up with.
+        // Wait for the commit, so that garbage collection does not outpace the disk.
         ticket.await.ok().map(|_| ())
     }
 }

@@ -1,8 +1,8 @@
-//! Links: the broker itself copies messages from one stream into another [F17].
+//! Links, over which the broker copies messages from one stream to another [F17].
 //!
-//! The copy's dot and content are pure functions of its source, so that copying twice stores once;
-//! the target's majority comes first, then the settlement in the source. A crash between the two
-//! is repaired by doing it again.
+//! A copy's dot and content are pure functions of its source, so copying is idempotent. The copy is
+//! stored on a majority of the target before the original is settled in the source. After a crash
+//! between the two steps, the transfer is repeated.
 
 use super::Maintenance;
 use crate::operations::payloads::Payload;
@@ -29,23 +29,21 @@ use tertulia_protocol::op::{
 use tertulia_protocol::stream::{MessageState, Position};
 use tokio::time::Instant;
 
-/// A one-way connection from a reader of one stream into another stream.
+/// A one-way connection from a reader of one stream to another stream.
 #[derive(Clone)]
 pub struct Link {
-    /// Its name; the same for every node.
+    /// Identifies the link, and is the same on every node.
     pub id: LinkId,
-    /// Where messages are taken from.
     pub source: StreamRef,
-    /// The reader of the source whose messages are taken.
+    /// The reader whose messages are forwarded.
     pub reader: SubscriptionId,
-    /// Where they go.
     pub target: StreamRef,
-    /// What copies tell of where they come from.
+    /// The origin that is recorded in each copy.
     pub provenance: Provenance,
 }
 
 impl Link {
-    /// The link with fresh deadlines, for the next operation of a worker.
+    /// Returns the link with fresh deadlines, for a background task's next operation.
     #[must_use]
     pub fn with_new_deadline(&self) -> Self {
         Self {
@@ -56,27 +54,27 @@ impl Link {
     }
 }
 
-/// What a copy tells of where it comes from.
+/// The origin that is recorded in a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Provenance {
-    /// The topic it was published to.
+    /// The topic that the message was published to.
     Topic(String),
-    /// The place in which it died.
+    /// The queue or subscription in which the message was dead-lettered.
     DeadLetter(String),
 }
 
-/// A message under way.
+/// A copy to store in the target, with the position of its original.
 struct LinkCopy {
     position: Position,
     envelope: Arc<Envelope>,
 }
 
 impl Maintenance {
-    /// Forwards messages that were left behind, like [`Maintenance::forward`]. Skips a keyed one until a majority
-    /// holds it: it may yet lose its key to another message.
+    /// Forwards leftover messages, like [`Maintenance::forward`]. Skips a keyed message until a
+    /// majority stores it, because it may still lose its key to another message.
     ///
     /// # Errors
-    /// As [`Maintenance::forward`].
+    /// See [`Maintenance::forward`].
     pub async fn forward_leftovers(
         self: &Arc<Self>,
         link: &Link,
@@ -90,13 +88,14 @@ impl Maintenance {
         if positions.is_empty() { Ok(0) } else { self.forward(link, positions).await }
     }
 
-    /// Copies messages of the source into the target, then settles them in the source. Takes only those that
-    /// are ready, or dead if the link moves dead letters. Returns how many were moved; those that met an
-    /// obstacle stay where they are.
+    /// Copies messages from the source to the target, then settles them in the source. Only ready
+    /// messages are forwarded, or dead ones if this is a dead-letter link. Returns the number of
+    /// messages moved. Messages that fail stay in the source.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the source is gone or cannot be read, or the first obstacle when nothing
-    /// could be moved, or not all that fits into memory at once.
+    /// Returns [`ReplicaError`] if the source is deleted or unreadable. Messages are moved in
+    /// batches that fit in memory. If no message of a batch can be moved, returns that batch's
+    /// first error.
     pub async fn forward(
         self: &Arc<Self>,
         link: &Link,
@@ -116,7 +115,7 @@ impl Maintenance {
         let (mut moved, mut result, mut blocked_groups) = (0, Ok(()), BTreeSet::new());
         while !pending.is_empty() && result.is_ok() {
             let positions = pending.iter().map(|((position, _), _)| *position).collect();
-            // As much as fits into memory at once.
+            // Read only as much as fits in memory.
             let payloads =
                 self.operations.read_payloads(&link.source, positions, RECEIVE_BYTES_MAX).await;
             if payloads.is_empty() || link.source.deadline.remaining().is_zero() {
@@ -135,7 +134,7 @@ impl Maintenance {
                 match self.move_copies(link, copies).await {
                     Ok(moved_now) => {
                         moved += moved_now;
-                        // What comes later must not overtake the rest.
+                        // Later messages must not overtake the ones that were not moved.
                         if moved_now < count && matches!(link.provenance, Provenance::Topic(_)) {
                             break;
                         }
@@ -151,7 +150,8 @@ impl Maintenance {
         result.map(|()| moved)
     }
 
-    /// Those of some messages that a link may move now, in order, each with its death if it is dead.
+    /// Returns the messages among `positions` that the link may move now, in order, each with its
+    /// dead-letter record if it is dead.
     async fn filter_movable(
         &self,
         link: &Link,
@@ -180,7 +180,8 @@ impl Maintenance {
         Ok(ready.into_iter().map(|position| (position, None)).collect())
     }
 
-    /// The copies of what was read. `blocked_groups`: the groups of which a message stays, so that later ones stay too.
+    /// Builds copies of the messages that were read. `blocked_groups` collects the groups in which
+    /// a message stays behind, so that later messages of those groups stay too.
     fn build_copies(
         &self,
         link: &Link,
@@ -211,8 +212,8 @@ impl Maintenance {
                     ));
                     has_loop |= copies.len() == count;
                 }
-                // Perhaps only this link reads the message: if the hole were not noted, it would never be
-                // repaired.
+                // This link may be the message's only reader. Unless the corruption is recorded
+                // here, it would never be repaired.
                 Some(None) => self.replica.mark_message_corrupt(cell, position),
                 None => {}
             }
@@ -232,9 +233,9 @@ impl Maintenance {
         copies
     }
 
-    /// Leases dead letters, which clients may receive or redrive too, and drops the copies of those not won.
-    /// All other messages of a link are read by it alone. Returns the settlement for each message that is
-    /// left.
+    /// Leases dead letters, because clients may also receive or redrive them, and drops the copies
+    /// of those that could not be leased. Other messages need no lease, because only the link reads
+    /// them. Returns the settlement for each remaining message.
     async fn lease_sources(
         self: &Arc<Self>,
         link: &Link,
@@ -257,8 +258,8 @@ impl Maintenance {
         Ok(leases)
     }
 
-    /// Stores copies in the target, in order, as many as fit. A full queue refuses a batch as a whole, so
-    /// smaller ones are tried.
+    /// Stores as many copies in the target as fit, in order. A full queue rejects an entire batch,
+    /// so a rejected batch is retried in smaller pieces.
     async fn store_copies(self: &Arc<Self>, link: &Link, copies: &[LinkCopy]) -> Vec<StoreOutcome> {
         let is_rejected = |it: &StoreOutcome| {
             matches!(it, StoreOutcome::NotStored(ReplicaError::Full | ReplicaError::TooManyKeys))
@@ -271,7 +272,7 @@ impl Maintenance {
             if outcomes.iter().all(|it| matches!(it, StoreOutcome::Done { .. })) {
                 stored.extend(outcomes);
             } else if !outcomes.iter().all(is_rejected) {
-                // What comes later must not overtake it.
+                // Later copies must not overtake this batch.
                 stored.extend(outcomes);
                 stored.resize(copies.len(), StoreOutcome::NotStored(ReplicaError::Overloaded));
             } else if batch.len() > 1 && !link.target.deadline.remaining().is_zero() {
@@ -318,7 +319,7 @@ impl Maintenance {
             }
         }
         if matches!(link.provenance, Provenance::DeadLetter(_)) {
-            // What could not be moved is dead as before.
+            // Messages that could not be moved remain dead.
             let withdraw = |ack: SettleItem| SettleItem { action: SettleAction::Withdraw, ..ack };
             let withdraw = leases.into_values().map(withdraw).collect();
             self.operations.withdraw_items(&link.source, link.reader, withdraw);
@@ -332,8 +333,8 @@ impl Maintenance {
         }
     }
 
-    /// The copy of a message; `None` after too many hops. Its name and content hash depend on the message and
-    /// the link alone, so that all nodes make the same copy.
+    /// Builds the copy of a message, or returns `None` if it exceeds the hop limit. The dot and
+    /// content hash depend only on the message and the link, so all nodes build the same copy.
     fn build_copy(
         &self,
         link: &Link,
@@ -347,8 +348,8 @@ impl Maintenance {
             metrics::counter!("tertulia_link_loops_total").increment(1);
             return None;
         }
-        // The content hash leaves out when and why the message died, now or before: replicas may differ in
-        // that, and it is still one copy [F2].
+        // The content hash excludes the time and reason of this and any earlier dead-lettering.
+        // Replicas may disagree on those, and must still produce the same copy [F2].
         let (info, traceparent) = (content.dead_letter.take(), content.traceparent.take());
         let mac = self.operations.copy_mac(&link.target, &content.to_bytes(), source);
         (content.dead_letter, content.traceparent) = (info, traceparent);
@@ -372,7 +373,7 @@ impl Maintenance {
         };
         let dot = source.dot.derive_copy(route, hop);
         let is_dead_letter = matches!(link.provenance, Provenance::DeadLetter(_));
-        // Only a keyed copy names its original: the dot of a numbered one tells it.
+        // Only a keyed copy references its original. A sequenced copy's dot already identifies it.
         let original = dot.key().map(|_| {
             let (stream, reader) = (link.source.generation, link.reader);
             Arc::new(Original { stream, reader, dot: source.dot, is_dead_letter })
@@ -384,9 +385,9 @@ impl Maintenance {
             dot,
             content_mac: mac,
             group: self.operations.group_hash(&link.target, &content),
-            // It waited in the source; here it is due.
+            // The delay already elapsed in the source.
             delay_ms: 0,
-            // A time to live ends with the message's death [R35].
+            // The TTL no longer applies once a message is dead-lettered [R35].
             ttl_ms: if is_dead_letter || source.ttl_ms == 0 { 0 } else { ttl_ms },
             waited_ms: now_ms.saturating_sub(source.sent_ms),
             dedup: None,
@@ -400,10 +401,11 @@ impl Maintenance {
         Some(LinkCopy { position, envelope })
     }
 
-    /// Places after `after` whose messages a link may move now; and where to go on, `None` at the end.
+    /// Returns the positions after `after` that the link may move now, and a cursor to continue
+    /// from (`None` at the end).
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     pub async fn scan_movable(
         &self,
         link: &Link,

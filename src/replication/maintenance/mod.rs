@@ -1,5 +1,5 @@
-//! Background work on messages: expiry, dead letters, links, and forgetting keys and numbers that are no
-//! longer needed.
+//! Background work on messages: expiry, dead-lettering, links, and garbage collection of
+//! deduplication keys and sequence numbers.
 
 pub(super) mod close_gaps;
 pub mod expiry;
@@ -14,7 +14,7 @@ use super::replica::Replica;
 use std::sync::Arc;
 use tertulia_base::tasks::TaskRegistry;
 
-/// Streams in which ended boots are forgotten in one round.
+/// Maximum number of streams whose past incarnations are pruned in one round.
 const PRUNE_MAX: usize = 16;
 
 /// Runs the background work on messages.
@@ -35,8 +35,8 @@ impl Maintenance {
         })
     }
 
-    /// Workers: compare streams with their other replicas. Run for ever, and do nothing as long as this node
-    /// has no vote.
+    /// Runs the background tasks that compare streams with their other replicas. Never returns. The
+    /// tasks start only once this node may vote.
     pub async fn run_repair(self: Arc<Self>, tasks: Arc<TaskRegistry>) {
         let layouts = self.coordinator.layouts().clone();
         while !layouts.is_voter() {
@@ -50,14 +50,15 @@ impl Maintenance {
         );
     }
 
-    /// Finds work that was left undone, in rounds. Runs for ever.
+    /// Periodically looks for unfinished work. Never returns.
     async fn run_rounds(&self) {
         let replica = &self.replica;
         loop {
             self.repairer.sleep_with_jitter().await;
             self.repairer.check_corrupt_messages().await;
             let mut pruned = 0;
-            // A new dispatcher finds here what the last one has left to drop or to bury.
+            // This is how a new dispatcher finds messages that its predecessor did not expire or
+            // dead-letter.
             for cell in replica.cells_needing_maintenance() {
                 if cell.decide(|stream| {
                     stream.readers().iter().any(|id| stream.has_maintenance_due(*id))
@@ -65,7 +66,7 @@ impl Maintenance {
                     cell.schedule_maintenance();
                 }
                 cell.renotify();
-                // A step of the cluster clock may have made delayed messages due.
+                // A jump in the cluster clock may have made delayed messages due.
                 if let Some(at_ms) = replica.with_state(&cell, |stream, _| stream.next_wake_ms()) {
                     replica.timers().set(&cell, at_ms);
                 }

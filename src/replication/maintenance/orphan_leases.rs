@@ -1,5 +1,5 @@
-//! Old grants are checked with the other replicas: one that no majority can have confirmed would hide its
-//! messages until it runs out [F10].
+//! Checks old grants against the other replicas. A grant that never reached a majority would
+//! otherwise hide its messages until it expires [F10].
 
 use super::Maintenance;
 use crate::quorum::coordinator::StreamRef;
@@ -20,13 +20,13 @@ use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::stream::Stream;
 use tertulia_store::{Ticket, WriteClass};
 
-/// Grants checked in one go.
+/// Number of grants checked per batch.
 const CHUNK: usize = 256;
-/// How long the other replicas have to answer.
+/// How long the other replicas have to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Replica {
-    /// Promises durably to refuse these ballots, except those whose lease runs here.
+    /// Durably promises to reject these ballots, except those with an active lease on this replica.
     pub(crate) async fn disown(
         &self,
         header: &OpHeader,
@@ -47,7 +47,7 @@ impl Replica {
         Ok((ticket, Response::BallotsRejected(disowned)))
     }
 
-    /// Undoes what a request was granted here, and grants it nothing more [R25].
+    /// Revokes a request's grants on this replica, and rejects any further grants to it [R25].
     pub(crate) async fn withdraw(
         &self,
         header: &OpHeader,
@@ -65,7 +65,7 @@ impl Replica {
 }
 
 impl Maintenance {
-    /// Worker: checks old grants now and then. Runs for ever.
+    /// Runs the background task that periodically checks old grants. Never returns.
     pub async fn run_grant_checks(self: Arc<Self>, task: Task) {
         loop {
             tokio::time::sleep(ORPHAN_CHECK_AGE / 2).await;
@@ -78,7 +78,7 @@ impl Maintenance {
         }
     }
 
-    /// Checks the grants of that age at this node's replica that were not checked yet.
+    /// Checks the local replica's unchecked grants that are older than `age`.
     pub async fn check_grants(&self, age: Duration) {
         for cell in self.replica.cells_needing_maintenance() {
             if let Some(stream) = self.coordinator.find_stream(cell.generation) {
@@ -104,8 +104,8 @@ impl Maintenance {
         }
     }
 
-    /// Asks the other replicas which leases that run for longer than `threshold` are over. If this one missed the
-    /// settlement, it would hide the messages until the leases run out.
+    /// Queries the other replicas about leases with more than `threshold` remaining. If this
+    /// replica missed their settlement, it would hide the messages until the leases expire.
     async fn check_long_leases(
         &self,
         stream: &StreamRef,
@@ -129,7 +129,7 @@ impl Maintenance {
                 self.repairer.call_peer(node, request)
             };
             for response in join_all(peers.map(query)).await {
-                // A replica that does not answer now is asked again before long.
+                // An unresponsive replica is queried again in the next round.
                 let Ok(RepairResponse::Attempts(mut attempts)) = response else { continue };
                 attempts.retain(|attempt| !matches!(attempt.state, LeaseState::Leased { .. }));
                 if attempts.is_empty() {
@@ -179,8 +179,8 @@ impl Maintenance {
             if is_read_quorum(&stream.view, &disowned_by) {
                 self.drop_orphan(cell, reader, *ballot);
             } else {
-                // Another replica has the lease too, so it stands. If one did not answer, it is checked
-                // again.
+                // The grant stays, because another replica may have the lease too. If a replica did
+                // not respond, the grant is checked again later.
                 let is_conclusive = responses.len() == peers.len();
                 let recheck_ms = (!is_conclusive).then(|| replica.service_clock().now_ms());
                 cell.decide(|state| state.mark_grant_checked(reader, ballot.0, recheck_ms));
@@ -198,7 +198,7 @@ impl Maintenance {
         let Ok(admission) = replica.admit(WriteClass::Reserve, CHUNK * ROW_BYTES) else { return };
         metrics::counter!("tertulia_orphan_leases_total").increment(1);
         tracing::info!(stream = %cell.generation, "dropped orphan lease [F10]");
-        // The ticket is not awaited: whatever depends on this change is committed after it.
+        // No need to await the ticket, because any dependent change is committed after this one.
         let _ticket = replica.decide(cell, reader, |stream, now_ms| {
             let changes = stream.drop_grant(reader, ballot, now_ms);
             replica.submit(admission, cell.generation, stream, changes)

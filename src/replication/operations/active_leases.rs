@@ -1,4 +1,5 @@
-//! Finds the lease that runs on a message, for a manager who ends it without its receipt [R57].
+//! Finds the active lease on a message, so that a manager can force-release it without the
+//! receipt [R57].
 
 use super::Operations;
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
@@ -18,7 +19,7 @@ use tertulia_store::Ticket;
 use tokio::sync::Notify;
 
 impl Replica {
-    /// Answers with the consumer's lease that runs on a message here, if there is one.
+    /// Returns the active consumer lease on a message on this replica, if any.
     pub(crate) async fn active_lease(
         &self,
         header: &OpHeader,
@@ -27,7 +28,8 @@ impl Replica {
     ) -> Result<(Ticket, Response), ReplicaError> {
         let cell = self.cell_for(header).await?;
         let active = self.decide(&cell, reader, |state, now_ms| {
-            // The broker's own leases have no holder's name: it is moving or dropping the message.
+            // The broker's internal leases, which it takes to move or drop a message, have an empty
+            // holder name.
             let is_consumer_lease = state.lease_holder(reader, dot) != Some("");
             state
                 .attempt(reader, dot)
@@ -39,11 +41,12 @@ impl Replica {
 }
 
 impl Operations {
-    /// The leases that a majority of the replicas may have on a message, the latest first. There is more than one only
-    /// if a replica does not answer. A lease that only a minority has is left out: it reached no consumer, or has ended.
+    /// Returns the leases on a message that a majority may have, newest first. There can be more
+    /// than one only if a replica does not respond. A lease on only a minority is omitted, because
+    /// it either never reached a consumer or is no longer active.
     ///
     /// # Errors
-    /// When no majority answers: why a replica refused, if one did.
+    /// Fails if no majority responds. The error contains a replica's rejection, if there was one.
     pub async fn active_leases(
         &self,
         stream: &StreamRef,
@@ -81,7 +84,7 @@ impl Operations {
                     .all(|lease| reports.has_majority(view, |it| is_same(it, lease)))
             },
         );
-        // A silent replica must not keep a manager from ending a lease.
+        // An unresponsive replica must not block a force release.
         let grace_period = async {
             majority.notified().await;
             tokio::time::sleep(COUNT_TIMEOUT).await;
@@ -95,7 +98,7 @@ impl Operations {
     }
 }
 
-/// The lease that runs on a message at each replica that has answered.
+/// The active lease on a message, as reported by each replica that has responded.
 #[derive(Default)]
 struct LeaseReports(BTreeMap<NodeId, Option<Attempt>>);
 
@@ -104,7 +107,7 @@ fn is_same(report: &Option<Attempt>, lease: &Attempt) -> bool {
 }
 
 impl LeaseReports {
-    /// Whether a majority has answered with a report that counts.
+    /// Returns whether a majority has sent a report that satisfies `predicate`.
     fn has_majority(&self, view: &View, predicate: impl Fn(&Option<Attempt>) -> bool) -> bool {
         is_quorum(
             view,
@@ -112,7 +115,8 @@ impl LeaseReports {
         )
     }
 
-    /// The reported leases that have a majority if the silent replicas have them too, the latest first.
+    /// Returns the reported leases that would have a majority if the unresponsive replicas had them
+    /// too, newest first.
     fn candidates(&self, view: &View) -> Vec<Attempt> {
         let is_candidate = |lease: &Attempt| {
             let may_have =

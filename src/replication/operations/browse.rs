@@ -1,4 +1,4 @@
-//! Browsing: looks at messages without leasing them.
+//! Reads messages without leasing them.
 
 use super::Operations;
 use super::payloads::Payload;
@@ -16,97 +16,91 @@ use tertulia_protocol::message::envelope::{Content, Header, Reason, StoredMessag
 use tertulia_protocol::op::{ReplicaError, SettleItem};
 use tertulia_protocol::stream::{MessageId, MessageState, Position};
 
-/// Places looked at in one go.
+/// Number of positions per disk scan.
 const SCAN_SIZE: usize = 512;
-/// Strides per request. A search for rare messages in a long queue ends there, with a cursor to go on.
+/// Maximum number of scans per request. A search for rare messages in a long queue stops at this
+/// limit and returns a cursor.
 const SCANS_MAX: usize = 64;
 
-/// How many messages of a reader are in which state.
+/// A reader's message counts by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stats {
-    /// Waiting to be received.
     pub ready: u64,
-    /// Under a running lease.
     pub leased: u64,
-    /// Not due yet.
     pub delayed: u64,
-    /// Dead.
     pub dead: u64,
-    /// Bytes of all of them, as kept.
+    /// Total stored size of the messages.
     pub bytes: u64,
-    /// How long the oldest has been here, in ms; 0: there is none.
+    /// Age of the oldest message, or 0 if there are no messages.
     pub oldest_age_ms: u64,
-    /// Receivers that wait at this node.
+    /// Number of consumers waiting on this node.
     pub waiting: usize,
 }
 
-/// What a stream keeps for all its readers.
+/// A stream's totals across all its readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// Messages, each once.
+    /// Number of distinct messages.
     pub messages: u64,
-    /// Bytes of all of them, as kept.
+    /// Total stored size of the messages.
     pub bytes: u64,
-    /// Rows of a purge are still being removed.
+    /// Whether purged rows are still being deleted.
     pub is_being_purged: bool,
 }
 
-/// Which messages to look at.
+/// Selects the messages to browse.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct BrowseOptions {
-    /// Only those in this state.
+    /// Only include messages in this state.
     pub state: Option<MessageState>,
-    /// Only those that may be dead letters of other queues.
+    /// Only include messages that may be dead letters from other queues.
     pub only_dead_letters: bool,
-    /// Only those behind this place.
+    /// Only include messages after this position.
     pub after: Option<Position>,
-    /// Messages at most.
+    /// Maximum number of messages.
     pub limit: usize,
-    /// Bytes of payloads at most, but one message always fits.
+    /// Maximum total payload size. The first message is returned even if it is larger.
     pub bytes_max: usize,
 }
 
-/// A message that was looked at.
+/// A message returned by browsing.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MessageSnapshot {
-    /// Where it is in the order.
+    /// Position in dispatch order.
     pub position: Position,
-    /// Its state.
     pub state: MessageState,
-    /// The clear part.
+    /// The unencrypted header.
     pub header: Header,
-    /// What was sent.
     pub content: Content,
-    /// Leases so far.
     pub receive_count: u32,
-    /// Failures so far.
     pub failure_count: u32,
-    /// When its lease ends, in ms from now.
+    /// Time until the lease expires, if the message is leased.
     pub lease_expires_in_ms: Option<u64>,
-    /// When it is due, in ms from now.
+    /// Time until the message is due, if it is delayed.
     pub due_in_ms: Option<u64>,
-    /// The name of the user who has it.
+    /// User name of the lease holder.
     pub holder: Option<String>,
-    /// When and why it died.
+    /// When and why the message was dead-lettered.
     pub dead_letter: Option<DeadLetterRecord>,
-    /// It is dead, or was redriven in place: its time to live holds no more [R35].
+    /// Whether the message is dead or was redriven in place, in which case its TTL no longer
+    /// applies [R35].
     pub was_dead_lettered: bool,
-    /// Why it failed last, if it is dead and its consumer gave a reason.
+    /// The last failure reason, if the message is dead and its consumer gave one.
     pub failure_reason: Option<Reason>,
-    /// When it is dropped, in ms from now.
+    /// Time until the message expires.
     pub expires_in_ms: u64,
 }
 
-/// Messages that were looked at.
+/// A page of browsed messages.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct BrowsePage {
-    /// In dispatch order.
+    /// The messages in dispatch order.
     pub items: Vec<MessageSnapshot>,
-    /// Where to go on; none: there are no more.
+    /// Cursor for the next page, or `None` on the last page.
     pub next: Option<Position>,
 }
 
-/// What is known of a message without its payload.
+/// The state of a message that is available without reading its payload.
 struct MessageStatus {
     position: Position,
     state: MessageState,
@@ -175,7 +169,7 @@ impl MessageStatus {
         }
     }
 
-    /// Whether a browse for this state shows the message.
+    /// Returns whether the message passes a state filter.
     fn matches(&self, filter: Option<MessageState>) -> bool {
         let visible = match self.state {
             MessageState::Settled | MessageState::Expired => return false,
@@ -188,7 +182,7 @@ impl MessageStatus {
 }
 
 impl Operations {
-    /// Counts a reader's messages as this replica has them.
+    /// Counts a reader's messages on the local replica.
     pub(crate) async fn local_stats(
         &self,
         stream: &StreamRef,
@@ -197,7 +191,7 @@ impl Operations {
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
         let counts = replica.decide(&cell, reader, |state, _| state.counts(reader));
-        // Those that failed too often count as dead, as browsing shows them.
+        // Messages that failed too often count as dead, consistent with browsing.
         let dead = counts.dead + counts.failed;
         let mut oldest_age_ms = 0;
         if counts.ready + counts.leased + counts.delayed + dead > 0 {
@@ -218,8 +212,8 @@ impl Operations {
         })
     }
 
-    /// How much longer leases run, in ms, as far as this node's replica knows by itself: 0 for one that was
-    /// settled or given back; `None` if it does not know.
+    /// Returns the remaining time of each lease in ms, according to the local replica only. The
+    /// value is 0 for a settled or released lease, and `None` if the replica does not know.
     #[must_use]
     pub fn remaining_lease_ms(
         &self,
@@ -238,7 +232,8 @@ impl Operations {
                         LeaseState::Leased { until_ms } => Some(until_ms - now_ms),
                         LeaseState::Released { .. } | LeaseState::Dead => Some(0),
                     },
-                    // This replica missed the lease, or granted another one that no majority did.
+                    // This replica missed the lease, or granted another one that did not reach a
+                    // majority.
                     Some(_) => None,
                     None => state.is_settled(reader, dot).then_some(0),
                 }
@@ -247,10 +242,11 @@ impl Operations {
         })
     }
 
-    /// Counts what a stream keeps for all its readers, each message once. Reads no disk.
+    /// Returns a stream's totals across all its readers, counting each message once. Does not read
+    /// from disk.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     pub async fn totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
         let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) else {
             return self.local_totals(stream).await;
@@ -273,7 +269,7 @@ impl Operations {
         }))
     }
 
-    /// A reader's places on the disk.
+    /// Reads a page of a reader's positions from disk.
     pub(crate) async fn scan_positions(
         &self,
         stream: &StreamRef,
@@ -282,17 +278,17 @@ impl Operations {
         limit: usize,
     ) -> Result<scan::PositionPage, ReplicaError> {
         let (store, generation) = (self.replica.store().clone(), stream.generation);
-        // What is queued for the disk must be on it before the disk is asked.
+        // Wait for queued writes, so that the scan sees them.
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let read = move || scan::positions(&store, generation, reader, after, limit);
         let read = blocking(&**self.replica.spawn(), read).await;
         read.map_err(|error| self.replica.handle_read_error(generation, &error))
     }
 
-    /// Where these messages are, as far as they are known here.
+    /// Returns the positions of the given messages, omitting those unknown to this replica.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     pub async fn positions_of(
         &self,
         stream: &StreamRef,
@@ -302,11 +298,12 @@ impl Operations {
         Ok(cell.decide(|state| ids.iter().filter_map(|id| state.position_of(*id)).collect()))
     }
 
-    /// Looks at a reader's messages in dispatch order. The page leaves out none that was acknowledged before the
-    /// call [F27]. Nothing changes.
+    /// Returns a page of a reader's messages in dispatch order, without changing them. The page
+    /// omits no message whose send was acknowledged before the call [F27].
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or cannot be read, or too few replicas respond.
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas
+    /// respond.
     pub async fn browse(
         &self,
         stream: &StreamRef,
@@ -323,7 +320,8 @@ impl Operations {
             };
         }
         let cell = self.replica.cell(stream.generation).await?;
-        // The first try may find damaged messages, which the second one copies from the other replicas.
+        // The first attempt may find corrupt messages, which the second attempt fetches from the
+        // other replicas.
         for _ in 0..2 {
             if !self.repairer.sync_with_read_quorum(stream, tokio::time::Instant::now()).await {
                 return Err(ReplicaError::Behind);
@@ -336,7 +334,8 @@ impl Operations {
         Err(ReplicaError::Behind)
     }
 
-    /// A page of this replica's messages. Fails with [`ReplicaError::Behind`] if one of them is damaged.
+    /// Reads a page from the local replica. Fails with [`ReplicaError::Behind`] if one of its
+    /// messages is corrupt.
     async fn read_page(
         &self,
         (stream, cell): (&StreamRef, &Arc<StreamCell>),
@@ -411,7 +410,7 @@ impl Operations {
                     stream.decrypt(&stored.envelope).map(|content| (stored, content))
                 }
                 Some(Payload::Missing) => None,
-                // There is enough already: the next page begins here.
+                // The page is full, so the next page starts here.
                 Some(Payload::Skipped) | None => {
                     page.next = last;
                     break;
@@ -427,7 +426,8 @@ impl Operations {
             }
             last = Some(position);
         }
-        // The only replica lists what is intact, and reports the rest in its health.
+        // A sole replica lists the intact messages, and reports the corrupt ones in its health
+        // status.
         if has_corrupt && stream.view.replicas().len() > 1 {
             Err(ReplicaError::Behind)
         } else {
@@ -435,10 +435,10 @@ impl Operations {
         }
     }
 
-    /// Looks at one message; `None` when it is not there (any more).
+    /// Returns one message, or `None` if it does not exist.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     pub async fn find(
         &self,
         stream: &StreamRef,
@@ -471,7 +471,8 @@ impl Operations {
         drop(permit);
         let (Some((stored, content)), Some(status)) = (decrypted, status) else {
             self.replica.mark_message_corrupt(&cell, position);
-            // What does not open is there all the same [G18]: another replica may have it whole.
+            // A message that cannot be decrypted still exists [G18], and another replica may have
+            // an intact copy.
             let is_unsettled =
                 replica.decide(&cell, reader, |state, _| state.is_pending(reader, position.1));
             return if is_unsettled { Err(ReplicaError::Behind) } else { Ok(None) };
@@ -499,8 +500,8 @@ impl Operations {
         }
     }
 
-    /// The place of an open message. `None` only after so many replicas were asked that no message on a
-    /// majority can be missed [F27].
+    /// Returns the position of an unsettled message. Returns `None` only after querying enough
+    /// replicas that a message stored on a majority cannot be missed [F27].
     pub(crate) async fn locate(
         &self,
         cell: &Arc<StreamCell>,

@@ -1,7 +1,8 @@
-//! The counts of all streams at once, for people to look at. No decision depends on them.
+//! Stats for all streams in the cluster. They are for display only, and no decision depends on
+//! them.
 //!
-//! A node counts only its copies in memory, so counting asks neither the disk nor another node. It tells other nodes
-//! the counts of the streams that it dispatches: over all nodes, each stream is then counted once.
+//! A node counts only its loaded replicas, so counting needs no disk or network I/O. It reports
+//! only the streams that it dispatches, so each stream is counted once across the cluster.
 
 use super::Operations;
 use super::stats::SyncState;
@@ -15,34 +16,35 @@ use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{PEER_STATS_TIMEOUT, STATS_READERS_MAX};
 use tokio::time::Instant;
 
-/// What a queue or subscription holds, as one replica has it.
+/// The stats of a queue or subscription on one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReaderStats {
     /// The generation of the queue's or the subscription's record.
     pub generation: Generation,
-    /// Messages that are ready, leased, delayed and dead.
+    /// Numbers of ready, leased, delayed and dead messages.
     pub messages: [u64; 4],
-    /// Bytes of all of them, as kept.
+    /// Total stored size of the messages.
     pub bytes: u64,
-    /// When the oldest was sent that is ready or leased, wall time in ms.
+    /// Wall-clock send time of the oldest ready or leased message.
     pub oldest_sent_ms: Option<u64>,
-    /// Messages that were stored while this replica dispatched. It begins anew when the stream is loaded again.
+    /// Number of messages stored while this replica was the dispatcher. Resets when the stream is
+    /// reloaded.
     pub arrivals: u64,
-    /// Receivers that wait at this replica.
+    /// Number of consumers waiting on this replica.
     pub waiting: u64,
-    /// Replicas that are away or behind.
+    /// Number of replicas that are offline or lagging.
     pub replicas_behind: u64,
     /// Whether this replica is the dispatcher.
     pub is_dispatcher: bool,
 }
 
-/// The last counts of this node, and until when they serve further calls.
+/// This node's most recent stats, with their expiry time.
 #[derive(Default)]
 pub(super) struct StatsCache(Mutex<Option<(Instant, Arc<[ReaderStats]>)>>);
 
 impl Operations {
-    /// The counts of all readers in memory, the deepest first. Counting takes at most a twentieth of a core: calls
-    /// that come sooner get the last counts again.
+    /// Returns the stats of all loaded readers, largest backlog first. The result is cached long
+    /// enough that counting uses at most 5% of a core.
     #[must_use]
     pub fn count_loaded(&self) -> Arc<[ReaderStats]> {
         let mut cache = self.stats_cache.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -55,7 +57,7 @@ impl Operations {
         cache.get_or_insert_with(count).1.clone()
     }
 
-    /// Makes the next call count anew.
+    /// Clears the cache, so that the next call counts again.
     #[cfg(any(test, feature = "checks"))]
     pub fn clear_stats_cache(&self) {
         self.stats_cache.0.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -99,7 +101,8 @@ impl Operations {
         readers
     }
 
-    /// The counts that this node tells others: those of the [`STATS_READERS_MAX`] deepest readers that it dispatches.
+    /// Returns the stats that this node reports to its peers: those of the [`STATS_READERS_MAX`]
+    /// readers with the largest backlogs among the readers that it dispatches.
     pub(crate) async fn count_dispatched(self: &Arc<Self>) -> Vec<ReaderStats> {
         let operations = self.clone();
         let count = move || {
@@ -109,7 +112,8 @@ impl Operations {
         blocking(&**self.replica.spawn(), count).await
     }
 
-    /// The counts that each member tells within [`PEER_STATS_TIMEOUT`], and this node's own.
+    /// Collects the stats of this node and of each member that responds within
+    /// [`PEER_STATS_TIMEOUT`].
     pub async fn cluster_stats(self: &Arc<Self>) -> Vec<(NodeId, Vec<ReaderStats>)> {
         let query = async |node| match self
             .forward(node, ForwardRequest::ClusterStats, PEER_STATS_TIMEOUT)

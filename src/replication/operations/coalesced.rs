@@ -1,4 +1,4 @@
-//! The requests that are gathered: short sends, receives and settlements.
+//! The requests that can be coalesced: small sends, receives and settlements.
 
 use super::Operations;
 use super::coalescer::{Coalesce, QueuedRequest};
@@ -16,21 +16,22 @@ use tertulia_base::limits::INLINE_WORK_BYTES_MAX;
 use tertulia_protocol::op::{Reasons, ReplicaError, SettleItem};
 use tokio::sync::oneshot;
 
-/// Messages and bytes up to which a request is gathered. A longer one pays for its own quorum.
+/// Size limits for coalescing. A larger request gets its own quorum round.
 const SMALL_MESSAGES_MAX: usize = 16;
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
-/// Whether a request is short enough to be gathered.
+/// Returns whether a request is small enough to be coalesced.
 pub(super) fn is_small(request: &impl Coalesce) -> bool {
     let (messages, bytes) = request.size();
     (1..=SMALL_MESSAGES_MAX).contains(&messages) && bytes <= SMALL_BYTES_MAX
 }
 
-/// The requests of a batch that have no answer yet, each with the positions of its messages in the batch.
+/// The requests in a batch that still await a response, each with the index range of its messages
+/// in the batch.
 struct PendingRequests<T>(Vec<(Range<usize>, oneshot::Sender<Vec<T>>)>);
 
 impl<T> PendingRequests<T> {
-    /// Of requests with so many messages each, in order.
+    /// Takes each request's message count and response channel, in batch order.
     fn new(requests: impl Iterator<Item = (usize, oneshot::Sender<Vec<T>>)>) -> Self {
         let mut end = 0;
         let with_range = |(count, reply)| {
@@ -40,7 +41,7 @@ impl<T> PendingRequests<T> {
         Self(requests.map(with_range).collect())
     }
 
-    /// Answers each request for all of whose messages the outcome is certain.
+    /// Responds to each request whose messages all have a final outcome.
     fn respond(&mut self, outcome_at: &dyn Fn(usize) -> Option<T>) {
         for (range, reply) in std::mem::take(&mut self.0) {
             match range.clone().map(outcome_at).collect() {
@@ -51,7 +52,7 @@ impl<T> PendingRequests<T> {
     }
 }
 
-/// A send whose rights are checked, at a replica.
+/// An authorized send, running on a replica.
 pub(super) struct CoalescedSend {
     pub(super) operations: Arc<Operations>,
     pub(super) stream: StreamRef,
@@ -60,15 +61,17 @@ pub(super) struct CoalescedSend {
 }
 
 impl CoalescedSend {
-    /// The stream under the layout in force, which may have changed while the send waited. A node that is no
-    /// replica any more keeps the old view, and its own replica refuses that.
+    /// Returns the stream under the current layout, which may have changed while the send was
+    /// queued. A node that is no longer a replica keeps the old view, which its local replica then
+    /// rejects.
     fn current_stream(&self) -> Cow<'_, StreamRef> {
         let coordinator = &self.operations.coordinator;
         let current = Some(coordinator.with_current_view(&self.stream));
         current.filter(|it| coordinator.is_replica(it)).unwrap_or(Cow::Borrowed(&self.stream))
     }
 
-    /// Decides all sends as one; `None`: this replica takes none of their messages.
+    /// Stores all sends as one batch. Returns `None` if there is only one send, or if this replica
+    /// accepts none of the messages.
     async fn store_all(
         sends: &[Self],
         on_early: &mut EarlyOutcomes<'_>,
@@ -89,7 +92,8 @@ impl CoalescedSend {
 }
 
 impl Coalesce for CoalescedSend {
-    /// The stream, and whether there are keys: a replica that has too many refuses a whole request.
+    /// The stream, and whether the send has keys. A replica with too many keys rejects an entire
+    /// request.
     type Lane = (Generation, bool);
     type Outcome = Vec<StoreOutcome>;
 
@@ -109,7 +113,8 @@ impl Coalesce for CoalescedSend {
         vec![StoreOutcome::NotStored(ReplicaError::Overloaded); self.messages.len()]
     }
 
-    /// Each send is answered as soon as it is stored: one whose key the replicas disagree on needs all of them.
+    /// Responds to each send as soon as it is stored, because a send with a disputed key has to
+    /// wait for all replicas.
     fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let (sends, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
@@ -120,7 +125,8 @@ impl Coalesce for CoalescedSend {
             if let Some(stored) = stored {
                 return pending.respond(&|i| stored.get(i).cloned());
             }
-            // Nothing is stored, and the refusal may be due to one of them: each is judged by itself.
+            // Nothing was stored. A single send may have caused the rejection, so run each one
+            // separately.
             let retries = sends.iter().zip(pending.0).map(|(send, (_, reply))| async move {
                 let _ = reply.send(send.store_separately().await);
             });
@@ -129,7 +135,7 @@ impl Coalesce for CoalescedSend {
     }
 }
 
-/// A settlement whose receipts are checked, of leases that still run.
+/// A settlement of active leases whose receipts have been verified.
 pub(super) struct CoalescedSettlement {
     pub(super) operations: Arc<Operations>,
     pub(super) stream: StreamRef,
@@ -158,7 +164,8 @@ impl Coalesce for CoalescedSettlement {
         vec![SettleOutcome::Rejected(ReplicaError::Overloaded); self.items.len()]
     }
 
-    /// Each settlement is answered as soon as its own outcome is certain: that of a lost lease needs all replicas.
+    /// Responds to each settlement as soon as its outcome is final, because a lost lease has to
+    /// wait for all replicas.
     fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let Some((first, _)) = batch.first() else { return };
@@ -179,7 +186,8 @@ impl Coalesce for CoalescedSettlement {
     }
 }
 
-/// A receive without a key, at the node of its client. Several become one receive, whose messages are dealt out.
+/// A receive without a key, running on the client's node. Several are merged into one receive,
+/// whose messages are then distributed among them.
 pub(super) struct CoalescedReceive {
     pub(super) operations: Arc<Operations>,
     pub(super) stream: StreamRef,
@@ -187,10 +195,11 @@ pub(super) struct CoalescedReceive {
 }
 
 impl Coalesce for CoalescedReceive {
-    /// All that is wanted but the number of messages: one lease has one holder and one duration.
+    /// All options except the message count, because a lease has a single holder and duration.
     type Lane = (Generation, ReceiveOptions);
-    /// `None`: the batch got fewer messages than it wanted, and none was left for this receive. There may be more, so
-    /// it looks again, by itself, before it says "empty" [R26].
+    /// `None` means that the batch got fewer messages than requested and none was left for this
+    /// receive. More may be available, so the receive retries separately before it returns an empty
+    /// result [R26].
     type Outcome = Option<Result<LeasedBatch, ReceiveError>>;
 
     fn lane(&self) -> Self::Lane {
@@ -225,7 +234,8 @@ impl Coalesce for CoalescedReceive {
                 .await;
             let is_empty = received.as_ref().is_ok_and(|leased| leased.deliveries.is_empty());
             batch.retain(|(_, reply)| !reply.is_closed());
-            // What is not dealt out, or not taken by its client, is withdrawn when it is dropped [R25].
+            // Leases that are not distributed, or not taken by their client, are withdrawn on
+            // drop [R25].
             for (receive, reply) in batch {
                 let share = received
                     .as_mut()
@@ -240,8 +250,9 @@ impl Coalesce for CoalescedReceive {
 }
 
 impl Operations {
-    /// Whether a stream has so little room left of its `max_bytes` that sends go one by one. Another replica may count
-    /// more bytes than this one, and would refuse a whole batch for the sake of one message.
+    /// Returns whether a stream is so close to its `max_bytes` that sends must not be coalesced.
+    /// Another replica may count more bytes than this one, and would reject an entire batch because
+    /// of one message.
     pub(super) fn is_near_size_limit(&self, stream: &StreamRef) -> bool {
         let bytes_max = self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.bytes_max);
         let bytes = || {
@@ -252,10 +263,10 @@ impl Operations {
         bytes_max > 0 && bytes() + INLINE_WORK_BYTES_MAX as u64 > bytes_max / 2
     }
 
-    /// Leases messages that are there now. Empty: there is none.
+    /// Leases the messages that are available now. The batch is empty if there are none.
     ///
     /// # Errors
-    /// [`ReceiveError`], and nothing is leased.
+    /// Returns [`ReceiveError`] if the receive fails. No messages are leased in that case.
     pub async fn try_receive(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -266,7 +277,7 @@ impl Operations {
             stream: stream.clone(),
             options: options.clone(),
         };
-        // A keyed receive finds its leases again by its own id [F26].
+        // A keyed receive needs its own id to find its leases again [F26].
         if options.requester.is_none()
             && is_small(&receive)
             && let Some(received) =

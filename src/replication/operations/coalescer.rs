@@ -1,7 +1,8 @@
-//! Gathering: requests about one stream that come at once become one decision and one quorum.
+//! Coalesces concurrent requests on one stream into a single decision and quorum round.
 //!
-//! A request that finds a turn free runs at once, by itself. While two batches are under way further requests wait,
-//! and leave together when one of the two has ended. `quorum::batching` does the same a step later, for calls.
+//! A request runs immediately and alone if a permit is free. While two batches are in flight,
+//! further requests queue up, and run as one batch when either finishes. `quorum::batching` does
+//! the same for RPC calls, one layer down.
 
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::BoxFuture;
@@ -11,35 +12,36 @@ use tertulia_base::env::{Spawn, spawn_from_drop};
 use tertulia_base::limits::{COALESCE_WAIT_MAX, COALESCED_MESSAGES_MAX, INLINE_WORK_BYTES_MAX};
 use tokio::sync::oneshot;
 
-/// Batches under way at once in a lane: one that the disks commit, one that waits for them.
+/// Maximum number of batches in flight per lane: one being committed and one waiting for the disks.
 const IN_FLIGHT_MAX: usize = 2;
 
-/// A request, and where its outcome goes.
+/// A request and the channel for its outcome.
 pub(super) type QueuedRequest<R> = (R, oneshot::Sender<<R as Coalesce>::Outcome>);
 
-/// A request that may be decided together with others.
+/// A request that can be coalesced with others.
 pub(super) trait Coalesce: Sized + Send + 'static {
-    /// Only requests of one lane share a batch.
+    /// Only requests in the same lane share a batch.
     type Lane: Ord + Clone + Send;
     type Outcome: Send;
 
     fn lane(&self) -> Self::Lane;
     fn stream(&mut self) -> &mut StreamRef;
-    /// How many messages it is about, and how many bytes it carries.
+    /// Returns the request's size in messages and in bytes.
     fn size(&self) -> (usize, usize);
-    /// Its outcome when its time is over before it has begun.
+    /// Returns the outcome for a request whose deadline passed before it started.
     fn timeout_outcome(&self) -> Self::Outcome;
-    /// Decides requests under the view and the deadline of the first, and tells each its own outcome.
+    /// Runs a batch under the view and deadline of its first request, and sends each request its
+    /// outcome.
     fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()>;
 }
 
 struct LaneState<R: Coalesce> {
     in_flight: usize,
-    /// Bounded by the requests that a node works on at once.
+    /// Bounded by the node's limit on concurrent requests.
     queue: VecDeque<QueuedRequest<R>>,
 }
 
-/// The lanes in which a batch is under way.
+/// Tracks the lanes that have a batch in flight.
 pub(super) struct Coalescer<R: Coalesce> {
     lanes: Mutex<BTreeMap<R::Lane, LaneState<R>>>,
     spawn: Arc<dyn Spawn>,
@@ -54,7 +56,8 @@ impl<R: Coalesce> Coalescer<R> {
         self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Decides a request, by itself or in a batch. `None`: the node stops, and the outcome is unknown.
+    /// Runs a request, alone or in a batch. Returns `None` if the node is stopping, in which case
+    /// the outcome is unknown.
     pub(super) async fn submit(self: &Arc<Self>, request: R) -> Option<R::Outcome> {
         let ((reply, outcome), key) = (oneshot::channel(), request.lane());
         let immediate = {
@@ -75,7 +78,7 @@ impl<R: Coalesce> Coalescer<R> {
         outcome.await.ok()
     }
 
-    /// The next batch of a lane. If it is empty, the turn is free again.
+    /// Takes a lane's next batch. If the batch is empty, releases the permit.
     fn next_batch(&self, key: &R::Lane) -> Vec<QueuedRequest<R>> {
         let (mut lanes, mut batch) = (self.lanes(), Vec::<QueuedRequest<R>>::new());
         let Some(lane) = lanes.get_mut(key) else { return batch };
@@ -104,8 +107,9 @@ impl<R: Coalesce> Coalescer<R> {
     }
 }
 
-/// Whether a request may be decided under the stream of a batch's first: on the same record and view [F20, R3], and
-/// with half of its time at least. If so, the batch ends by the earlier of the two deadlines [R54].
+/// Returns whether a request can join a batch. Both must have the same record and view [F20, R3],
+/// and each must have at least half of the other's remaining time. If the request joins, the batch
+/// takes the earlier deadline [R54].
 fn try_join(batch: &mut StreamRef, next: &StreamRef) -> bool {
     let (batch_left, next_left) = (batch.deadline.remaining(), next.deadline.remaining());
     let fits = batch.header() == next.header()
@@ -116,7 +120,7 @@ fn try_join(batch: &mut StreamRef, next: &StreamRef) -> bool {
     fits
 }
 
-/// The right to have a batch under way. When it is dropped, the requests that wait get it.
+/// A permit to have one batch in flight. On drop, it passes to the queued requests.
 struct LanePermit<R: Coalesce> {
     coalescer: Arc<Coalescer<R>>,
     key: R::Lane,
@@ -126,7 +130,8 @@ impl<R: Coalesce> LanePermit<R> {
     async fn run(self, batch: Vec<QueuedRequest<R>>) {
         metrics::counter!("tertulia_requests_coalesced_total").increment(batch.len() as u64 - 1);
         let mut running = R::run(batch);
-        // A batch that waits for a silent replica must not hold up those that need only the others.
+        // A batch that waits for an unresponsive replica must not block batches that do not need
+        // that replica.
         if tokio::time::timeout(COALESCE_WAIT_MAX, &mut running).await.is_err() {
             drop(self);
             running.await;
@@ -157,10 +162,11 @@ mod tests {
     use tertulia_security::keys::DataKey;
     use tokio::time::Instant;
 
-    /// A request whose batch takes as long as its first one says.
+    /// A request with a run time. A batch takes as long as its first request.
     struct TimedRequest(StreamRef, Duration);
 
-    /// How many requests its batch had, and how many seconds the batch had left; `None`: it was too late.
+    /// The size of the request's batch and the seconds left until its deadline, or `None` if the
+    /// request timed out.
     type BatchInfo = Option<(usize, u64)>;
 
     impl Coalesce for TimedRequest {

@@ -1,5 +1,5 @@
-//! Why messages failed, in their consumers' words: encrypted before a replica sees it, and read only to show
-//! a dead letter.
+//! Failure reasons given by consumers. A reason is encrypted before it reaches a replica, and is
+//! read only to display a dead letter.
 
 use super::Operations;
 use super::receive::LeasedBatch;
@@ -13,7 +13,8 @@ use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::message::envelope::Reason;
 use tertulia_security::encryption::{decrypt_reason, encrypt_reason};
 
-/// The associated data of an encrypted reason: one of another stream or reader does not open.
+/// Returns the associated data for an encrypted reason, which prevents decrypting it for another
+/// stream or reader.
 fn associated_data(stream: &StreamRef, reader: SubscriptionId) -> [u8; 32] {
     let mut aad = [0; 32];
     aad[..16].copy_from_slice(&stream.generation.0);
@@ -22,7 +23,7 @@ fn associated_data(stream: &StreamRef, reader: SubscriptionId) -> [u8; 32] {
 }
 
 impl Operations {
-    /// Seals why a message failed, for a settlement.
+    /// Encrypts a failure reason for a settlement.
     #[must_use]
     pub fn encrypt_reason(
         &self,
@@ -35,9 +36,9 @@ impl Operations {
         encrypt_reason(key, &dot, &aad, reason.0.as_bytes(), self.coordinator.rng()).into()
     }
 
-    /// The last failure reason of each message. The disk is read only if one of them has a reason. A reason
-    /// that cannot be read or opened is logged and left out: a message without its reason is better than
-    /// none.
+    /// Returns the last failure reason of each message. Reads from disk only if at least one
+    /// message has a reason. A reason that cannot be read or decrypted is logged and omitted, so
+    /// that the message itself can still be returned.
     pub(crate) async fn read_reasons(
         &self,
         cell: &StreamCell,
@@ -76,7 +77,7 @@ impl Operations {
         dots.iter().zip(ciphertext).map(decrypt).collect()
     }
 
-    /// Adds the last failure reason to the dead messages among some deliveries.
+    /// Adds the last failure reason to the dead messages in a batch of deliveries.
     pub(crate) async fn add_delivery_reasons(&self, cell: &StreamCell, batch: &mut LeasedBatch) {
         let index_if_dead = |(i, d): (usize, &super::receive::Delivery)| d.dead_letter.map(|_| i);
         let dead: Vec<usize> =

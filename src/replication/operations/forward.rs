@@ -1,8 +1,9 @@
-//! Handing an operation on to a node that can run it: sends at a node that is no replica, as only replicas
-//! draw message numbers [R17]; receives, which the dispatcher of the stream serves so that few compete [R25];
-//! browsing of messages that are not here.
+//! Forwards an operation to a node that can run it. A non-replica forwards sends, because only
+//! replicas allocate sequence numbers [R17]. Receives go to the stream's dispatcher to reduce
+//! contention [R25]. Browsing is forwarded if the messages are not stored locally.
 //!
-//! Handed on once: the node that is asked runs the operation itself, with what is left of its time [R54].
+//! An operation is forwarded at most one hop. The target node runs it within the remaining
+//! deadline [R54].
 
 use super::Operations;
 use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
@@ -32,7 +33,8 @@ impl Operations {
         postcard::from_bytes(&result).map_err(|_| CallError::Lost)
     }
 
-    /// Hands on an operation that may run twice: asks one node after another until one answers.
+    /// Forwards an operation that is safe to run twice, trying each node in turn until one
+    /// responds.
     pub(crate) async fn forward_repeatable(
         &self,
         nodes: Vec<NodeId>,
@@ -50,12 +52,12 @@ impl Operations {
         Err(ReplicaError::Overloaded)
     }
 
-    /// Has the first of `nodes` that is able to do so run a send. If all messages have keys, and their
-    /// deduplication window outlasts the operation, a node that does not respond is followed by the next one, and
-    /// `may_be_stored` is set.
+    /// Forwards a send to the first of `nodes` that can run it. If a node does not respond, the
+    /// next one is tried only if all messages have keys and their deduplication window outlasts the
+    /// operation. In that case `may_be_stored` is set.
     ///
     /// # Errors
-    /// None of them was able: another replica may run the send.
+    /// Fails if none of the nodes could run the send. Another replica may still run it.
     pub(crate) async fn forward_store(
         &self,
         nodes: Vec<NodeId>,
@@ -79,7 +81,8 @@ impl Operations {
             );
             match self.forward(node, operation, stream.deadline.remaining().min(timeout)).await {
                 Ok(ForwardResult::Stored(mut stored)) if stored.len() == messages.len() => {
-                    // The node that ran it has a copy. This one has one only if the Store reaches it.
+                    // The node that ran the send has a copy. This node has one only if the `Store`
+                    // request reaches it.
                     for stored in &mut stored {
                         if let StoreOutcome::Done { is_local: is_here, .. } = stored {
                             *is_here = false;
@@ -103,14 +106,14 @@ impl Operations {
         Err(error)
     }
 
-    /// Has the dispatcher lease messages. `None`: none of `nodes` can be reached.
+    /// Forwards a receive to the dispatcher. Returns `None` if none of `nodes` is reachable.
     pub(crate) async fn forward_receive(
         self: &Arc<Self>,
         nodes: Vec<NodeId>,
         stream: &StreamRef,
         options: &ReceiveOptions,
     ) -> Option<Result<LeasedBatch, ReceiveError>> {
-        // The lease counts from before the request leaves, on this node's clock [R20].
+        // The lease is timed on this node's clock, from before the request is sent [R20].
         let started_ms = self.coordinator.clock().boottime_ms();
         for node in nodes {
             let requester = self.requester_id(options);

@@ -1,4 +1,5 @@
-//! Leases that the broker takes for itself, to drop, move or bury messages: it acts like any consumer [F18].
+//! Internal leases, which the broker takes like any consumer in order to drop, move or dead-letter
+//! messages [F18].
 
 use super::Operations;
 use super::purge::unleased_item;
@@ -15,25 +16,25 @@ use tertulia_protocol::op::{
 use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::Position;
 
-/// Messages dealt with in one go.
+/// Number of messages processed per batch.
 pub(crate) const CHUNK: usize = 500;
-/// How long the broker leases messages for itself, in ms.
+/// Duration of an internal lease.
 const LEASE_MS: u64 = 30_000;
 
-/// The result of one request for leases.
+/// The result of one lease request.
 struct LeaseRound {
-    /// An acknowledgement for each message that a majority granted.
+    /// An acknowledgment for each message that a majority granted.
     won: Vec<SettleItem>,
-    /// A withdrawal for each of the others.
+    /// A withdrawal for each remaining message.
     lost: Vec<SettleItem>,
     error: Option<ReplicaError>,
-    /// A replica found the counter too low.
+    /// Whether a replica rejected the counter as too low.
     is_outbid: bool,
     has_quorum: bool,
 }
 
 impl Operations {
-    /// Buries messages that have failed too often; answers how many.
+    /// Dead-letters messages that have failed too often, and returns their number.
     pub(crate) async fn dead_letter_exhausted(
         self: &Arc<Self>,
         cell: &Arc<StreamCell>,
@@ -54,8 +55,8 @@ impl Operations {
         Ok(leases.len() as u64)
     }
 
-    /// Leases messages to the broker. Returns an acknowledgement, yet to be sent, for each that a majority
-    /// granted.
+    /// Leases messages to the broker. Returns an unsent acknowledgment for each message that a
+    /// majority granted.
     pub(crate) async fn lease_internal(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -68,7 +69,7 @@ impl Operations {
         }
         let LeaseRound { won, lost, error, .. } =
             self.lease_round(stream, reader, &positions, purpose).await?;
-        // What a minority granted would hide the messages until it runs out [R25].
+        // A minority grant would hide its messages until it expires [R25].
         self.withdraw_items(stream, reader, lost);
         match error {
             Some(error) if won.is_empty() => Err(error),
@@ -76,10 +77,11 @@ impl Operations {
         }
     }
 
-    /// [`Self::lease_internal`] for a client that moves or reschedules messages. Runs on the dispatcher if it can.
+    /// Leases messages like [`Self::lease_internal`], for a client that moves or reschedules them.
+    /// Runs on the dispatcher if possible.
     ///
     /// # Errors
-    /// [`ReplicaError`], when no majority has voted.
+    /// Returns [`ReplicaError`] if no majority voted.
     pub(crate) async fn lease_for_move(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -98,7 +100,7 @@ impl Operations {
         }
         let mut round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
         if round.is_outbid && round.won.is_empty() {
-            // This replica has missed leases, and now knows their counters.
+            // This replica had missed some leases, and has now learned their counters.
             self.settle(stream, reader, round.lost, false).await;
             round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
         }
@@ -164,7 +166,7 @@ impl Operations {
                     && leases.iter().all(|(_, tally)| tally.outcome().is_some())
             })
             .await;
-        // The next ballot goes above the highest that others have seen.
+        // The next ballot must exceed the highest that other replicas have seen.
         cell.decide(|state| state.raise_counter(reader, highest));
         let (won, lost): (Vec<_>, Vec<_>) =
             leases.into_iter().partition(|(_, tally)| tally.has_quorum());
@@ -177,12 +179,13 @@ impl Operations {
     }
 }
 
-/// The messages that are to be dropped, or those that are to be buried, as `filter` says.
+/// Returns the positions of the due messages that have the given purpose.
 pub(crate) fn with_purpose(due: &[(Position, Purpose)], filter: Purpose) -> Vec<Position> {
     due.iter().filter(|(_, purpose)| *purpose == filter).map(|(position, _)| *position).collect()
 }
 
-/// Counts a replica's votes; returns the highest counter for which it refused one.
+/// Counts a replica's votes. Returns the highest counter that it reported when rejecting a ballot,
+/// or 0 if there is none.
 fn count_votes(leases: &mut [(SettleItem, Tally)], node: NodeId, votes: &[LeaseVote]) -> u64 {
     let mut highest = 0;
     for (i, (ack, tally)) in leases.iter_mut().enumerate() {

@@ -1,8 +1,8 @@
-//! A keyed receive that is repeated gets the messages that its first try won [F26]. So a lost answer costs no
-//! lease, even if the node that served the first try is gone.
+//! A repeated keyed receive returns the messages that its first attempt leased [F26]. A lost
+//! response therefore wastes no lease, even if the node that served the first attempt is down.
 //!
-//! A majority is asked, so one of its replicas was in the majority that granted. The leases found are
-//! extended, which again a majority decides.
+//! The retry queries a majority, which overlaps the majority that granted the leases. The leases it
+//! finds are then extended, again by a majority.
 
 use super::Operations;
 use super::payloads::Payload;
@@ -21,7 +21,7 @@ use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response, SettleAct
 use tertulia_store::Ticket;
 
 impl Replica {
-    /// What is leased to a request here.
+    /// Returns the leases that a request holds on this replica.
     pub(crate) async fn leases_of(
         &self,
         header: &OpHeader,
@@ -36,10 +36,11 @@ impl Replica {
 }
 
 impl Operations {
-    /// The messages that this request holds already, with their leases extended [F26]; `None`: none.
+    /// Extends the leases that this request already holds and returns their messages [F26]. Returns
+    /// `None` if it holds none.
     ///
     /// # Errors
-    /// [`ReceiveError::NoQuorum`]: no majority answered.
+    /// Returns [`ReceiveError::NoQuorum`] if no majority responded.
     pub(crate) async fn resume_receive(
         self: &Arc<Self>,
         cell: &Arc<StreamCell>,
@@ -54,14 +55,14 @@ impl Operations {
         };
         let leased = self.query_leases(stream, reader, requester).await?;
         self.fetch_missing(cell, stream, &leased).await;
-        // Each replica may keep a keyed message under a stamp of its own.
+        // Each replica may store a keyed message under a different timestamp.
         let localize = |attempt: Attempt| {
             let position = cell.decide(|state| state.local_position(attempt.position));
             Attempt { position, ..attempt }
         };
         let mut leased: Vec<Attempt> = leased.into_iter().map(localize).collect();
-        // Tries of one request that ran at once may together hold more than `max`: the rest comes when these
-        // are settled.
+        // Concurrent attempts of one request may hold more than `max` leases in total. The rest are
+        // returned after these are settled.
         leased.sort_by_key(|attempt| attempt.position);
         if options.max > 0 {
             leased.truncate(options.max);
@@ -100,7 +101,7 @@ impl Operations {
         Ok((!batch.deliveries.is_empty()).then_some(batch))
     }
 
-    /// The leases that a majority of the replicas knows for a request, each message with its highest ballot.
+    /// Queries a majority for a request's leases, and keeps the highest ballot for each message.
     async fn query_leases(
         &self,
         stream: &StreamRef,
@@ -128,7 +129,7 @@ impl Operations {
         Ok(leased.into_values().collect())
     }
 
-    /// Pulls the messages that the request holds and this replica lacks.
+    /// Pulls the leased messages that this replica is missing.
     async fn fetch_missing(&self, cell: &Arc<StreamCell>, stream: &StreamRef, leased: &[Attempt]) {
         let has_missing = || {
             cell.decide(|state| leased.iter().any(|attempt| !state.is_known(attempt.position.1)))

@@ -1,5 +1,5 @@
-//! What clients ask for: send, receive, settle, browse, purge, subscribe. Each runs on one node, which asks a
-//! quorum of replicas.
+//! Client operations: send, receive, settle, browse, purge and subscribe. Each operation runs on
+//! one node, which calls a quorum of replicas.
 
 mod active_leases;
 pub mod browse;
@@ -35,12 +35,12 @@ use std::sync::Arc;
 use tertulia_base::limits::LARGE_READS_BYTES_MAX;
 use tokio::sync::Semaphore;
 
-/// Runs what clients ask for.
+/// Runs client operations.
 pub struct Operations {
     pub(super) coordinator: Arc<Coordinator>,
     pub(super) replica: Arc<Replica>,
     repairer: Arc<Repairer>,
-    /// A permit for each byte of large messages that may be on its way from the disk.
+    /// Limits concurrent disk reads of large messages, with one permit per byte.
     large_reads: Arc<Semaphore>,
     sends: Arc<Coalescer<CoalescedSend>>,
     receives: Arc<Coalescer<CoalescedReceive>>,

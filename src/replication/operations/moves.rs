@@ -1,7 +1,9 @@
-//! Moving and rescheduling messages. Both lease the message first, like any consumer [F18].
+//! Moves and reschedules messages. Both operations lease the message first, like any
+//! consumer [F18].
 //!
-//! A move is lease, copy, acknowledge [R33]. If it is interrupted after the copy, the message is in both queues.
-//! Both operations run in a task of their own, so that a client that disconnects does not interrupt them.
+//! A move leases, copies and then acknowledges the message [R33]. If it is interrupted after the
+//! copy, the message is in both queues. Both operations run in their own task, so a client
+//! disconnect does not interrupt them.
 
 use super::Operations;
 use super::send::{NewMessage, Sender, StoreOutcome};
@@ -17,44 +19,44 @@ use tokio::sync::oneshot;
 
 /// A message to move, and its copy.
 pub struct Move {
-    /// Where it is in the source.
+    /// Position in the source queue.
     pub position: Position,
-    /// Where the copy goes.
     pub target: StreamRef,
-    /// The original's sender.
+    /// The sender of the original message.
     pub sender: Sender,
-    /// The copy.
     pub copy: NewMessage,
 }
 
-/// How the move of one message ended.
+/// The outcome of moving one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveOutcome {
-    /// It is in the target, and no longer in the source.
+    /// The message is in the target and no longer in the source.
     Done,
-    /// It was leased or gone, or an earlier message of its group has stayed.
+    /// The message was leased or no longer exists, or an earlier message in its group was not
+    /// moved.
     Skipped,
-    /// The target rejected the copy, and the message stays.
+    /// The target rejected the copy, and the message stays in the source.
     Rejected(ReplicaError),
-    /// It may be in the source, in the target, or in both.
+    /// The message may be in the source, the target, or both.
     Unknown,
 }
 
-/// How an attempt to reschedule a message ended.
+/// The outcome of rescheduling a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RescheduleOutcome {
-    /// It has the new delay.
+    /// The message has the new delay.
     Done,
-    /// It could not be leased, and is unchanged.
+    /// The message could not be leased, and is unchanged.
     Busy,
-    /// It has been delivered, and is unchanged.
+    /// The message was already delivered, and is unchanged.
     Delivered,
-    /// It has the old delay or the new one.
+    /// The message has either the old or the new delay.
     Unknown,
 }
 
 impl Operations {
-    /// Runs `work` to its end, even if the caller is cancelled. `None`: the node is stopping.
+    /// Runs `work` to completion, even if the caller is canceled. Returns `None` if the node is
+    /// stopping.
     async fn run_to_completion<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -64,11 +66,11 @@ impl Operations {
         result.await.ok()
     }
 
-    /// Moves messages out of a queue. Those of one group go one after the other, and all others at once. Returns
-    /// one outcome per message, in order.
+    /// Moves messages out of a queue. Messages in the same group move sequentially, and all others
+    /// concurrently. Returns one outcome per message, in order.
     ///
     /// # Errors
-    /// [`ReplicaError`] of the source, and nothing was moved.
+    /// Returns the source's [`ReplicaError`]. No message was moved in that case.
     pub async fn move_all(
         self: &Arc<Self>,
         source: &StreamRef,
@@ -98,7 +100,7 @@ impl Operations {
         moving.await.unwrap_or_else(|| Ok(vec![MoveOutcome::Unknown; count]))
     }
 
-    /// Moves messages until one stays, and gives back the leases of the rest.
+    /// Moves messages in order until one fails, and withdraws the remaining leases.
     async fn move_in_order(
         self: &Arc<Self>,
         source: &StreamRef,
@@ -116,7 +118,7 @@ impl Operations {
                 .extend(unused_lease.map(|it| SettleItem { action: SettleAction::Withdraw, ..it }));
             outcomes.push((i, outcome));
         }
-        // Awaited, so that the client's next request finds these messages free.
+        // Wait for the withdrawal, so that the messages are available to the client's next request.
         if !unused.is_empty() {
             self.settle(&source.with_new_deadline(), SubscriptionId::QUEUE, unused, false).await;
         }
@@ -139,7 +141,7 @@ impl Operations {
             Some(StoreOutcome::NotStored(error)) => return MoveOutcome::Rejected(error),
             Some(StoreOutcome::Unknown) | None => return MoveOutcome::Unknown,
         }
-        // With a deadline of its own: the copy may have used up that of the request.
+        // Use a fresh deadline, because the copy may have used up the request's.
         match self
             .settle(&source.with_new_deadline(), SubscriptionId::QUEUE, vec![lease], false)
             .await
@@ -150,11 +152,11 @@ impl Operations {
         }
     }
 
-    /// Gives a queue's message that was never delivered a delay of `delay_ms` from the cluster time `from_ms`. It
-    /// keeps its name and its place.
+    /// Delays a never-delivered queue message until `delay_ms` after the cluster time `from_ms`.
+    /// The message keeps its id and position.
     ///
     /// # Errors
-    /// [`ReplicaError`], and nothing has changed.
+    /// Returns [`ReplicaError`] on failure. The message is unchanged in that case.
     pub async fn reschedule(
         self: &Arc<Self>,
         stream: &StreamRef,

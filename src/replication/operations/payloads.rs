@@ -1,5 +1,5 @@
-//! Reading and opening payloads. What does not open is a hole: counted, left to repair, never
-//! delivered and never taken for settled [R13].
+//! Reads and decrypts payloads. A payload that cannot be decrypted is corrupt. It is counted and
+//! left to repair, and is never delivered or treated as settled [R13].
 
 use super::Operations;
 use super::receive::{PickedBatch, ReceiveOptions};
@@ -13,8 +13,8 @@ use tertulia_protocol::stream::Position;
 use tokio::sync::OwnedSemaphorePermit;
 
 impl Operations {
-    /// Opens what was picked, from memory or from the disk. What does not open is a hole: it is
-    /// counted and left to repair, never delivered and never taken for settled [R13].
+    /// Decrypts the picked messages, reading them from disk if they are not in memory. Corrupt
+    /// messages are recorded for repair, and are never delivered or treated as settled [R13].
     pub(crate) async fn decrypt_batch(
         self: &Arc<Self>,
         mut picked: PickedBatch,
@@ -57,7 +57,7 @@ impl Operations {
                 Payload::Missing => self.replica.mark_message_corrupt(&picked.cell, position),
             }
         }
-        // The last message may exceed the limit: it goes back, unless it is the only one.
+        // If the last message exceeds the limit, put it back, unless it is the only one.
         if bytes > bytes_max
             && messages.len() > 1
             && let Some(last) = messages.pop()
@@ -73,7 +73,7 @@ impl Operations {
         DecryptedBatch { messages, picked, is_stuck }
     }
 
-    /// Reads payloads in order until they have `bytes_max` bytes.
+    /// Reads payloads in order until their total size reaches `bytes_max`.
     pub(crate) async fn read_payloads(
         &self,
         stream: &StreamRef,
@@ -83,8 +83,9 @@ impl Operations {
         self.read_with_permit(stream, positions, bytes_max).await.0
     }
 
-    /// Reads like [`Self::read_payloads`], and returns the turn of a large read, too. The caller keeps the turn while
-    /// it opens the payloads, and must not wait for anything meanwhile.
+    /// Reads like [`Self::read_payloads`], and also returns the permit if the read is large. The
+    /// caller holds the permit while decrypting the payloads, and must not wait for anything during
+    /// that time.
     pub(super) async fn read_with_permit(
         &self,
         stream: &StreamRef,
@@ -116,7 +117,7 @@ impl Operations {
                     Err(error) => return (payloads, permit, Some(error)),
                 });
             }
-            // The turn goes along with the work, which runs on if the caller leaves.
+            // The closure owns the permit, because it keeps running if the caller is canceled.
             (payloads, permit, None)
         };
         let (payloads, permit, error) = blocking(&**self.replica.spawn(), read).await;
@@ -126,8 +127,9 @@ impl Operations {
         (payloads, permit)
     }
 
-    /// Waits until large messages may be read. They are charged to a client only once they are open, so the
-    /// reads before that need a bound of their own. `None`: the read is small, and waits for no other.
+    /// Waits for a permit to read large messages. Messages count against a client's budget only
+    /// after decryption, so reads need their own limit. Returns `None` for a small read, which does
+    /// not wait.
     async fn acquire_read_permit(
         &self,
         stream: &StreamRef,
@@ -146,13 +148,12 @@ impl Operations {
     }
 }
 
-/// What became of reading a payload.
+/// The result of reading a payload.
 pub(crate) enum Payload {
-    /// It is here.
     Found(StoredMessage),
-    /// Its row is gone or damaged.
+    /// The row is missing or corrupt.
     Missing,
-    /// It was not read: there is enough already, or the disk does not answer.
+    /// The payload was not read, because the size limit was reached or the disk failed.
     Skipped,
 }
 
@@ -162,10 +163,10 @@ pub(crate) struct DecryptedMessage {
     pub(crate) stored: StoredMessage,
 }
 
-/// Opened messages, still only picked.
+/// Messages that are picked and decrypted, but not yet leased.
 pub(crate) struct DecryptedBatch {
     pub(crate) messages: Vec<DecryptedMessage>,
     pub(crate) picked: PickedBatch,
-    /// Nothing of what was picked could be read: looking again finds the same.
+    /// Whether none of the picked messages could be read, so that a retry would pick the same ones.
     pub(crate) is_stuck: bool,
 }

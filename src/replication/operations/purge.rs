@@ -15,12 +15,12 @@ use tertulia_protocol::op::{
 use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::{MessageId, Position};
 
-/// What a redrive did.
+/// The result of a redrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedriveResult {
-    /// Messages that are ready again.
+    /// Number of messages that are ready again.
     pub moved: u64,
-    /// Dead messages that are left.
+    /// Number of dead messages that remain.
     pub remaining: u64,
 }
 
@@ -48,14 +48,14 @@ impl Operations {
     ) -> SettleOutcome {
         let position = match self.locate_anywhere(stream, reader, id).await {
             Ok(Some(position)) => position,
-            // What is not there was settled before, or never was: nothing is to be done.
+            // The message was already settled or never existed, so there is nothing to do.
             Ok(None) => return SettleOutcome::Done,
             Err(error) => return SettleOutcome::Rejected(error),
         };
         self.settle_unleased(stream, reader, position, SettleAction::Remove).await
     }
 
-    /// Makes the dead message at a place ready again.
+    /// Makes the dead message at `position` ready again.
     pub async fn redrive_at(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -76,18 +76,19 @@ impl Operations {
         self.settle(stream, reader, items, false).await.pop().unwrap_or(SettleOutcome::Unknown)
     }
 
-    /// Settles what a read quorum has seen: everything acknowledged to its sender before, nothing
-    /// sent after [G13]. Returns how many messages that were; `None`: no majority confirmed.
+    /// Settles every message that a read quorum has seen. This covers all sends acknowledged before
+    /// the call, and none made after it [G13]. Returns the number of messages, or `None` if no
+    /// majority confirmed the purge.
     ///
     /// # Errors
-    /// [`ReplicaError`], and nothing was settled.
+    /// Returns [`ReplicaError`] if the purge is rejected. No message was settled in that case.
     pub async fn purge(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
     ) -> Result<Option<u64>, ReplicaError> {
         let mut seen = self.quorum_context(stream).await.ok_or(ReplicaError::Overloaded)?;
-        // One replica that has purged is enough for repair to settle the messages everywhere [R30].
+        // If even one replica has purged, repair settles the messages everywhere [R30].
         let (mut count, mut may_have_purged) = (0, false);
         loop {
             let op = SubscriptionOp::Purge(reader, seen.clone());
@@ -97,11 +98,11 @@ impl Operations {
             may_have_purged |= tally.outcome() != Some(QuorumOutcome::NotStored);
             match error {
                 _ if tally.has_quorum() => return Ok(Some(count)),
-                // Repair brings the replica what it lacks within a second or so.
+                // Repair catches the replica up within about a second.
                 Some(ReplicaError::Behind) if stream.deadline.remaining() > CATCH_UP_DELAY => {
                     tokio::time::sleep(CATCH_UP_DELAY).await;
                     let Some(current) = self.quorum_context(stream).await else { return Ok(None) };
-                    // Without keyed messages that were settled and forgotten meanwhile [F1].
+                    // Drop the keyed messages that have since been settled and forgotten [F1].
                     let remembered = seen.intersection(&current);
                     seen = seen.numbered();
                     seen.merge(&remembered);
@@ -112,7 +113,7 @@ impl Operations {
         }
     }
 
-    /// The union of the contexts of a majority.
+    /// Returns the union of the contexts of a majority.
     async fn quorum_context(&self, stream: &StreamRef) -> Option<DotSet> {
         let mut seen = DotSet::new();
         let accept = |response| match response {
@@ -127,8 +128,8 @@ impl Operations {
         tally.has_quorum().then_some(seen)
     }
 
-    /// Has a majority of the replicas change a stream's readers; returns the greatest count that one of them
-    /// answers.
+    /// Applies a change to a stream's readers on a majority. Returns the highest count that a
+    /// replica reports, or `None` if no majority confirmed.
     pub(crate) async fn apply_on_majority(
         &self,
         stream: &StreamRef,
@@ -160,7 +161,8 @@ impl Operations {
         (tally, error, highest)
     }
 
-    /// Has every replica change a stream's readers; false when one did not answer.
+    /// Applies a change to a stream's readers on every replica. Returns `false` if a replica did
+    /// not respond.
     pub(crate) async fn apply_on_all(
         &self,
         stream: &StreamRef,
@@ -175,10 +177,10 @@ impl Operations {
         }
     }
 
-    /// Makes up to `max` dead messages ready again, the oldest first.
+    /// Makes up to `max` dead messages ready again, oldest first.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     pub async fn redrive(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -190,7 +192,7 @@ impl Operations {
             let operation = ForwardRequest::Redrive(stream.version(), reader, max);
             match self.forward_repeatable(nodes, stream.deadline, operation).await {
                 Ok(ForwardResult::Redriven(result)) => return Ok(result),
-                // The dispatcher is gone, which was not noticed yet: this replica takes over.
+                // The dispatcher is down but not yet detected as such, so this replica takes over.
                 Ok(_) | Err(ReplicaError::Overloaded) if self.coordinator.is_replica(stream) => {}
                 Ok(_) => return Err(ReplicaError::Overloaded),
                 Err(error) => return Err(error),
@@ -198,7 +200,8 @@ impl Operations {
         }
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
-        // Messages that failed too often are shown as dead even before they are buried: they are buried now.
+        // Messages that failed too often are displayed as dead before they are dead-lettered, so
+        // dead-letter them now.
         let mut dead_lettered = 0;
         loop {
             match self.dead_letter_exhausted(&cell, stream, reader).await? {
@@ -210,7 +213,8 @@ impl Operations {
             }
         }
         metrics::counter!("tertulia_messages_dead_lettered_total").increment(dead_lettered);
-        // Not those that are about to be dead: they cannot be brought back yet.
+        // Exclude messages that are still waiting to be dead-lettered, because they cannot be
+        // redriven yet.
         let oldest = || {
             replica.decide(&cell, reader, |state, _| {
                 (state.dead_positions(reader, None, max), state.counts(reader).dead)
@@ -226,7 +230,8 @@ impl Operations {
             let moved =
                 settled.iter().filter(|settled| **settled == SettleOutcome::Done).count() as u64;
             let (next, remaining) = oldest();
-            // If another request took all of them first, the next ones are tried: moving none would be an error.
+            // If a concurrent request redrove all of them first, try the next ones, because moving
+            // none would be an error.
             let has_lost_race = next != dead && settled.iter().all(|it| *it == SettleOutcome::Lost);
             if !has_lost_race || stream.deadline.remaining().is_zero() {
                 return Ok(RedriveResult { moved, remaining });
@@ -236,7 +241,7 @@ impl Operations {
     }
 }
 
-/// A settlement that needs no lease.
+/// Builds a settlement that needs no lease.
 pub(crate) fn unleased_item(position: Position, action: SettleAction) -> SettleItem {
     let requester = RequesterId([0; 16]);
     SettleItem { position, requester, counter: 0, receive_count: 0, failure_count: 0, action }

@@ -1,8 +1,8 @@
-//! The dispatcher: hands messages out.
+//! The dispatcher, which delivers messages to consumers.
 //!
-//! Any replica may dispatch, as the leases of a majority keep that safe; by habit one does. It picks messages
-//! at the head of its own copy, opens them, asks for leases, and gives back what it could not win or hand
-//! over.
+//! Majority leases make it safe for any replica to dispatch, but normally only one does. The
+//! dispatcher picks messages from the head of its local replica, decrypts them and requests leases.
+//! It releases the messages that it fails to lease or deliver.
 
 use super::Operations;
 use super::payloads::{DecryptedBatch, DecryptedMessage};
@@ -25,85 +25,80 @@ use tertulia_protocol::op::{
 use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::{PickedMessage, Position};
 
-/// How often a receive looks for other messages after other requests won what it found. The random pauses
-/// between are this long at first, in ms, and may double each time, up to the longest.
+/// Maximum number of attempts for a receive that keeps losing its candidates to other requests, and
+/// the initial and maximum backoff between attempts. The backoff is jittered and doubles each time.
 const CONTENDED_ATTEMPTS_MAX: u32 = 12;
 const BACKOFF_MS: u64 = 4;
 const BACKOFF_MAX_MS: u64 = 128;
 
-/// A message under lease.
+/// A leased message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Delivery {
-    /// The clear part.
+    /// The unencrypted header.
     pub header: Header,
-    /// What was sent.
     pub content: Content,
-    /// The lease.
     pub lease: Lease,
-    /// When and why it died, if it is dead.
+    /// When and why the message was dead-lettered, if it is dead.
     pub dead_letter: Option<DeadLetterRecord>,
-    /// Why it failed last, if it is dead and its consumer gave a reason.
+    /// The last failure reason, if the message is dead and its consumer gave one.
     pub failure_reason: Option<Reason>,
 }
 
-/// What a receive asks for.
+/// The parameters of a receive.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReceiveOptions {
-    /// For which reader.
     pub reader: SubscriptionId,
-    /// The name of the user who asks.
+    /// Name of the requesting user.
     pub holder: String,
-    /// The id of a request that its client may repeat; else a fresh one is drawn [F9, F26].
+    /// The id of a request that the client may repeat. If `None`, a random id is
+    /// generated [F9, F26].
     pub requester: Option<RequesterId>,
-    /// Dead messages instead of ready ones.
+    /// Whether to receive dead messages instead of ready ones.
     pub from_dead: bool,
-    /// Messages at most.
+    /// Maximum number of messages.
     pub max: usize,
-    /// Bytes at most, but one message always fits.
+    /// Maximum total size. The first message is returned even if it is larger.
     pub bytes_max: usize,
-    /// How long the leases run, in ms.
+    /// Duration of the leases.
     pub duration_ms: u64,
-    /// Messages of the reader under lease at once.
+    /// Maximum number of the reader's messages that may be leased concurrently.
     pub in_flight_max: usize,
-    /// How long messages are kept, in ms.
+    /// Retention period of the messages.
     pub retention_ms: u64,
 }
 
 impl ReceiveOptions {
-    /// Which messages are wanted.
+    /// Returns whether the receive is for ready or for dead messages.
     #[must_use]
     pub fn side(&self) -> Side {
         if self.from_dead { Side::Dead } else { Side::Ready }
     }
 }
 
-/// A won lease, as its holder sees it.
+/// A granted lease, from the holder's point of view.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Lease {
-    /// The message.
+    /// Position of the leased message.
     pub position: Position,
-    /// The holder.
+    /// The request that holds the lease.
     pub requester: RequesterId,
-    /// The fence.
+    /// The fencing token.
     pub counter: u64,
-    /// Leases so far.
     pub receive_count: u32,
-    /// Failures so far.
     pub failure_count: u32,
-    /// `CLOCK_BOOTTIME` from before the first request, in ms: the lease counts from there [R20].
+    /// Start of the lease on `CLOCK_BOOTTIME`, read before the first request was sent [R20].
     pub started_ms: u64,
-    /// How long, in ms.
     pub duration_ms: u64,
 }
 
 impl Lease {
-    /// Whether its holder may still count on it, by `CLOCK_BOOTTIME` in ms.
+    /// Returns whether the holder can still rely on the lease at the given `CLOCK_BOOTTIME`.
     #[must_use]
     pub fn is_active_at(&self, boottime_ms: u64) -> bool {
         boottime_ms.saturating_sub(self.started_ms) < self.duration_ms
     }
 
-    /// The settlement of this lease.
+    /// Builds a settlement for this lease.
     #[must_use]
     pub fn to_settle_item(&self, action: SettleAction) -> SettleItem {
         let Self { position, requester, counter, receive_count, failure_count, .. } = *self;
@@ -111,20 +106,20 @@ impl Lease {
     }
 }
 
-/// Why nothing can be received now.
+/// The reason a receive failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReceiveError {
-    /// Too many messages of the stream are under lease.
+    /// Too many of the stream's messages are leased.
     InFlightLimit,
-    /// Refused before any write.
+    /// The request was rejected before any write.
     Rejected(ReplicaError),
-    /// No majority answered.
+    /// No majority responded.
     NoQuorum,
-    /// Other requests won all that was found, again and again: there may be more.
+    /// Other requests repeatedly leased all candidates first. More messages may be available.
     Contended,
 }
 
-/// Picked messages: they go back to their places unless they are granted.
+/// Messages picked for delivery. On drop, those that were not granted return to their positions.
 pub(crate) struct PickedBatch {
     pub(crate) cell: Arc<StreamCell>,
     pub(crate) operations: Arc<Operations>,
@@ -152,25 +147,27 @@ impl Drop for PickedBatch {
     }
 }
 
-/// Leased messages on their way to the client: the leases are withdrawn unless they are handed over.
+/// Leased messages on their way to the client. On drop, the leases are withdrawn unless the
+/// deliveries were taken.
 pub struct LeasedBatch {
     pub(crate) operations: Arc<Operations>,
     pub(crate) stream: StreamRef,
     pub(crate) reader: SubscriptionId,
-    /// What was won, in dispatch order.
+    /// The leased messages in dispatch order.
     pub deliveries: Vec<Delivery>,
-    /// The answer to an earlier try may have handed them over already: then they are not withdrawn.
+    /// Whether the response to an earlier attempt may have delivered the messages already. If so,
+    /// they are not withdrawn on drop.
     pub(crate) is_repeat: bool,
 }
 
 impl LeasedBatch {
-    /// Takes the messages out for the client: their leases are kept.
+    /// Takes the messages for delivery to the client. Their leases stay active.
     #[must_use]
     pub fn into_deliveries(mut self) -> Vec<Delivery> {
         std::mem::take(&mut self.deliveries)
     }
 
-    /// Takes out the first messages, so many at most, for another client.
+    /// Splits off the first `count` messages, or all if there are fewer, for another client.
     pub(super) fn split_off(&mut self, count: usize) -> Self {
         let deliveries = self.deliveries.drain(..count.min(self.deliveries.len())).collect();
         Self {
@@ -193,7 +190,7 @@ impl Drop for LeasedBatch {
 }
 
 impl Operations {
-    /// [`Self::try_receive`] in a decision of its own.
+    /// Runs [`Self::try_receive`] without coalescing.
     pub(super) async fn receive_unbatched(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -211,7 +208,7 @@ impl Operations {
             }
         }
         let received = self.receive_local(stream, options, self.requester_id(options)).await;
-        // The receive may have found this copy damaged: then another replica serves it.
+        // If the receive found the local replica corrupt, another replica serves it.
         if received.is_err()
             && !self.replica.is_healthy(stream.generation)
             && let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
@@ -221,7 +218,8 @@ impl Operations {
         received
     }
 
-    /// The id of one try of a receive [F9]. The tries of a keyed request share a part of it.
+    /// Returns the id for one attempt of a receive [F9]. All attempts of a keyed request share part
+    /// of the id.
     pub(crate) fn requester_id(&self, options: &ReceiveOptions) -> RequesterId {
         match options.requester {
             Some(request) => request.new_attempt(self.coordinator.rng()),
@@ -246,7 +244,7 @@ impl Operations {
         let mut checked_at = tokio::time::Instant::now();
         let (mut is_confirmed, mut losses) = (false, 0);
         if options.max == 0 {
-            // Paused: nothing is looked for.
+            // Delivery is paused, so skip the search.
             return Ok(self.empty_batch(stream, options));
         }
         loop {
@@ -266,7 +264,8 @@ impl Operations {
                     self.add_delivery_reasons(&cell, &mut batch).await;
                     return Ok(batch);
                 }
-                // Other replicas know more of these messages, or other receives want them too [R25, F27].
+                // Other replicas have newer state for these messages, or other receives compete for
+                // them [R25, F27].
                 losses += 1;
                 if losses == CONTENDED_ATTEMPTS_MAX {
                     return Err(ReceiveError::Contended);
@@ -276,8 +275,8 @@ impl Operations {
                 tokio::time::sleep(Duration::from_millis(jitter)).await;
                 (is_confirmed, checked_at) = (false, tokio::time::Instant::now());
             } else if !has_picked {
-                // "Empty" is answered only after enough replicas were asked that no message on a majority is
-                // missed [R26].
+                // Return an empty result only after querying enough replicas that a message stored
+                // on a majority cannot be missed [R26].
                 if is_confirmed || !rule_on(Rule::EmptyRequiresMajority) {
                     return Ok(self.empty_batch(stream, options));
                 }
@@ -286,10 +285,10 @@ impl Operations {
                 }
                 is_confirmed = true;
             } else if is_stuck {
-                // The disk does not answer, and what went back would be found again at once.
+                // The disk is failing, and an immediate retry would pick the same messages.
                 return Err(ReceiveError::Rejected(ReplicaError::Overloaded));
             }
-            // Otherwise all that was found had expired: there may be more behind it.
+            // Otherwise all picked messages had expired, and there may be more behind them.
         }
     }
 
@@ -362,13 +361,13 @@ impl Operations {
         };
         let (ticket, votes) = replica.lease(&cell, &mut op).map_err(ReceiveError::Rejected)?;
         if votes.iter().all(|vote| matches!(vote, LeaseVote::LowBallot { .. })) {
-            // This replica has just drawn the counter itself. It refuses it only for a request that was
-            // withdrawn, and no client waits for that any more.
+            // This replica just allocated the counter, so it rejects it only if the request was
+            // withdrawn. No client is waiting for such a request.
             return Err(ReceiveError::Contended);
         }
         let mut records = dead_letter_records(&cell, options, &op).into_iter();
-        // What this replica does not grant goes back to its place, whatever the others vote: without a grant
-        // that ends here, nothing else would bring it back.
+        // Messages that this replica does not grant return to their positions regardless of the
+        // other votes. They have no local lease whose expiry would requeue them.
         let mut is_granted = votes.iter().map(|vote| matches!(vote, LeaseVote::Granted { .. }));
         decrypted.picked.messages.retain(|_| is_granted.next() != Some(true));
         let lease = |m: &DecryptedMessage| Lease {
@@ -389,7 +388,7 @@ impl Operations {
         };
         let full_op = with_payload(&cell, &op, &decrypted.messages);
         let deliveries = decrypted.messages.drain(..).map(deliver).collect();
-        // From here on, dropping `batch` gives the messages back.
+        // From here on, dropping `batch` withdraws the leases.
         let (operations, stream) = (self.clone(), stream.clone());
         let batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: false };
         let replica = replica.clone();
@@ -437,7 +436,8 @@ impl Operations {
                         tallies.iter_mut().for_each(|tally| tally.record_lost(node));
                     }
                 }
-                // The tallies may be certain before a majority has answered, and it matters whether one does.
+                // The tallies may be final before a majority has responded, but the result also
+                // depends on whether one does.
                 voters.outcome().is_some() && tallies.iter().all(|tally| tally.outcome().is_some())
             })
             .await;
@@ -445,7 +445,7 @@ impl Operations {
         let now_ms = self.coordinator.clock().boottime_ms();
         for (i, mut delivery) in std::mem::take(&mut batch.deliveries).into_iter().enumerate() {
             (delivery.lease.receive_count, delivery.lease.failure_count) = counts[i];
-            // A lease that ran out while the replicas answered is not handed over [R20].
+            // Do not deliver a lease that expired while waiting for the replicas [R20].
             if tallies[i].has_quorum() && delivery.lease.is_active_at(now_ms) {
                 won.push(delivery)
             } else {
@@ -453,7 +453,8 @@ impl Operations {
             }
         }
         batch.deliveries = won;
-        // Dropping this withdraws the lost leases, also if the client leaves during `heed` [R25].
+        // Dropping this withdraws the lost leases, even if the client disconnects during
+        // `apply_hints` [R25].
         let (operations, reader) = (self.clone(), batch.reader);
         let lost = LeasedBatch {
             operations,
@@ -468,7 +469,7 @@ impl Operations {
     }
 }
 
-/// The lease request with payloads, for a replica that lacks the messages.
+/// Returns the lease request with payloads attached, for a replica that is missing the messages.
 fn with_payload(cell: &StreamCell, op: &LeaseOp, messages: &[DecryptedMessage]) -> LeaseOp {
     let mut op = op.clone();
     cell.decide(|state| {
@@ -483,7 +484,7 @@ fn with_payload(cell: &StreamCell, op: &LeaseOp, messages: &[DecryptedMessage]) 
     op
 }
 
-/// When and why the leased messages died, if dead ones are wanted.
+/// Returns the dead-letter records of the leased messages, if the receive is for dead messages.
 fn dead_letter_records(
     cell: &StreamCell,
     options: &ReceiveOptions,

@@ -1,4 +1,4 @@
-//! Reading a stream on from the disk, where the window in memory ends.
+//! Refills a reader's in-memory window from disk.
 
 use super::Operations;
 use crate::quorum::coordinator::StreamRef;
@@ -10,11 +10,11 @@ use tertulia_base::ids::SubscriptionId;
 use tertulia_base::limits;
 use tertulia_protocol::op::ReplicaError;
 
-/// Places read from the disk in one go.
+/// Number of positions read per refill.
 const REFILL_SIZE: usize = limits::WINDOW_MESSAGES_MAX / 2;
 
 impl Operations {
-    /// Reads the next places from the disk, where the window ends.
+    /// Reads the positions that follow the end of the window from disk.
     pub(crate) async fn refill(
         &self,
         cell: &Arc<StreamCell>,
@@ -27,7 +27,7 @@ impl Operations {
         let (Some(after), false) = (after, ready) else { return Ok(()) };
         let _guard = DiskReadGuard::new(cell, reader);
         let store = self.replica.store().clone();
-        // What is queued for the disk must be on it before the disk is asked.
+        // Wait for queued writes, so that the scan sees them.
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let generation = stream.generation;
         let read = move || scan::positions(&store, generation, reader, Some(after), REFILL_SIZE);
@@ -41,7 +41,7 @@ impl Operations {
     }
 }
 
-/// While this exists, the window notes messages that come during the read.
+/// While this guard exists, the window tracks the messages that arrive during the read.
 struct DiskReadGuard<'a> {
     cell: &'a StreamCell,
     reader: SubscriptionId,

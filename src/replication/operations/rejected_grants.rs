@@ -1,5 +1,5 @@
-//! What a dispatcher learns from replicas that refused a lease: without it, it would ask for the same
-//! messages again.
+//! Updates the dispatcher's state from the votes that rejected a lease, so that it does not request
+//! the same messages again.
 
 use super::Operations;
 use super::receive::LeasedBatch;
@@ -13,28 +13,30 @@ use tertulia_protocol::op::{Failures, LeaseVote};
 use tertulia_protocol::stream::Position;
 use tokio::time::Instant;
 
-/// How long a message is skipped that other replicas have under lease, paused, or with another content. By
-/// then repair has usually compared them.
+/// How long to skip a message that is leased, delayed or has different content on other replicas.
+/// Repair has usually reconciled the replicas by then.
 const SKIP_MS: u64 = 2_000;
-/// A pause of another replica that is no longer than this may only mean that the message came later there.
+/// A remaining delay up to this long on another replica may only mean that the message arrived
+/// there later.
 const ARRIVAL_SKEW_MS: u64 = 500;
-/// The shortest time between two looks at the leases that others remember of a stream.
+/// Minimum interval between two queries for another replica's leases on a stream.
 const LEASE_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the votes on a lease say beside yes and no.
+/// The information in lease votes beyond yes or no.
 #[derive(Default)]
 pub(crate) struct VoteHints {
-    /// The highest counter that others have seen.
+    /// The highest counter that other replicas have seen.
     highest: u64,
-    /// Messages that failed too often, as others count.
+    /// Messages that have failed too often according to other replicas.
     exhausted: BTreeMap<Dot, Failures>,
-    /// Messages whose keys others have given to a rival [F2].
+    /// Messages whose keys other replicas have assigned to a conflicting message [F2].
     contested: BTreeSet<Position>,
-    /// Messages under another lease, and the replica that says so.
+    /// Messages under another lease, each with the replica that reported it.
     leased: BTreeMap<Position, NodeId>,
-    /// Messages that are not due, in how many ms they will be, and the replica that says so.
+    /// Messages that are not due yet, each with the remaining delay in ms and the replica that
+    /// reported it.
     delayed: BTreeMap<Position, (u64, NodeId)>,
-    /// A replica knows more of a message: that it is settled, or dead, or not due.
+    /// Whether another replica has newer state for a message: settled, dead or not due.
     is_behind: bool,
 }
 
@@ -61,11 +63,13 @@ impl VoteHints {
 }
 
 impl Operations {
-    /// Acts on the refusals. The next ballot goes above the highest that others have seen. Messages that
-    /// others count as exhausted are buried. Those with another content elsewhere are compared soon, and
-    /// skipped until then unless they were won. If nothing was won, this replica first learns what others
-    /// know of the stream: after an absence it would find the same messages again and again, and never those
-    /// behind them.
+    /// Applies the hints from rejected votes. The next ballot will exceed the highest that other
+    /// replicas have seen. Messages that they report as exhausted will be dead-lettered. Messages
+    /// with different content elsewhere are scheduled for repair, and skipped until then unless
+    /// they were leased.
+    ///
+    /// If nothing was leased, this replica first catches up with its peers. After being offline, it
+    /// would otherwise pick the same messages repeatedly and never reach those behind them.
     pub(crate) async fn apply_hints(&self, batch: &LeasedBatch, hints: VoteHints) {
         let VoteHints { highest, exhausted, mut contested, mut leased, mut delayed, is_behind } =
             hints;
@@ -95,18 +99,18 @@ impl Operations {
         if !batch.deliveries.is_empty() {
             return;
         }
-        // A message that was stored here a moment earlier is also due here a moment earlier.
+        // A message that was stored here slightly earlier is also due here slightly earlier.
         let long_delay = delayed.into_values().find(|(due_in_ms, _)| *due_in_ms > ARRIVAL_SKEW_MS);
         if let Some(peer) = leased.into_values().next().or(long_delay.map(|(_, node)| node)) {
             self.skip_peer_leases(&cell, peer, reader).await;
         }
         if is_behind {
-            // If a replica does not answer, the next refusal leads here again.
+            // If a replica does not respond, the next rejection triggers a retry.
             let _ = self.repairer.sync_with_read_quorum(&batch.stream, Instant::now()).await;
         }
     }
 
-    /// Asks another replica which messages are under lease or paused, and skips them for a while.
+    /// Queries another replica for its leased and delayed messages, and skips them for a while.
     async fn skip_peer_leases(&self, cell: &StreamCell, peer: NodeId, reader: SubscriptionId) {
         let mut last = cell.leases_fetched_at.lock().await;
         if last.is_some_and(|at| at.elapsed() < LEASE_QUERY_INTERVAL) {

@@ -1,4 +1,4 @@
-//! Sending: numbers messages, encrypts them, and stores them at a majority.
+//! The send path: assigns message ids, encrypts the messages and stores them on a majority.
 
 use super::Operations;
 use super::coalesced::{CoalescedSend, is_small};
@@ -22,46 +22,47 @@ use tertulia_protocol::stream::{MessageId, StreamKind};
 use tertulia_security::encryption::{content_mac, encrypt_message};
 use tertulia_store::WriteClass;
 
-/// How often filters are evaluated anew because the subscriptions have changed.
+/// Maximum number of times that filters are evaluated when the subscriptions keep changing.
 const FILTER_ATTEMPTS_MAX: usize = 64;
 
-/// The user that sends.
+/// The user who sends a message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Sender {
-    /// The user.
     pub id: UserId,
-    /// Its name now.
+    /// The user's name at the time of the send.
     pub name: String,
 }
 
-/// What makes two attempts to store a message one.
+/// Identifies repeated attempts to store the same message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Dedup {
-    /// The sender's key, for the length of the stream's window [F1].
+    /// The sender's key, valid for the stream's deduplication window [F1].
     Key(DedupKey),
-    /// The name of a copy, for as long as its original may be copied again [F17].
+    /// The id of a copy, valid as long as its original may be copied again [F17].
     Copy(KeyedId, Arc<Original>),
 }
 
-/// A message on its way into a stream.
+/// A message to store in a stream.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NewMessage {
-    /// What is sealed.
+    /// The part that is encrypted.
     pub content: Content,
-    /// `None`: each attempt stores a new message.
+    /// If `None`, each attempt stores a new message.
     pub dedup: Option<Dedup>,
-    /// It is due this long after it was sent, in ms.
+    /// Time from the send until the message is due.
     pub delay_ms: u64,
-    /// It is dropped this long after it was sent, in ms; 0: by retention only.
+    /// Time from the send until the message expires. If 0, only retention applies.
     pub ttl_ms: u64,
-    /// The times as the request gave them: part of what makes it the same message [F2].
+    /// The timing options as specified in the request. They are part of the message's identity for
+    /// deduplication [F2].
     pub requested_times: Vec<u8>,
-    /// The one subscription that may get it: a dead letter goes back only to where it died.
+    /// Restricts delivery to one subscription, so that a dead letter returns only to the
+    /// subscription it came from.
     pub only_subscription: Option<SubscriptionId>,
 }
 
 impl NewMessage {
-    /// A message without name and times.
+    /// Creates a message with no deduplication, delay or TTL.
     #[must_use]
     pub fn new(content: Content) -> Self {
         Self {
@@ -83,30 +84,30 @@ impl NewMessage {
     }
 }
 
-/// How the send of one message ended [R30].
+/// The outcome of sending one message [R30].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreOutcome {
-    /// On disk on a majority.
+    /// The message is durable on a majority.
     Done {
-        /// Its name.
         id: MessageId,
-        /// Copies on disk when answered.
+        /// Number of durable copies at the time of the response.
         copies: usize,
-        /// It was there before: this send has added nothing.
+        /// Whether the message already existed, so that this send added nothing.
         is_duplicate: bool,
-        /// Subscriptions that get it; 0 in queues.
+        /// Number of subscriptions that receive the message. Always 0 for a queue.
         matched: usize,
-        /// The replica of the node that coordinated it has it, too.
+        /// Whether the coordinating node's own replica has the message too.
         is_local: bool,
     },
-    /// It will never be delivered.
+    /// The message will never be delivered.
     NotStored(ReplicaError),
-    /// It may or may not be delivered.
+    /// The message may or may not be delivered.
     Unknown,
 }
 
 impl StoreOutcome {
-    /// The outcome after one more round, which cannot undo what this round has or may have stored [R30].
+    /// Combines this outcome with that of a later round, which cannot undo what this round stored
+    /// or may have stored [R30].
     pub(super) fn followed_by(self, next: Self) -> Self {
         match (&self, &next) {
             (Self::Done { .. }, _) | (Self::Unknown, Self::NotStored(_)) => self,
@@ -116,9 +117,9 @@ impl StoreOutcome {
 }
 
 impl Operations {
-    /// Stores messages: each durable on a majority before it is [`StoreOutcome::Done`]. With
-    /// `all_copies` it waits up to 5 s for the others too; never an error once a majority has it.
-    /// One outcome per message, in order.
+    /// Stores messages and returns one outcome per message, in order. A message is
+    /// [`StoreOutcome::Done`] once it is durable on a majority. With `all_copies`, also waits up to
+    /// 5 s for the remaining replicas, but never fails once a majority has the message.
     pub async fn store(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -133,7 +134,8 @@ impl Operations {
                 .map(|_| StoreOutcome::NotStored(ReplicaError::DiskFull))
                 .collect();
         }
-        // The dispatcher keeps the order of a group [F25], and decides races for a key [F2].
+        // The dispatcher preserves the order within a group [F25], and resolves races for a
+        // key [F2].
         let is_ordered = messages.iter().any(|it| it.content.group.is_some() || it.has_key());
         let route = match is_ordered {
             true => self.coordinator.route_to_dispatcher(stream),
@@ -147,7 +149,7 @@ impl Operations {
             self.forward_store(nodes, stream, (sender, &messages), all_copies, &mut may_be_stored);
         let stored = match Box::pin(forwarding).await {
             Ok(stored) => stored,
-            // Their copies may be damaged, or their disks full: this replica takes over.
+            // The other nodes may have corrupt replicas or full disks, so this replica takes over.
             Err(_)
                 if self.coordinator.is_replica(stream)
                     && !stream.deadline.remaining().is_zero() =>
@@ -173,14 +175,14 @@ impl Operations {
         let send =
             CoalescedSend { operations, stream: stream.clone(), sender: sender.clone(), messages };
         if all_copies || self.is_near_size_limit(stream) || !is_small(&send) {
-            // Boxed: all sends would carry the size of this future.
+            // Boxed so that this large future does not increase the size of every send's future.
             return Box::pin(self.store_unbatched(stream, sender, &send.messages, all_copies))
                 .await;
         }
         self.sends.submit(send).await.unwrap_or_else(|| vec![StoreOutcome::Unknown; count])
     }
 
-    /// Stores the messages of one send, with no other's.
+    /// Stores the messages of one send without coalescing.
     pub(super) async fn store_unbatched(
         &self,
         stream: &StreamRef,
@@ -191,7 +193,8 @@ impl Operations {
         let messages: Vec<_> = messages.iter().map(|message| (sender, message)).collect();
         match self.store_batch(stream, &messages, all_copies, &mut |_| {}).await {
             Ok(stored) => stored,
-            // One by one: a message that is known already, or small enough, is not refused with the others.
+            // Retry one by one, so that a duplicate or a message that still fits is not rejected
+            // with the rest.
             Err(ReplicaError::Full | ReplicaError::TooManyKeys) if messages.len() > 1 => {
                 let mut outcomes = Vec::with_capacity(messages.len());
                 for message in messages.chunks(1) {
@@ -210,7 +213,7 @@ impl Operations {
     }
 
     /// # Errors
-    /// Why this replica takes none of them.
+    /// Fails if this replica accepts none of the messages.
     pub(super) async fn store_batch(
         &self,
         stream: &StreamRef,
@@ -220,7 +223,7 @@ impl Operations {
     ) -> Result<Vec<StoreOutcome>, ReplicaError> {
         for _ in 0..FILTER_ATTEMPTS_MAX {
             match self.originate(stream, messages).await {
-                // The subscriptions have changed: filters are evaluated anew.
+                // The subscriptions have changed, so evaluate the filters again.
                 Err(ReplicaError::StaleSet) => {}
                 Err(error) => return Err(error),
                 Ok(local_vote) => {
@@ -233,7 +236,8 @@ impl Operations {
         Err(ReplicaError::StaleSet)
     }
 
-    /// A repeat reaches nobody: its answer names the subscriptions that got the first publish.
+    /// Sets `matched` of each duplicate to the number of subscriptions that received the first
+    /// publish. The duplicate itself is not delivered.
     fn recount_duplicates(&self, stream: &StreamRef, stored: &mut [StoreOutcome]) {
         for stored in stored {
             if let StoreOutcome::Done { id, is_duplicate: true, matched, .. } = stored
@@ -295,7 +299,8 @@ impl Operations {
         })
     }
 
-    /// A publish that matches no subscription does not occupy its key: a retry may find one.
+    /// Chooses how a message gets its id. A publish that matches no subscription does not occupy
+    /// its key, because a retry may match one.
     fn choose_naming(
         &self,
         cell: &StreamCell,
@@ -346,7 +351,7 @@ impl Operations {
         Some(GroupHash(hash[..16].try_into().expect("the slice is 16 bytes long")))
     }
 
-    /// The content hash of a linked copy: of its content, its sender and its time to live.
+    /// Returns the content hash of a link copy, which covers its content, sender and TTL.
     pub(crate) fn copy_mac(
         &self,
         stream: &StreamRef,
@@ -357,7 +362,7 @@ impl Operations {
         content_mac(&stream.key, &[b"copy", plaintext, &source.sender.0, &times])
     }
 
-    /// `original`: what it is a copy of.
+    /// Encrypts a message into an envelope. `original` is set if the message is a keyed copy.
     pub(crate) fn encrypt_message(
         &self,
         stream: &StreamRef,
@@ -376,7 +381,7 @@ impl Operations {
     }
 }
 
-/// For each message of a topic, the subscriptions that get it.
+/// Returns the matching subscriptions for each message published to a topic.
 async fn match_readers(routes: &Routes, messages: &[&NewMessage]) -> Vec<Vec<SubscriptionId>> {
     let mut matched =
         routes.match_readers(messages.iter().map(|message| &message.content).collect()).await;

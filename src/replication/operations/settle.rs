@@ -1,4 +1,4 @@
-//! Settling: what became of leased messages, recorded at a majority.
+//! Settlement: records the outcome of leased messages on a majority.
 
 use super::Operations;
 use super::coalesced::{CoalescedSettlement, is_small};
@@ -11,26 +11,27 @@ use tertulia_protocol::op::{
 };
 use tertulia_protocol::quorum::Tally;
 
-/// How the settlement of one message ended.
+/// The outcome of settling one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettleOutcome {
-    /// Durable on a majority.
+    /// The settlement is durable on a majority.
     Done,
-    /// The lease is another's, or was released; recorded nowhere.
+    /// The lease was released or superseded by another one. No replica recorded the settlement.
     Lost,
-    /// Refused everywhere before any write.
+    /// The settlement was rejected everywhere before any write.
     Rejected(ReplicaError),
-    /// It may or may not be recorded; repeating it is safe.
+    /// The settlement may or may not be recorded. It is safe to retry.
     Unknown,
 }
 
-/// Called while a round goes on, with the outcomes that are certain by now, by the items' positions.
+/// Called during a round with a function that returns the outcome of an item by index, if it is
+/// already final.
 type EarlyOutcomes<'a> = dyn FnMut(&dyn Fn(usize) -> Option<SettleOutcome>) + Send + 'a;
 
 impl Operations {
-    /// Settles, extends, releases. `is_late`: the leases are over as far as the holder can tell, so
-    /// a majority is asked first, and a lease that is another's by now is answered
-    /// [`SettleOutcome::Lost`] without writing anything [F4].
+    /// Settles, extends or releases leases. `is_late` means that the leases have expired from the
+    /// holder's point of view. In that case a majority is queried first, and a superseded lease
+    /// yields [`SettleOutcome::Lost`] without any write [F4].
     pub async fn settle(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -41,7 +42,7 @@ impl Operations {
         self.settle_with_reasons(stream, reader, items, is_late, Reasons::new()).await
     }
 
-    /// Settles like [`Self::settle`], and records why messages failed.
+    /// Settles like [`Self::settle`], and records failure reasons.
     pub async fn settle_with_reasons(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -85,8 +86,8 @@ impl Operations {
         checked.into_iter().map(merge).collect()
     }
 
-    /// One round at the replicas. With `None` as reasons they only answer how they would vote, and write
-    /// nothing.
+    /// Runs one round on the replicas. If `reasons` is `None`, they only report how they would
+    /// vote, and write nothing.
     pub(super) async fn settle_round(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -101,7 +102,8 @@ impl Operations {
         }
         let mut tallies: Vec<Tally> =
             items.iter().map(|_| Tally::new(stream.view.clone())).collect();
-        // Replicas that say that the lease is lost: another one was granted since, or the message is settled.
+        // Counts the replicas that report the lease as lost, because another lease was granted or
+        // the message is settled.
         let mut against = tallies.clone();
         let mut error = None;
         let (header, reasons) = (stream.header(), reasons.unwrap_or_default());
@@ -118,11 +120,12 @@ impl Operations {
                                 tally.record_no(node);
                                 against[i].record_yes(node);
                             }
-                            // The replica takes no side, as it lacks the message. By the time of a retry it
-                            // may have it.
+                            // The replica abstains because it is missing the message. It may have
+                            // the message by the time of a retry.
                             Some(SettleVote::Abstained) | None => tally.record_lost(node),
                         },
-                        // A replica that refused or was not asked says nothing about the lease.
+                        // A replica that rejected the request or was not called gives no evidence
+                        // about the lease.
                         Ok(Response::Rejected(_)) | Err(CallError::NotSent) if check_only => {
                             tally.record_lost(node);
                         }
@@ -153,8 +156,8 @@ impl Operations {
     }
 }
 
-/// [`SettleOutcome::Lost`] needs a majority that says so: a replica that was not asked, or cannot write, says
-/// nothing about the lease.
+/// Derives the outcome from a tally. [`SettleOutcome::Lost`] requires a majority that reports the
+/// loss, because a replica that was not called or cannot write gives no evidence about the lease.
 fn classify(
     tally: &Tally,
     is_lost: bool,
@@ -180,7 +183,7 @@ mod tests {
     use tertulia_base::ids::NodeId;
     use tertulia_protocol::layout::view::{View, ViewId};
 
-    /// G3: its consumer would drop its work, though the lease runs.
+    /// G3: otherwise the consumer would abandon its work while the lease is still active.
     #[test]
     fn r30_lease_is_lost_only_if_a_majority_reports_it() {
         let mut tally = Tally::new(View::new(ViewId::NONE, vec![vec![NodeId(1)]]));

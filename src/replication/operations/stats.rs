@@ -1,5 +1,5 @@
-//! How many messages there are, and which nodes have copies of them. These are estimates: a replica may have
-//! missed changes, so each is asked, and no decision depends on the result.
+//! Message counts and replica status. The results are estimates, and no decision depends on them.
+//! Every replica is queried, because any of them may have missed changes.
 
 use super::Operations;
 use super::browse::Stats;
@@ -14,41 +14,42 @@ use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{COUNT_TIMEOUT, REPLICA_LAG_THRESHOLD};
 use tertulia_protocol::op::ReplicaError;
 
-/// What the replicas of a stream count.
+/// The combined counts of a stream's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuorumStats {
     /// The counts of the median replica.
     pub stats: Stats,
-    /// The replicas differ, or one did not answer.
+    /// Whether the replicas disagree or one of them did not respond.
     pub is_estimate: bool,
 }
 
-/// How a replica seems to stand, seen from this node.
+/// The state of a replica, as observed by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncState {
-    /// It has what this node has.
+    /// The replica has everything that this node has.
     InSync,
-    /// For longer than [`REPLICA_LAG_THRESHOLD`] it was not seen to have what this node has.
+    /// The replica has not been confirmed in sync with this node for longer than
+    /// [`REPLICA_LAG_THRESHOLD`].
     Behind,
-    /// It does not answer.
+    /// The replica's node does not respond.
     Unreachable,
 }
 
-/// What a node may lack, seen from this one.
+/// How far another node lags behind this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeLag {
-    /// Streams of which it was not seen to have all.
+    /// Number of streams that are not confirmed in sync.
     pub streams: u64,
-    /// How long the oldest of them has been so.
+    /// The longest time that any of these streams has been unconfirmed.
     pub oldest: Duration,
 }
 
 impl Operations {
-    /// Counts a reader's messages: the median of all replicas that answer, as the median one knows what a
-    /// majority has decided.
+    /// Counts a reader's messages. Returns the median of the responding replicas, because the
+    /// median replica reflects what a majority has decided.
     ///
     /// # Errors
-    /// [`ReplicaError`], when no replica can tell.
+    /// Returns [`ReplicaError`] if no replica returns counts.
     pub async fn stats(
         &self,
         stream: &StreamRef,
@@ -100,7 +101,7 @@ impl Operations {
         .boxed()
     }
 
-    /// Of how many streams each member keeps copies.
+    /// Returns the number of streams that each member replicates.
     pub async fn streams_by_member(&self) -> BTreeMap<NodeId, u64> {
         let spawn = self.replica.spawn().clone();
         let (catalog, layout) =
@@ -118,12 +119,12 @@ impl Operations {
             }
             counts
         };
-        // There may be very many of them.
+        // There may be a very large number of streams.
         blocking(&*spawn, count).await
     }
 
-    /// How a replica of a stream seems to stand. For a stream that this node does not replicate, it only
-    /// knows whether the node answers.
+    /// Returns the observed state of a stream's replica on `node`. If this node does not replicate
+    /// the stream, the state only reflects whether `node` is reachable.
     #[must_use]
     pub fn sync_state(&self, node: NodeId, stream: Generation) -> SyncState {
         if !self.coordinator.is_up(node) {
@@ -136,7 +137,7 @@ impl Operations {
         }
     }
 
-    /// What a node may lack of what this one has.
+    /// Returns how far `node` lags behind this node.
     #[must_use]
     pub fn lag_of(&self, node: NodeId) -> NodeLag {
         let is_up = self.coordinator.is_up(node);
@@ -149,9 +150,10 @@ impl Operations {
     }
 }
 
-/// The counts of the median replica by number of messages; of an even number, the upper one. All come from
-/// one replica, as counts of several would not add up: a message that is ready at one, leased at the next and
-/// dead at the third would be nowhere. Receivers wait at one node each, so those are added up.
+/// Returns the stats of the median replica by message count, or the upper median for an even number
+/// of replicas. All counts come from one replica, because per-field medians would not add up: a
+/// message that is ready on one replica, leased on another and dead on the third would not be
+/// counted at all. Waiting consumers are summed, because each waits on only one node.
 fn median(reports: &[Stats]) -> Stats {
     let mut sorted = reports.to_vec();
     sorted.sort_unstable_by_key(|stats| {
@@ -162,7 +164,7 @@ fn median(reports: &[Stats]) -> Stats {
 }
 
 impl Stats {
-    /// All that is counted of messages, in the order of the fields.
+    /// Returns the message-related fields in declaration order.
     fn to_array(&self) -> [u64; 6] {
         [self.ready, self.leased, self.delayed, self.dead, self.bytes, self.oldest_age_ms]
     }

@@ -1,4 +1,4 @@
-//! Asks the replicas to store messages, in one round or, when the layout changes, in several.
+//! Stores messages on the replicas. This takes one round, or several if the layout changes.
 
 use super::Operations;
 use super::send::StoreOutcome;
@@ -23,14 +23,16 @@ use tokio::sync::Notify;
 /// How long `durability=all` waits for the copies beyond the majority.
 const ALL_COPIES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pauses of a send that waits for a rival to reach a majority, in ms. Repair takes two seconds at most.
+/// Backoff schedule for a send that waits for a conflicting message to reach a majority. Repair
+/// takes at most two seconds.
 const CONFLICT_BACKOFF_MS: [u64; 9] = [0, 5, 15, 40, 100, 200, 400, 800, 1_200];
 
-/// The messages that the coordinator's replica was given, its votes, and its commit.
+/// The operation submitted to the coordinator's local replica, with that replica's votes and commit
+/// ticket.
 pub(super) type LocalVote = (StoreOp, Vec<StoreVote>, Ticket);
 
 impl Operations {
-    /// Has the other replicas store what this one has accepted.
+    /// Replicates the messages that the local replica has accepted.
     pub(super) async fn replicate(
         &self,
         stream: &StreamRef,
@@ -39,7 +41,7 @@ impl Operations {
         on_early: &mut EarlyOutcomes<'_>,
     ) -> Vec<StoreOutcome> {
         if op.envelopes.iter().any(|it| it.header.dedup.is_some()) {
-            // Boxed: all sends would carry the size of this future.
+            // Boxed so that this large future does not increase the size of every send's future.
             return Box::pin(self.replicate_keyed(
                 stream,
                 (op, votes, ticket),
@@ -54,7 +56,8 @@ impl Operations {
         self.run_store(stream, request, votes, local, (all_copies, on_early)).await
     }
 
-    /// A message whose key is taken here is sent nowhere: it could overtake the other one [F2].
+    /// Replicates keyed messages. A message whose key is taken locally is not sent to any replica,
+    /// because it could overtake the message that holds the key [F2].
     async fn replicate_keyed(
         &self,
         stream: &StreamRef,
@@ -102,8 +105,8 @@ impl Operations {
         votes.iter().map(outcome).collect()
     }
 
-    /// Drops this replica's copies of messages that have lost their keys. If one stayed and a node failed, repair could
-    /// not tell any more that it has lost, and would deliver it [G7].
+    /// Drops the local copies of messages that lost their keys. If such a copy remained and a node
+    /// failed, repair could no longer determine that it lost, and it would be delivered [G7].
     async fn discard_losers(
         &self,
         stream: &StreamRef,
@@ -125,7 +128,8 @@ impl Operations {
         }
     }
 
-    /// Those of the rivals in this replica's votes that a majority holds. They may still be on their way there.
+    /// Returns the conflicting messages in the local votes that a majority stores. Retries for a
+    /// while, because they may still be in flight.
     async fn await_conflicts(&self, stream: &StreamRef, votes: &[StoreVote]) -> BTreeSet<KeyedId> {
         let conflict = |vote: &StoreVote| match vote {
             StoreVote::KeyInUse { by, .. } => Some(*by),
@@ -149,8 +153,9 @@ impl Operations {
         winners
     }
 
-    /// Has replicas store messages and counts their votes. When the layout changes meanwhile all replicas are
-    /// asked anew: votes of two views are never added up [R3].
+    /// Sends a store request to the replicas and counts their votes. If the layout changes, the
+    /// request is sent to all replicas again, because votes from different views must never be
+    /// combined [R3].
     pub(crate) async fn run_store(
         &self,
         stream: &StreamRef,
@@ -194,7 +199,8 @@ impl Operations {
         stored
     }
 
-    /// One round at the replicas, and whether to repeat it because one of them is in another view.
+    /// Runs one round on the replicas. Also returns whether the round must be repeated because a
+    /// replica is in a different view.
     async fn store_round(
         &self,
         stream: &StreamRef,
@@ -217,7 +223,8 @@ impl Operations {
             last_error: ReplicaError::Overloaded,
         };
         let mut pending: Vec<StoreTally<'_>> = op.envelopes.iter().zip(votes).map(new).collect();
-        // A replica that knows numbers never drawn here would take the next messages for known ones [R14].
+        // A replica that knows sequence numbers never allocated here would mistake the next
+        // messages for duplicates [R14].
         let mut max_unknown = 0;
         let is_unknown = |number| {
             rule_on(Rule::IgnoreUnallocatedSequences)
@@ -272,14 +279,14 @@ impl Operations {
         let replica = &self.replica;
         let Ok(cell) = replica.cell(stream.generation).await else { return };
         let size = (WriteClass::Reserve, ROW_BYTES);
-        // If it cannot be written the next send meets it again.
+        // If the write fails, the next send detects the problem again.
         let _ =
             replica.apply_repair(&cell, size, |state, _| ((), state.skip_sequence(number))).await;
     }
 }
 
-/// Ends the wait for all copies, but not before the outcome is `certain`: the majority has until the
-/// deadline, as in any send.
+/// Completes when the wait for all copies times out, but not before `decided` is notified. As in
+/// any send, the majority has until the deadline.
 async fn all_copies_timeout(decided: &Notify) {
     tokio::time::sleep(ALL_COPIES_TIMEOUT).await;
     decided.notified().await;

@@ -9,18 +9,21 @@ use tertulia_protocol::op::{QuorumOutcome, ReplicaError, StoreVote};
 use tertulia_protocol::quorum::{Tally, is_quorum};
 use tertulia_protocol::stream::MessageId;
 
-/// Called while a round goes on, with the messages that are stored by now, by their positions.
+/// Called during a round with a function that returns the outcome of a message by index, if it is
+/// already stored.
 pub(crate) type EarlyOutcomes<'a> = dyn FnMut(&dyn Fn(usize) -> Option<StoreOutcome>) + Send + 'a;
 
-/// One message while replicas are asked.
+/// The votes on one message during a round.
 pub(super) struct StoreTally<'a> {
     pub(super) id: MessageId,
     pub(super) matched: usize,
     pub(super) is_duplicate: bool,
-    /// In the first round no replica can know the message from this very send.
+    /// In the first round, a replica that already has the message must have it from an earlier
+    /// send.
     pub(super) is_first_round: bool,
     pub(super) tally: Tally,
-    /// The messages that occupy its key at some replicas, whether each has its content, and those replicas [F2].
+    /// The conflicting messages that hold this message's key. Each entry records whether the
+    /// content is the same, and which replicas reported it [F2].
     pub(super) conflicts: BTreeMap<KeyedId, (bool, BTreeSet<NodeId>)>,
     pub(super) view: &'a View,
     pub(super) last_error: ReplicaError,
@@ -35,7 +38,8 @@ impl StoreTally<'_> {
     pub(super) fn count(&mut self, node: NodeId, vote: Option<&StoreVote>) {
         match vote {
             Some(vote @ (StoreVote::Stored | StoreVote::Known | StoreVote::KnownUpTo(_))) => {
-                // Another replica knows an earlier send of the message, which this node may have missed [G8].
+                // Another replica has an earlier send of the message, which this node may have
+                // missed [G8].
                 self.is_duplicate |= self.is_first_round && *vote == StoreVote::Known;
                 self.tally.record_yes(node);
             }
@@ -55,7 +59,8 @@ impl StoreTally<'_> {
         self.tally.record_lost(node);
     }
 
-    /// The rival that a majority holds, whether it has this message's content, and its number of copies.
+    /// Returns the conflicting message that a majority stores, whether its content is the same, and
+    /// its number of copies.
     fn winner(&self) -> Option<(KeyedId, bool, usize)> {
         let mut conflicts = self.conflicts.iter();
         let (id, (is_same, nodes)) =
@@ -63,7 +68,7 @@ impl StoreTally<'_> {
         Some((*id, *is_same, nodes.len()))
     }
 
-    /// Whether no further answer can change the outcome.
+    /// Returns whether no further response can change the outcome.
     pub(super) fn is_final(&self) -> bool {
         let is_disputed = !self.conflicts.is_empty() && !self.tally.is_complete();
         self.tally.has_quorum()
@@ -71,8 +76,8 @@ impl StoreTally<'_> {
             || (self.tally.outcome().is_some() && !is_disputed)
     }
 
-    /// The outcome, if the message is new and on a majority: no further answer or round takes that back [R30].
-    /// Only the first round knows whether it is new [G8].
+    /// Returns the outcome if the message is new and stored on a majority, which no later response
+    /// or round can undo [R30]. Only the first round can determine whether the message is new [G8].
     pub(super) fn early_outcome(&self) -> Option<StoreOutcome> {
         let is_new = |stored: &StoreOutcome| {
             matches!(stored, StoreOutcome::Done { is_duplicate: false, .. })
@@ -99,7 +104,7 @@ impl StoreTally<'_> {
 }
 
 impl StoreOutcome {
-    /// The outcome of a send whose key a majority has given to the message `winner`.
+    /// Returns the outcome of a send whose key a majority has assigned to the message `winner`.
     pub(super) fn lost_to(winner: KeyedId, is_same_content: bool, copies: usize) -> Self {
         if !is_same_content {
             return Self::NotStored(ReplicaError::ContentConflict);

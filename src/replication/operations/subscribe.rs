@@ -1,5 +1,5 @@
-//! The readers of a topic. Their set is a register, decided at its homes by the broker; here it is
-//! put into force at the topic's replicas [R36].
+//! Manages the readers of a topic. The set of readers is a register that the broker decides on its
+//! acceptors. This module activates the decided set on the topic's replicas [R36].
 
 use super::Operations;
 use super::payloads::Payload;
@@ -19,15 +19,17 @@ use tertulia_protocol::record::Filter;
 use tertulia_protocol::stream::{Position, SubscriptionSet};
 use tokio::time::Instant;
 
-/// Messages that a new reader adopts in one go.
+/// Number of messages that a new reader adopts per batch.
 const CHUNK: usize = 200;
 
 impl Operations {
-    /// Puts a decided set of readers into force at a majority of a topic's replicas: a publish that begins
-    /// afterwards is evaluated on it or on a later one. It may be repeated, also after a later set.
+    /// Activates a decided set of readers on a majority of a topic's replicas. Any publish that
+    /// starts afterward is evaluated against this set or a later one. The call is safe to repeat,
+    /// even after a later set is active.
     ///
     /// # Errors
-    /// [`ReplicaError`]; without a majority it is [`ReplicaError::Overloaded`].
+    /// Returns [`ReplicaError::Overloaded`] if there is no majority, or another [`ReplicaError`] if
+    /// the replicas reject the set.
     pub async fn activate_set(
         &self,
         stream: &StreamRef,
@@ -40,11 +42,12 @@ impl Operations {
         }
     }
 
-    /// Puts a decided set of readers into force at every replica. One that still took a reader for a new one
-    /// would give it messages that it has settled.
+    /// Activates a decided set of readers on every replica. A replica that still considered a
+    /// reader new would give it messages that it has already settled.
     ///
     /// # Errors
-    /// [`ReplicaError`]; when one replica does not answer it is [`ReplicaError::Overloaded`].
+    /// Returns [`ReplicaError::Overloaded`] if a replica does not respond, or another
+    /// [`ReplicaError`] if the replicas reject the set.
     pub async fn activate_set_on_all(
         &self,
         stream: &StreamRef,
@@ -57,14 +60,15 @@ impl Operations {
         }
     }
 
-    /// Gives a new reader the messages that are still kept for others and match its filter. Every replica
-    /// takes part: one that missed it would tell the others that the reader is done with all older messages,
-    /// and they would believe it. A node that is no replica hands this on to one. Returns whether there were
-    /// any.
+    /// Gives a new reader the messages that are still stored for other readers and match its
+    /// filter. Returns whether there were any. A non-replica forwards the operation to a replica.
+    ///
+    /// Every replica must take part. One that missed the adoption would report all older messages
+    /// as settled for the reader, and the other replicas would accept that.
     ///
     /// # Errors
-    /// [`ReplicaError`]. A repeat goes on where this ended, as a long backlog may take longer than one
-    /// operation.
+    /// Returns [`ReplicaError`] on failure. A retry resumes where this call stopped, because a long
+    /// backlog may need more than one operation.
     pub async fn adopt_backlog(
         &self,
         stream: &StreamRef,
@@ -79,7 +83,7 @@ impl Operations {
                 _ => Err(ReplicaError::Overloaded),
             };
         }
-        // First pulls what a majority has and this replica missed, so that nothing is left out.
+        // First pull any messages that a majority has and this replica missed.
         if !self.repairer.sync_with_read_quorum(stream, Instant::now()).await {
             return Err(ReplicaError::Overloaded);
         }
@@ -111,7 +115,8 @@ impl Operations {
         }
     }
 
-    /// Those of some messages that a new reader is to get, and how many of them could be read.
+    /// Returns the messages among `positions` that a new reader should get, and the number of
+    /// messages that were read.
     fn select_matching(
         &self,
         stream: &StreamRef,
@@ -124,8 +129,8 @@ impl Operations {
         let is_match = |Content { routing_key, attributes, .. }: &Content| {
             !matcher.matches(routing_key.as_deref(), attributes, &mut KeyCache::new()).is_empty()
         };
-        // What is damaged here is noted as a hole, which repair fills before the next try if a replica that
-        // answers has the message. One that is still a hole then is left out.
+        // A corrupt message is recorded, so that repair can fetch it from a reachable replica
+        // before the next attempt. If it is still corrupt then, it is skipped.
         let is_single = stream.view.replicas().len() == 1;
         let is_newly_corrupt = |position: &Position| {
             !is_single && cell.decide(|s| s.is_present(position.1) && !s.is_corrupt(*position))
@@ -140,8 +145,8 @@ impl Operations {
                 Payload::Missing => None,
             };
             match decrypted {
-                // Published to this reader already. A keyed message is looked at all the same: another
-                // replica may have it from an earlier attempt, made before the reader joined.
+                // Already published to this reader. A keyed message is still evaluated, because
+                // another replica may have it from an attempt made before the reader joined.
                 Some((stored, _))
                     if position.1.key().is_none()
                         && stored.envelope.header.matched.contains(&id) => {}
@@ -172,10 +177,11 @@ impl Operations {
             match self.apply_on_all(stream, request).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => return Err(ReplicaError::Overloaded),
-                // Repair brings the replica what it lacks within a second or so.
+                // Repair catches the replica up within about a second.
                 Err(ReplicaError::Behind) if stream.deadline.remaining() > CATCH_UP_DELAY => {
                     tokio::time::sleep(CATCH_UP_DELAY).await;
-                    // Leaves out messages that were settled meanwhile: those do not come any more.
+                    // Drop the messages that have since been settled, because repair will not
+                    // deliver them.
                     let cell = self.replica.cell(stream.generation).await?;
                     cell.decide(|state| positions.retain(|position| state.is_present(position.1)));
                 }
@@ -184,12 +190,14 @@ impl Operations {
         }
     }
 
-    /// Makes sure that this replica has every set of readers that was in force when this began, at the price
-    /// of a round to the other replicas. One round serves all callers that began to wait before it.
+    /// Ensures that this replica has every set of readers that was active when the call started.
+    /// This costs one round trip to the other replicas, which is shared by all callers that were
+    /// already waiting.
     ///
-    /// Only needed for keyed messages. One that is evaluated on an older set is refused by a majority, but
-    /// stays on this replica and spreads by repair. The retry is then answered as a duplicate, and a reader
-    /// that had joined before the first attempt never gets it [R36]. A message without a key is sent anew.
+    /// Only keyed messages need this. A keyed message evaluated against an outdated set is rejected
+    /// by a majority, but stays on this replica and spreads through repair. The retry is then
+    /// reported as a duplicate, and a reader that joined before the first attempt never gets the
+    /// message [R36]. The retry of an unkeyed message is a new message.
     pub(crate) async fn confirm_set(&self, stream: &StreamRef, cell: &Arc<StreamCell>) -> bool {
         if stream.view.replicas() == [self.replica.node()]
             || !rule_on(Rule::KeyedPublishSeesAllReaders)
@@ -197,8 +205,8 @@ impl Operations {
             return true;
         }
         let query = |peer| async move { self.fetch_newer_set(cell, peer).await.is_ok() };
-        // A read quorum is not enough. One of two replicas is one by itself, also when a third has joined in its absence
-        // and the other two have changed the set.
+        // A read quorum is not enough. With two replicas, one alone is a read quorum, even if a
+        // third joined while it was offline and the other two changed the set.
         let is_quorum = tertulia_protocol::quorum::is_quorum;
         self.repairer
             .query_quorum(stream, &cell.set_confirmed_at, Instant::now(), is_quorum, query)

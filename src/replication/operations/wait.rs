@@ -1,4 +1,4 @@
-//! Waiting for messages: at this node's replica, or at another's.
+//! Waits for messages on the local replica or on a remote one.
 
 use super::Operations;
 use super::wire::{ForwardRequest, ForwardResult};
@@ -14,31 +14,32 @@ use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::Stream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// How long the answer of a watch may take on top of [`WATCH_TIMEOUT`].
+/// Extra time allowed for the response to a watch, in addition to [`WATCH_TIMEOUT`].
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node that cannot watch anywhere waits before it looks again, at least.
+/// Minimum delay after a failed watch before the consumer polls again.
 const RETRY_DELAY_MS: u64 = 500;
 
-/// A receiver that waits for messages of a stream.
+/// A consumer waiting for messages from a stream.
 pub struct MessageListener {
-    /// The stream, where this node replicates it.
+    /// The stream, if this node replicates it.
     cell: Option<Arc<StreamCell>>,
     reader: SubscriptionId,
     side: Side,
     notifier: Arc<Notifier>,
     operations: Arc<Operations>,
-    /// Ends the watch at another node.
+    /// Cancels the remote watch on drop.
     _watch: Option<DropGuard>,
 }
 
 impl MessageListener {
-    /// The bell that rings when messages become ready.
+    /// Returns the `Notify` that is signaled when messages become ready.
     #[must_use]
     pub fn notify(&self) -> &tokio::sync::Notify {
         &self.notifier.signal
     }
 
-    /// Whether this node's replica has no message for the receiver. Other replicas may have one.
+    /// Returns whether the local replica has no message for the consumer. Other replicas may have
+    /// one.
     #[must_use]
     pub fn is_locally_empty(&self) -> bool {
         let is_empty = |stream: &mut Stream| {
@@ -47,8 +48,8 @@ impl MessageListener {
         self.side == Side::Ready && self.cell.as_ref().is_some_and(|cell| cell.decide(is_empty))
     }
 
-    /// Whether the bell may never ring again: it belongs to this node's replica, and new messages now go to
-    /// others.
+    /// Returns whether notifications may have stopped, because they come from the local replica and
+    /// new messages now go to other replicas.
     #[must_use]
     pub fn is_stale(&self, stream: &StreamRef) -> bool {
         self.cell.is_some()
@@ -59,8 +60,7 @@ impl MessageListener {
 impl Drop for MessageListener {
     fn drop(&mut self) {
         self.notifier.waiters.fetch_sub(1, Ordering::Relaxed);
-        // The bell may have rung for this receiver, which leaves: another one that waits is woken in its
-        // place.
+        // This consumer may have consumed a notification, so wake another waiting consumer instead.
         if let Some(cell) = &self.cell {
             cell.notify(self.reader, self.side, 1);
         }
@@ -69,10 +69,11 @@ impl Drop for MessageListener {
 }
 
 impl Operations {
-    /// Listens for messages. Look for one *after* this call, or a message that comes in between is missed.
+    /// Starts listening for messages. Check for messages *after* this call, or one that arrives in
+    /// between is missed.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     pub async fn listen(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -93,15 +94,16 @@ impl Operations {
             }
         };
         notifier.waiters.fetch_add(1, Ordering::Relaxed);
-        // Any decision brings the stream to the notice of background work, which then sees the receiver.
+        // An empty decision flags the stream for maintenance, which then sees the waiting consumer.
         cell.iter().for_each(|cell| cell.decide(|_| ()));
         metrics::gauge!("tertulia_consumers_waiting").increment(1.0);
         let operations = self.clone();
         Ok(MessageListener { cell, reader, side, notifier, operations, _watch: watch })
     }
 
-    /// Rings a bell here when one may have rung at another node's replica. The watch is renewed every few
-    /// seconds, at another replica when one is gone.
+    /// Signals the local notifier whenever a message may have become ready on a remote replica. The
+    /// watch is renewed every few seconds, and fails over to another replica if its replica is
+    /// unreachable.
     fn watch(
         self: &Arc<Self>,
         nodes: Vec<NodeId>,

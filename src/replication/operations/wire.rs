@@ -1,4 +1,4 @@
-//! Operations that another node runs, as they go over the wire.
+//! Wire format of the operations that are forwarded to another node.
 
 use super::browse::{BrowseOptions, BrowsePage, MessageSnapshot, Stats};
 use super::purge::RedriveResult;
@@ -14,40 +14,40 @@ use tertulia_protocol::op::{ReplicaError, SettleItem};
 use tertulia_protocol::record::Filter;
 use tertulia_protocol::stream::{MessageId, Position};
 
-/// The RPC kind of operations that are handed on.
+/// The RPC kind for forwarded operations.
 pub const FORWARD_CALL: u16 = 3;
 
-/// How long a dispatcher has to serve a receive before another is asked.
+/// How long a dispatcher has to serve a receive before the next node is tried.
 pub(super) const DISPATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The stream that an operation is about, as its sender knows it.
+/// The stream that an operation targets, in the version known to the sender.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct StreamVersion {
     pub(crate) generation: Generation,
     pub(crate) record_version: u64,
 }
 
-/// An operation that is handed on. Sent as postcard: only appended to.
+/// A forwarded operation. Encoded with postcard, so variants may only be appended.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardRequest {
     /// Store messages.
     Store(StreamVersion, Sender, Vec<NewMessage>, bool),
-    /// Lease messages that are there now to this request, which the calling node withdraws if it gets no
-    /// answer [R25].
+    /// Lease the available messages to this request. The caller withdraws the leases if it gets no
+    /// response [R25].
     Receive(StreamVersion, ReceiveOptions, RequesterId),
-    /// Answer when a message may have become ready, or after [`WATCH_TIMEOUT`].
+    /// Respond when a message may have become ready, or after [`WATCH_TIMEOUT`].
     Watch(StreamVersion, SubscriptionId, Side),
-    /// Look at messages.
+    /// Return a page of messages.
     Browse(StreamVersion, SubscriptionId, BrowseOptions, u64),
-    /// Look at one message.
+    /// Return one message.
     Find(StreamVersion, SubscriptionId, MessageId, u64),
-    /// Bring dead messages back.
+    /// Make dead messages ready again.
     Redrive(StreamVersion, SubscriptionId, usize),
     /// Count messages.
     Stats(StreamVersion, SubscriptionId),
-    /// Give a new reader what is still kept and what it wants.
+    /// Give a new reader the stored messages that match its filter.
     Adopt(StreamVersion, SubscriptionId, Filter),
-    /// Count what is kept for all readers.
+    /// Return the stream's totals across all readers.
     Totals(StreamVersion),
     /// Count the messages of all streams that the node dispatches.
     ClusterStats,
@@ -56,42 +56,37 @@ pub enum ForwardRequest {
 }
 
 impl ForwardRequest {
-    /// How long one node has for it before the next one is asked, if it may be done twice.
+    /// Returns how long to wait for one node before trying the next, for a repeatable operation.
     pub(super) fn timeout(&self) -> Duration {
         match self {
-            // It looks at all that is kept.
+            // Adoption scans all stored messages.
             Self::Adopt(..) => OPERATION_TIMEOUT,
             _ => DISPATCH_TIMEOUT,
         }
     }
 }
 
-/// The outcome of an operation that was handed on.
+/// The result of a forwarded operation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardResult {
-    /// Nothing was done.
+    /// The operation was rejected and had no effect.
     Rejected(ReplicaError),
     /// One outcome per message.
     Stored(Vec<StoreOutcome>),
     /// Leased messages.
     Received(Result<Vec<Delivery>, ReceiveError>),
-    /// Something may be ready.
+    /// A message may be ready.
     Watched,
-    /// Messages.
     Browsed(BrowsePage),
-    /// A message.
     Found(Option<Box<MessageSnapshot>>),
-    /// How many dead messages are ready again.
     Redriven(RedriveResult),
-    /// Message counts.
     Stats(Stats),
-    /// The new reader has its messages; whether there were any.
+    /// The adoption is complete. Contains whether any messages were adopted.
     Adopted(bool),
-    /// What is kept.
     Totals(super::browse::Totals),
-    /// The counts of the streams that the node dispatches.
+    /// The stats of the streams that the node dispatches.
     ClusterStats(Vec<super::cluster_stats::ReaderStats>),
-    /// An acknowledgement, yet to be sent, for each message that was leased.
+    /// An unsent acknowledgment for each leased message.
     Leased(Vec<SettleItem>),
 }
 

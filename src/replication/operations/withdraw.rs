@@ -1,4 +1,4 @@
-//! Giving back what was leased and never handed out, and what only a minority granted [R25].
+//! Withdraws leases that were never delivered, or that only a minority granted [R25].
 
 use super::Operations;
 use super::receive::{Lease, LeasedBatch, ReceiveOptions};
@@ -11,18 +11,18 @@ use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::{Request, Response, SettleAction, SettleItem};
 
-/// How often a withdrawal is tried, and the first pause between two tries; each next one is twice
-/// as long.
+/// Number of attempts to withdraw, and the initial backoff, which doubles after each attempt.
 const WITHDRAW_ATTEMPTS: u32 = 8;
 const WITHDRAW_BACKOFF: Duration = Duration::from_millis(50);
 
-/// A receive that another node runs. When this is dropped without an answer, all that the request was granted
-/// is withdrawn, also if the client is gone [R25].
+/// Guards a receive that was forwarded to another node. If the guard is dropped before a response
+/// arrives, all grants to the request are withdrawn, even if the client has disconnected [R25].
 pub(crate) struct WithdrawGuard {
     operations: Arc<Operations>,
     stream: StreamRef,
     reader: SubscriptionId,
-    /// `None`: it was answered, or its client may repeat it and gets the messages then [F26].
+    /// `None` if a response arrived, or if the client can repeat the request to get the
+    /// messages [F26].
     requester: Option<RequesterId>,
 }
 
@@ -57,8 +57,8 @@ impl Drop for WithdrawGuard {
 }
 
 impl LeasedBatch {
-    /// Keeps the leases that still run, and withdraws the others: their messages may be another consumer's
-    /// by now [R20].
+    /// Keeps the active leases and withdraws the expired ones, whose messages may be leased to
+    /// another consumer by now [R20].
     pub fn retain_active(&mut self) {
         let now_ms = self.operations.coordinator.clock().boottime_ms();
         let is_expired = |lease: &Lease| {
@@ -68,8 +68,9 @@ impl LeasedBatch {
         self.operations.withdraw(&self.stream, self.reader, expired.collect());
     }
 
-    /// Keeps what was settled, and withdraws what certainly was not: else it would stay hidden for its lease
-    /// and count as a failure. A message that may have been settled is neither kept nor withdrawn [F12].
+    /// Keeps the settled messages, and withdraws those that were definitely not settled. They would
+    /// otherwise stay hidden until the lease expires, and count as failures. A message with an
+    /// unknown outcome is neither kept nor withdrawn [F12].
     pub fn retain_settled(&mut self, settled: &[SettleOutcome]) {
         let mut unsettled = Vec::new();
         let mut outcomes = settled.iter();
@@ -87,8 +88,8 @@ impl LeasedBatch {
 }
 
 impl Operations {
-    /// Withdraws all that a request was granted, at every replica that can be reached, until a majority has
-    /// done so; the other replicas find its grants to be orphans [F10].
+    /// Withdraws all grants to a request on every reachable replica, retrying until a majority
+    /// confirms. The remaining replicas later detect the grants as orphans [F10].
     async fn withdraw_request(
         &self,
         stream: &StreamRef,
@@ -108,8 +109,8 @@ impl Operations {
         }
     }
 
-    /// Withdraws leases, and retries for a while if an overloaded node refuses: the messages would stay
-    /// hidden until their leases end.
+    /// Withdraws leases, and retries for a while if an overloaded node rejects the request.
+    /// Otherwise the messages would stay hidden until their leases expire.
     async fn withdraw_with_retry(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -130,7 +131,7 @@ impl Operations {
         }
     }
 
-    /// Gives back leases whose messages were never handed out, in the background.
+    /// Withdraws the leases of undelivered messages in the background.
     pub(crate) fn withdraw(
         self: &Arc<Self>,
         stream: &StreamRef,

@@ -1,9 +1,10 @@
-//! Batching: sends Stores, Leases and Settles to other replicas, many in one call.
+//! Batches Store, Lease and Settle requests to other replicas.
 //!
-//! While two calls to a replica are under way for a stream, further requests queue up and leave as one call:
-//! one frame, one wait for the disk, one answer; Stores even as one decision under the stream's lock.
-//! Queueing costs them no time, as the replica is busy with the commits of the calls before. When there is
-//! little to do, each request leaves at once by itself.
+//! While two calls to a replica are in flight for a stream, further requests are queued and then
+//! sent as one call, which costs one frame, one disk wait and one response. Batched Stores also
+//! share one decision under the stream's lock. Queueing adds no latency, because the replica is
+//! still committing the earlier calls. Under light load, each request is sent immediately in its
+//! own call.
 
 use super::deadline::Deadline;
 use super::peers::{CallError, Peer};
@@ -20,21 +21,23 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{LeaseVote, ReplicaError, Request, Response, StoreOp, VoterResponse};
 
-/// Calls under way at once per queue: one that the replica commits, one that waits there.
+/// Maximum concurrent calls per queue: one that the replica is committing, and one waiting behind
+/// it.
 const SENDERS_MAX: usize = 2;
 
-/// A request on its way to one replica.
+/// A pending request to one replica.
 pub(crate) struct PeerCall {
     pub(crate) request: Arc<Request>,
-    /// The request with payloads, sent to a replica that lacks one [R27].
+    /// The same request with payloads, sent if the replica lacks one [R27].
     pub(crate) fallback: Option<Arc<Request>>,
-    /// The deadline of its operation: the request is not sent after it [R54].
+    /// The operation's deadline. The request is not sent after it [R54].
     pub(crate) deadline: Deadline,
     pub(crate) responses: ResponseSender,
 }
 
 impl PeerCall {
-    /// Whether a request may be batched. One that makes the replica read its disk would hold the others up.
+    /// Returns whether a request can be batched. A request that needs a disk read would delay the
+    /// rest of its batch.
     pub(crate) fn is_batchable(request: &Request) -> bool {
         match request {
             Request::Store(_) | Request::Settle(_) => true,
@@ -50,8 +53,8 @@ impl PeerCall {
         }
     }
 
-    /// The queue that it joins: its stream, and whether it is a Store. Stores have queues of their own, as a
-    /// batch of them is merged into one Store.
+    /// Returns the stream and whether this is a Store, which together select the queue. Stores have
+    /// separate queues because a batch of them is merged into one Store.
     fn queue_key(&self) -> Option<(Generation, bool)> {
         match &*self.request {
             Request::Store(op) => Some((op.header.stream, true)),
@@ -61,7 +64,7 @@ impl PeerCall {
         }
     }
 
-    /// How many messages it is about, and how many bytes it carries.
+    /// Returns the request's message count and its payload size in bytes.
     fn size(&self) -> (usize, usize) {
         match &*self.request {
             Request::Store(op) => {
@@ -73,9 +76,9 @@ impl PeerCall {
         }
     }
 
-    /// Whether two requests may share a call. Two Stores must have equal headers, so that a replica refuses
-    /// or takes both, apart from what the messages themselves are. The call ends at the earlier deadline, so
-    /// neither may have less than half of the other's time left.
+    /// Returns whether two requests can share a call. Two Stores need equal headers, so that only
+    /// their messages can make a replica treat them differently. The call uses the earlier
+    /// deadline, so each request must have at least half of the other's remaining time.
     fn can_share_call(&self, other: &Self) -> bool {
         let (own_left, other_left) = (self.deadline.remaining(), other.deadline.remaining());
         let is_compatible = match (self.store(), other.store()) {
@@ -92,19 +95,21 @@ impl PeerCall {
         self.responses.send((node, response));
     }
 
-    /// Sends this request in a call of its own.
+    /// Sends this request in its own call.
     pub(super) async fn send(&self, peer: &dyn Peer, node: NodeId) {
         let response = request_vote(peer, node, &self.request, self.deadline).await;
         self.finish(peer, node, response).await;
     }
 
-    /// Sends this request to a spare replica, in a call of its own: a batch would wait behind it.
+    /// Sends this request to a spare replica. It bypasses the queue, where it would delay the next
+    /// batch.
     pub(super) async fn send_to_spare(&self, peer: &dyn Peer, node: NodeId) {
         let reply = peer.call_as_spare(self.request.clone(), self.deadline.remaining()).await;
         self.finish(peer, node, reply.and_then(|reply| verify_voter(node, reply))).await;
     }
 
-    /// Passes the answer on. If the replica lacks a payload, sends the fallback and passes on that answer.
+    /// Passes the response to the coordinator. If the replica lacks a payload, sends the fallback
+    /// and passes on its response instead.
     async fn finish(&self, peer: &dyn Peer, node: NodeId, response: Result<Response, CallError>) {
         let response = match (&response, &self.fallback) {
             (Ok(first), Some(fallback)) if needs_payload(first) => {
@@ -116,29 +121,30 @@ impl PeerCall {
     }
 }
 
-/// The queue of requests to one replica for one stream, and how many tasks (couriers) send from it.
+/// The requests waiting for one replica and stream, and the number of tasks that send them.
 #[derive(Default)]
 struct SendQueue {
     senders: usize,
     waiting: VecDeque<PeerCall>,
 }
 
-/// The key of a queue: the replica, the stream, and whether it is for Stores.
+/// Identifies a queue by replica, stream, and whether it holds Stores.
 type QueueKey = (NodeId, Generation, bool);
 
-/// All queues. One is dropped when it is empty and no task sends from it.
+/// Holds all send queues. A queue is removed when it is empty and has no sender task.
 #[derive(Default)]
 pub(crate) struct Batcher(Mutex<BatcherState>);
 
 #[derive(Default)]
 struct BatcherState {
     queues: BTreeMap<QueueKey, SendQueue>,
-    /// Bytes that wait for each replica, in all its queues.
+    /// Bytes queued for each replica, summed over its queues.
     waiting_bytes: BTreeMap<NodeId, usize>,
 }
 
 impl BatcherState {
-    /// Whether a queue takes one more request. It always does when nothing waits for that replica.
+    /// Returns whether a queue can take another request. The byte limit does not apply if no bytes
+    /// are queued for that replica.
     fn has_capacity(&self, key: QueueKey, bytes: usize) -> bool {
         let waiting = self.waiting_bytes.get(&key.0).copied().unwrap_or(0);
         let is_full =
@@ -148,7 +154,8 @@ impl BatcherState {
 }
 
 impl Batcher {
-    /// Sends a request that [may be batched](PeerCall::may_be_batched) to a replica in the background, by itself or in a batch.
+    /// Sends a [batchable](PeerCall::is_batchable) request to a replica in the background, alone or
+    /// in a batch.
     pub(crate) fn submit(
         self: &Arc<Self>,
         spawn: &dyn Spawn,
@@ -176,7 +183,7 @@ impl Batcher {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a request; returns whether one more task is needed to send from this queue.
+    /// Queues a request. Returns whether the caller must spawn another sender task for this queue.
     fn enqueue(&self, key: QueueKey, call: PeerCall) -> bool {
         let mut state = self.lock();
         let bytes = call.size().1;
@@ -193,7 +200,8 @@ impl Batcher {
         needs_sender
     }
 
-    /// The first requests of a queue that fit into one call. None: the sending task ends.
+    /// Takes as many requests from the front of a queue as fit into one call. If the result is
+    /// empty, the sender task must exit.
     fn take_batch(&self, key: QueueKey) -> Vec<PeerCall> {
         let mut guard = self.lock();
         let BatcherState { queues, waiting_bytes } = &mut *guard;
@@ -222,7 +230,7 @@ impl Batcher {
     }
 }
 
-/// Sends a batch as one call, and gives each request its part of the answer.
+/// Sends a batch as one call, and splits the response among its requests.
 async fn send_batch(peer: &dyn Peer, node: NodeId, calls: Vec<PeerCall>) {
     let (calls, expired): (Vec<_>, Vec<_>) =
         calls.into_iter().partition(|call| !call.deadline.remaining().is_zero());
@@ -233,7 +241,8 @@ async fn send_batch(peer: &dyn Peer, node: NodeId, calls: Vec<PeerCall>) {
         [] => return,
         [call] => return call.send(peer, node).await,
         [first, ..] => {
-            // No request may begin after the deadline of its operation [R54]: the earliest one holds for all.
+            // No request may start after its operation's deadline [R54], so the batch uses the
+            // earliest one.
             let deadline = calls.iter().map(|call| call.deadline).min_by_key(Deadline::remaining);
             request_vote(peer, node, &merge(&calls), deadline.unwrap_or(first.deadline)).await
         }
@@ -250,7 +259,8 @@ async fn send_batch(peer: &dyn Peer, node: NodeId, calls: Vec<PeerCall>) {
             let pairs = calls.iter().zip(responses);
             join_all(pairs.map(|(call, response)| call.finish(peer, node, Ok(response)))).await;
         }
-        // One request caused the refusal, and nothing was stored: each is sent again by itself.
+        // One request caused the rejection and nothing was stored, so retry each request
+        // separately.
         Ok(Response::Rejected(error)) if is_per_request(error) => {
             join_all(calls.iter().map(|call| call.send(peer, node))).await;
         }
@@ -262,12 +272,12 @@ async fn send_batch(peer: &dyn Peer, node: NodeId, calls: Vec<PeerCall>) {
     }
 }
 
-/// Whether a replica lacks what it is to lease [R27].
+/// Returns whether the replica lacks a message that it should lease [R27].
 fn needs_payload(response: &Response) -> bool {
     matches!(response, Response::Leased(votes) if votes.contains(&LeaseVote::NeedsPayload))
 }
 
-/// Whether a replica may refuse one Store for this and take another with the same header.
+/// Returns whether the error can apply to one Store but not to another with the same header.
 fn is_per_request(error: ReplicaError) -> bool {
     !matches!(
         error,
@@ -291,7 +301,6 @@ fn merge(calls: &[PeerCall]) -> Arc<Request> {
     Arc::new(Request::Store(StoreOp { header: first.header, envelopes, closed: DotSet::new() }))
 }
 
-/// Asks a replica for its vote.
 async fn request_vote(
     peer: &dyn Peer,
     node: NodeId,
@@ -301,7 +310,8 @@ async fn request_vote(
     verify_voter(node, peer.call(request.clone(), deadline.remaining()).await?)
 }
 
-/// A vote counts only from the node that was asked [R1, R18].
+/// Extracts the response from a reply. A vote counts only if it comes from the node that was
+/// called [R1, R18].
 fn verify_voter(node: NodeId, reply: VoterResponse) -> Result<Response, CallError> {
     let is_expected_voter = reply.voter.node == node || !rule_on(Rule::OnlyReplicasVote);
     if is_expected_voter { Ok(reply.response) } else { Err(CallError::Lost) }
@@ -324,7 +334,8 @@ mod tests {
 
     const PEER: NodeId = NodeId(2);
 
-    /// Knows the odd messages, and refuses every Store that contains the message `refused`.
+    /// A peer that already has the odd-numbered messages, and rejects every Store that contains
+    /// `rejected_seq`.
     #[derive(Default)]
     struct FakePeer {
         rejected_seq: Option<u64>,
@@ -377,7 +388,8 @@ mod tests {
         Arc::new(Request::Store(StoreOp { header, envelopes, closed: DotSet::new() }))
     }
 
-    /// Sends all requests at once; returns the answer to each, and how many messages each call had.
+    /// Submits all requests concurrently. Returns their responses and the number of messages in
+    /// each call.
     async fn submit_all(
         peer: FakePeer,
         requests: Vec<Arc<Request>>,
@@ -399,7 +411,7 @@ mod tests {
                 responses.push(response.expect("the peer should respond"));
             }
         }
-        // Lets the last sending task find its queue empty.
+        // Let the last sender task see that its queue is empty.
         tokio::task::yield_now().await;
         let BatcherState { queues, waiting_bytes } = &*batcher.lock();
         assert!(queues.is_empty() && waiting_bytes.values().all(|bytes| *bytes == 0));
@@ -430,7 +442,7 @@ mod tests {
         }
     }
 
-    /// A replica that takes calls and never answers.
+    /// A peer that accepts calls and never responds.
     struct SilentPeer;
 
     impl Peer for SilentPeer {

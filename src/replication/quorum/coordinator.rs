@@ -1,8 +1,8 @@
-//! The coordinator: runs one operation's quorum.
+//! The coordinator, which collects the quorum for one operation.
 //!
-//! It asks every replica of the view at once, counts voters with one [`Tally`], answers as soon
-//! as the outcome is certain, and leaves the rest to finish in the background. With a replica set
-//! of one it does exactly the same.
+//! It sends the request to all replicas of the view concurrently and counts their votes in a
+//! [`Tally`]. It returns as soon as the outcome is certain, and the remaining calls finish in the
+//! background. A stream with a single replica is handled the same way.
 
 use super::batching::{Batcher, PeerCall};
 use super::deadline::Deadline;
@@ -34,39 +34,38 @@ use tertulia_security::keys::{DataKey, Keys};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a change of the layout usually takes to reach another node.
+/// The typical time for a layout change to reach another node.
 const LAYOUT_PROPAGATION_TIME: Duration = Duration::from_millis(100);
-/// How often messages are counted while replicas disagree on whether there are any, [`CATCH_UP_DELAY`] apart.
+/// Maximum attempts, [`CATCH_UP_DELAY`] apart, to count messages while replicas disagree on whether
+/// a stream is empty.
 const COUNT_ATTEMPTS_MAX: usize = 10;
 
-/// The pause before a replica that lacks messages is asked again. Repair brings them meanwhile.
+/// The delay before retrying a replica that lacks messages, which gives repair time to fetch them.
 pub(crate) const CATCH_UP_DELAY: Duration = Duration::from_millis(300);
 
-/// A stream as an operation sees it: which one, under which record version, with which key and
-/// replicas.
+/// The stream that an operation works on, with its record version, key, replicas and deadline.
 #[derive(Clone)]
 pub struct StreamRef {
-    /// The stream.
     pub generation: Generation,
     /// The record version that the operation acts on [F20].
     pub record_version: u64,
-    /// The key of its messages.
+    /// The key that encrypts the stream's messages.
     pub key: DataKey,
-    /// Its replicas.
+    /// The stream's replicas.
     pub view: View,
-    /// How long the operation has.
+    /// The operation's deadline.
     pub deadline: Deadline,
 }
 
 impl StreamRef {
-    /// The header of every request about this stream.
+    /// Returns the header for requests about this stream.
     #[must_use]
     pub fn header(&self) -> OpHeader {
         let (stream, record_version) = (self.generation, self.record_version);
         OpHeader { stream, record_version, view: self.view.id() }
     }
 
-    /// Decrypts a stored message; `None` if it does not open.
+    /// Decrypts a stored message. Returns `None` if it cannot be decrypted or decoded.
     #[must_use]
     pub fn decrypt(&self, envelope: &Envelope) -> Option<Content> {
         let Envelope { header, nonce, ciphertext, original } = envelope;
@@ -83,80 +82,81 @@ impl StreamRef {
     }
 }
 
-/// What the replicas of a stream are asked.
+/// A request to all replicas of a stream.
 pub(crate) struct QuorumRequest {
     pub(crate) request: Arc<Request>,
-    /// The request with payloads, for a replica that lacks one [R27].
+    /// The same request with payloads, sent to a replica that lacks one [R27].
     pub(crate) fallback: Option<Arc<Request>>,
-    /// The caller waits for every replica, so none is a spare.
+    /// Whether the caller waits for every replica. If so, no replica is a spare.
     pub(crate) needs_all: bool,
 }
 
 impl QuorumRequest {
-    /// A request without a fallback, for which a majority is enough.
+    /// Creates a request that has no fallback and needs only a majority.
     pub(crate) fn new(request: Arc<Request>) -> Self {
         Self { request, fallback: None, needs_all: false }
     }
 }
 
-/// What a coordinator is made of.
+/// The dependencies of a [`Coordinator`].
 pub struct CoordinatorDeps {
     /// This node's replica.
     pub replica: Arc<Replica>,
-    /// The others.
+    /// The replicas on other nodes.
     pub peers: Peers,
-    /// Which nodes replicate which streams.
+    /// Determines which nodes replicate each stream.
     pub layouts: Arc<Layouts>,
-    /// What the other nodes say of themselves.
+    /// The state that other nodes advertise through gossip.
     pub members: watch::Receiver<Members>,
     /// Unwraps the streams' keys.
     pub keys: Arc<Keys>,
-    /// Stamps messages for people, times leases for their holders.
+    /// Provides the message timestamps shown to users, and times leases for their holders.
     pub clock: Arc<ClusterClock>,
-    /// Draws nonces and requester ids.
+    /// Generates nonces and requester ids.
     pub rng: Arc<dyn Rng>,
 }
 
-/// Runs quorums.
+/// Sends requests to the replicas of a stream and counts their votes.
 pub struct Coordinator {
     pub(crate) deps: CoordinatorDeps,
-    /// Keys and views of the streams in use; rebuilt from the records at will.
+    /// Caches the keys and views of the streams in use. Entries can be rebuilt from the records at
+    /// any time.
     streams: RwLock<BTreeMap<Generation, (DataKey, View)>>,
     batcher: Arc<Batcher>,
     spares: Spares,
 }
 
 impl Coordinator {
-    /// A coordinator on this node's replica.
+    /// Creates a coordinator for this node's replica.
     #[must_use]
     pub fn new(deps: CoordinatorDeps) -> Arc<Self> {
         let (streams, batcher, spares) = Default::default();
         Arc::new(Self { deps, streams, batcher, spares })
     }
 
-    /// This node's replica.
+    /// Returns this node's replica.
     #[must_use]
     pub fn replica(&self) -> &Arc<Replica> {
         &self.deps.replica
     }
 
-    /// Entropy.
     pub(crate) fn rng(&self) -> &dyn Rng {
         &*self.deps.rng
     }
 
-    /// The clocks; wall time is the cluster's.
+    /// Returns the clock, whose wall time is the cluster time.
     pub(crate) fn clock(&self) -> &ClusterClock {
         &self.deps.clock
     }
 
-    /// The replicas of other nodes.
+    /// Returns the replicas on other nodes.
     #[must_use]
     pub fn peers(&self) -> &Peers {
         &self.deps.peers
     }
 
-    /// A stream by its record. `None` when its key does not unwrap under this cluster's secret.
+    /// Builds a [`StreamRef`] from the fields of a stream's record. Returns `None` if the cluster
+    /// secret cannot unwrap the key.
     #[must_use]
     pub fn stream(
         &self,
@@ -186,8 +186,8 @@ impl Coordinator {
         Some(StreamRef { generation, record_version, key, view, deadline: Deadline::start() })
     }
 
-    /// A stream by its generation alone, as its record is now; `None` when there is no such
-    /// record, or its key does not unwrap.
+    /// Looks up a stream by its generation, using its current record. Returns `None` if there is no
+    /// such record or the key cannot be unwrapped.
     #[must_use]
     pub fn find_stream(&self, generation: Generation) -> Option<StreamRef> {
         let (_, record) = self.deps.replica.catalog().stream_by_generation(generation)?;
@@ -200,7 +200,7 @@ impl Coordinator {
         self.stream(generation, record.version, key, replicas)
     }
 
-    /// The stream with its replicas under the layout in force. The deadline of the operation stays.
+    /// Returns the stream with its view under the active layout. The deadline is unchanged.
     pub(crate) fn with_current_view<'a>(&self, stream: &'a StreamRef) -> Cow<'a, StreamRef> {
         if stream.view.id() == self.deps.layouts.current().id {
             return Cow::Borrowed(stream);
@@ -211,10 +211,12 @@ impl Coordinator {
         }
     }
 
-    /// The stream under the next layout, after a replica answered that it is in another view. Waits a little,
-    /// as the change may not have reached this node yet. `None` when the stream is deleted. A caller that
-    /// retries must pass in what this returned: an older view has a successor at once, and the loop would
-    /// never pause.
+    /// Returns the stream under the next layout, after a replica has reported a different view.
+    /// Waits briefly, because the change may not have reached this node yet. Returns `None` if the
+    /// stream was deleted.
+    ///
+    /// A caller that retries must pass in the previous result. An older view already has a
+    /// successor, so the retry loop would spin.
     pub(crate) async fn wait_for_next_view(&self, stream: &StreamRef) -> Option<StreamRef> {
         let next_layout = self.deps.layouts.wait_for_newer(stream.view.id().version);
         let _ = tokio::time::timeout(
@@ -226,18 +228,19 @@ impl Coordinator {
         Some(StreamRef { view, ..stream.clone() })
     }
 
-    /// Forgets the key of a deleted stream.
+    /// Drops the cached key and the in-memory state of a deleted stream.
     pub fn forget(&self, generation: Generation) {
         self.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&generation);
         self.deps.replica.forget(generation);
     }
 
-    /// Sends a request to the replicas of a stream, until the operation's deadline [R54]. `local` is this
-    /// node's own vote. `on_response` gets every answer once and returns whether the outcome is certain; calls still
-    /// under way then go on in the background.
+    /// Sends a request to the replicas of a stream and collects responses until the operation's
+    /// deadline [R54]. `local` is this node's own vote. `on_response` is called once per response
+    /// and returns whether the outcome is certain. Any calls still in flight then continue in the
+    /// background.
     ///
-    /// If this node is a replica, it has voted or refused when this returns, unless it has to read its disk first.
-    /// Its commit may not be durable yet.
+    /// If this node is a replica, it has voted on or rejected the request by the time this returns,
+    /// unless it needs a disk read first. Its commit may not be durable yet.
     pub(crate) async fn broadcast(
         &self,
         stream: &StreamRef,
@@ -259,8 +262,8 @@ impl Coordinator {
         if replicas.contains(&local_node)
             && let Err(error) = self.deps.replica.check_member()
         {
-            // The view names this node, but it has no vote in the layout in force: it asks no other node
-            // either [R1].
+            // This node is in the view but has no vote in the active layout, so it does not call
+            // other nodes either [R1].
             for node in replicas {
                 on_response(node, Ok(Response::Rejected(error)));
             }
@@ -278,14 +281,15 @@ impl Coordinator {
                 round.as_mut(),
             );
         }
-        // A node that is no replica has no vote.
+        // Only replicas vote.
         if replicas.contains(&local_node) {
             let own_sender = sender.clone();
             let mut vote = Box::pin(async move {
                 let reply = tokio::time::timeout(deadline.remaining(), local).await;
                 own_sender.send((local_node, reply.map_or(Err(CallError::Lost), to_response)));
             });
-            // The first poll makes the decision. In a task it could come after the others' majority.
+            // The first poll makes the decision. In a spawned task, it could run after the other
+            // replicas have reached a majority.
             if vote.as_mut().now_or_never().is_none() {
                 spawn.task(vote);
             }
@@ -294,8 +298,8 @@ impl Coordinator {
         self.collect(receiver, (&replicas, round), deadline, on_response).await;
     }
 
-    /// Passes the answers to `on_response` until it is certain or the deadline has come, and hurries the spares if they are
-    /// needed.
+    /// Passes responses to `on_response` until the outcome is certain or the deadline expires.
+    /// Flushes the spares if their votes are needed.
     async fn collect(
         &self,
         mut receiver: ResponseReceiver,
@@ -346,7 +350,7 @@ impl Coordinator {
         }
     }
 
-    /// Asks one replica, in the background.
+    /// Sends a request to one replica in the background.
     fn call_replica(&self, node: NodeId, call: PeerCall, round: Option<&mut SpareRound>) {
         let Some(peer) = self.deps.peers.get(node) else {
             call.responses.send((node, Err(CallError::NotSent)));
@@ -365,7 +369,7 @@ impl Coordinator {
         }
     }
 
-    /// This node's vote on a request.
+    /// Returns a future for this node's vote on a request.
     pub(crate) fn local_vote(
         &self,
         request: Arc<Request>,
@@ -374,8 +378,9 @@ impl Coordinator {
         async move { replica.handle(&request).await }
     }
 
-    /// Asks the replicas of a stream until the outcome is certain, and counts those whose answer `accept`
-    /// accepts. Returns the count, and why one of them refused.
+    /// Sends a request to the replicas of a stream and waits until the outcome is certain. A
+    /// response counts as a yes vote if `accept` returns true. Returns the tally and the last
+    /// rejection, if any.
     pub(crate) async fn poll(
         &self,
         stream: &StreamRef,
@@ -385,7 +390,7 @@ impl Coordinator {
         self.poll_until(stream, request, accept, |tally| tally.outcome().is_some()).await
     }
 
-    /// Like [`Self::poll`], but waits until every replica has answered or failed.
+    /// Like [`Self::poll`], but waits until every replica has responded or failed.
     pub(crate) async fn poll_all(
         &self,
         stream: &StreamRef,
@@ -424,19 +429,19 @@ impl Coordinator {
         (tally, error)
     }
 
-    /// Closes a stream at a majority of its replicas [F5].
+    /// Seals a stream at a majority of its replicas [F5].
     pub async fn seal(&self, stream: &StreamRef, seal: Seal) -> QuorumOutcome {
         let request = Request::Seal(stream.header(), seal);
         let (tally, _) = self.poll(stream, request, |response| response == Response::Sealed).await;
         tally.outcome().unwrap_or(QuorumOutcome::Unknown)
     }
 
-    /// The greatest number of messages that a replica of a majority has; `None` without a majority. With a
-    /// seal, each replica closes the stream before it counts: an open one could still help to store a message
-    /// after the others have counted none [F5].
+    /// Returns the highest message count among a majority of the replicas, or `None` if no majority
+    /// responds. If `seal` is given, each replica seals the stream before counting. Otherwise it
+    /// could still help to store a message after the other replicas have counted zero [F5].
     ///
-    /// If one replica has none and another has some, the latter may have missed their settlement: they are
-    /// counted again after a pause, in which repair can bring it.
+    /// If one replica has messages and another has none, the first may have missed their
+    /// settlement. The count is then repeated after a delay, so that repair can catch up.
     pub async fn message_count(&self, stream: &StreamRef, seal: Option<Seal>) -> Option<u64> {
         let mut attempts = 0;
         loop {
@@ -449,7 +454,7 @@ impl Coordinator {
         }
     }
 
-    /// The fewest and the most messages that any replica of a majority has.
+    /// Returns the lowest and highest message counts among a majority of the replicas.
     async fn message_count_range(
         &self,
         stream: &StreamRef,

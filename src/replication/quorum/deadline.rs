@@ -1,19 +1,19 @@
-//! The deadline of an operation: one time budget for all that it does [R54].
+//! The deadline of an operation: a single time budget for all of its steps [R54].
 //!
-//! It is set with the [`StreamRef`] that the operation works with, and holds for every round and call. It
-//! travels to other nodes as a duration: each call has what is left. A node refuses a call that arrives later
-//! than that ([`tertulia_net::rpc`] says how it can tell), so that nothing is stored or leased for an operation that
-//! is long over.
+//! The deadline is part of the operation's [`StreamRef`] and applies to every round and call. Each
+//! call carries the remaining time as a duration. A node rejects a call that arrives too late
+//! ([`tertulia_net::rpc`] explains how it detects that), so nothing is stored or leased for an
+//! operation that has already timed out.
 
 use super::coordinator::StreamRef;
 use std::time::Duration;
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tokio::time::Instant;
 
-/// The part of an operation's time that is kept for its answer to reach the client.
+/// The part of an operation's time budget that is reserved for the response to reach the client.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
-/// How long an operation has.
+/// The time by which an operation must finish.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline {
     expires_at: Instant,
@@ -21,7 +21,7 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// The deadline of an operation that begins now.
+    /// Returns the deadline for an operation that starts now.
     #[must_use]
     pub fn start() -> Self {
         Self {
@@ -30,20 +30,22 @@ impl Deadline {
         }
     }
 
-    /// The deadline of an operation that another node handed on with this much time left.
+    /// Returns the deadline for an operation that another node forwarded with `time_left`
+    /// remaining.
     #[must_use]
     pub fn forwarded(time_left: Duration) -> Self {
         let full = Self::start();
         Self { expires_at: full.expires_at.min(Instant::now() + time_left), is_forwarded: true }
     }
 
-    /// The time that is left; zero after the deadline.
+    /// Returns the remaining time, or zero after the deadline.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.expires_at.saturating_duration_since(Instant::now())
     }
 
-    /// Whether another node handed the operation on. Then it is not handed on again.
+    /// Returns whether another node forwarded the operation. An operation is forwarded at most
+    /// once.
     #[must_use]
     pub fn is_forwarded(&self) -> bool {
         self.is_forwarded
@@ -51,7 +53,8 @@ impl Deadline {
 }
 
 impl StreamRef {
-    /// The stream with a fresh deadline, for the next operation of a worker or for background work.
+    /// Returns a copy with a fresh deadline, for a consumer's next operation or for background
+    /// work.
     #[must_use]
     pub fn with_new_deadline(&self) -> Self {
         Self { deadline: Deadline::start(), ..self.clone() }

@@ -1,8 +1,10 @@
-//! Asking replicas, and counting until a majority has answered.
+//! Quorum requests: sends a request to the replicas and counts responses until a majority is
+//! reached.
 //!
-//! [`coordinator`] asks the replicas of one stream; [`routing`] says which node runs an operation;
-//! [`batching`] puts many calls to one node into one; [`spares`] lets the replicas beyond a majority put off
-//! their fsync. Above the replica, below everything that decides what to ask.
+//! [`coordinator`] calls the replicas of one stream. [`routing`] picks the node that runs an
+//! operation. [`batching`] combines calls to the same node. [`spares`] lets the replicas beyond a
+//! majority defer their fsync. This layer sits between the replica and the code that builds the
+//! requests.
 
 pub(super) mod batching;
 pub mod coordinator;

@@ -1,4 +1,4 @@
-//! The replicas of other nodes, as the coordinator sees them.
+//! The coordinator's interface to the replicas on other nodes.
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -15,16 +15,16 @@ use tertulia_protocol::op::{Request, VoterResponse};
 pub const REPLICA_CALL: u16 = 1;
 /// The RPC kind of repair requests.
 pub const REPAIR_CALL: u16 = 2;
-/// The RPC kind of requests to replicas that may put off their fsync.
+/// The RPC kind of requests to spare replicas, which may defer their fsync.
 pub const SPARE_CALL: u16 = 5;
 
-/// Why a replica gave no answer.
+/// The reason why a call to a replica returned no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// It was certainly not asked, or refused before it looked: nothing was written.
+    /// The request was not sent, or was rejected before it was processed. Nothing was written.
     #[error("the request was not delivered to the replica")]
     NotSent,
-    /// It may or may not have done it.
+    /// The replica may or may not have processed the request.
     #[error("the replica did not respond")]
     Lost,
 }
@@ -41,14 +41,14 @@ impl CallError {
 
 /// A replica on another node.
 pub trait Peer: Send + Sync {
-    /// Asks it, within a deadline.
+    /// Sends a request and waits for the reply until the deadline.
     fn call(
         &self,
         request: Arc<Request>,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<VoterResponse, CallError>>;
 
-    /// Like [`Self::call`], but the replica may put off its fsync, and its answer with it.
+    /// Like [`Self::call`], but the replica may defer its fsync, and therefore its reply.
     fn call_as_spare(
         &self,
         request: Arc<Request>,
@@ -57,17 +57,19 @@ pub trait Peer: Send + Sync {
         self.call(request, deadline)
     }
 
-    /// Has the replica sync all that it has put off, within a deadline.
+    /// Makes the replica sync all deferred commits, and waits for that until the deadline.
     fn flush(&self, _deadline: Duration) -> BoxFuture<'static, ()> {
         Box::pin(async {})
     }
 
-    /// Whether it seems alive. The choice of the dispatcher depends on it, safety never does.
+    /// Returns whether the peer appears to be up. This affects the choice of dispatcher, but never
+    /// safety.
     fn is_up(&self) -> bool {
         true
     }
 
-    /// Sends a request of another RPC kind, within a deadline. A peer that only votes takes none.
+    /// Sends an encoded request of another RPC kind. The default implementation, for peers that
+    /// only vote, always fails.
     fn call_raw(
         &self,
         _kind: u16,
@@ -78,22 +80,22 @@ pub trait Peer: Send + Sync {
     }
 }
 
-/// The replicas of other nodes. Empty in a cluster of one.
+/// The replicas on other nodes. Empty in a single-node cluster.
 #[derive(Clone, Default)]
 pub struct Peers {
     cache: Arc<RwLock<BTreeMap<NodeId, Arc<dyn Peer>>>>,
-    /// Calls nodes that are not in `cache` yet.
+    /// Provides callers for nodes that are not in `cache` yet.
     callers: Option<ClientPool>,
 }
 
 impl Peers {
-    /// No peers.
+    /// Creates an empty set of peers.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// All nodes that these callers reach.
+    /// Creates a set that contains every node reachable through `callers`.
     #[must_use]
     pub fn with_callers(callers: ClientPool) -> Self {
         Self { cache: Arc::default(), callers: Some(callers) }
@@ -104,7 +106,7 @@ impl Peers {
         self.cache.write().unwrap_or_else(PoisonError::into_inner).insert(node, peer);
     }
 
-    /// The replica of a node.
+    /// Returns the replica on a node, creating its peer on first use.
     #[must_use]
     pub fn get(&self, node: NodeId) -> Option<Arc<dyn Peer>> {
         let cache = self.cache.read().unwrap_or_else(PoisonError::into_inner);
@@ -117,26 +119,27 @@ impl Peers {
         Some(cache.entry(node).or_insert_with(|| Arc::new(RemotePeer::from_arc(caller))).clone())
     }
 
-    /// Whether that node seems alive. Used to choose between nodes that can do the work.
+    /// Returns whether a node appears to be up. Used to choose among the nodes that can run an
+    /// operation.
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         self.get(node).is_some_and(|peer| peer.is_up())
     }
 }
 
-/// A replica behind a connection, or behind a link that makes its own.
+/// A replica reached over RPC, through a connection or a link that connects on demand.
 pub struct RemotePeer {
     caller: Arc<dyn RpcClient>,
 }
 
 impl RemotePeer {
-    /// A peer that is called over this.
+    /// Creates a peer that sends its requests through `caller`.
     #[must_use]
     pub fn new(caller: impl RpcClient + 'static) -> Self {
         Self::from_arc(Arc::new(caller))
     }
 
-    /// A peer over a caller that other parts use too.
+    /// Creates a peer from a caller that is shared with other components.
     #[must_use]
     pub fn from_arc(caller: Arc<dyn RpcClient>) -> Self {
         Self { caller }
@@ -177,7 +180,7 @@ impl Peer for RemotePeer {
     }
 
     fn flush(&self, deadline: Duration) -> BoxFuture<'static, ()> {
-        // A bundle is answered when all commits before it are durable, even an empty one.
+        // The reply to a bundle, even an empty one, waits until all earlier commits are durable.
         Box::pin(self.call(Arc::new(Request::Batch(Vec::new())), deadline).map(drop))
     }
 
@@ -188,7 +191,7 @@ impl Peer for RemotePeer {
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let caller = self.caller.clone();
-        // Repair must not delay the requests of clients.
+        // Repair must not delay client requests.
         let class = if kind == REPAIR_CALL { Class::Repair } else { Class::Data };
         Box::pin(async move {
             caller.call(class, kind, body, deadline).await.map_err(CallError::from_rpc)

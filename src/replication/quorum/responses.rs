@@ -1,4 +1,5 @@
-//! The answers of replicas to one request. The coordinator is woken only when there are enough to decide.
+//! A channel for the responses to one request. It wakes the coordinator only when there are enough
+//! to decide.
 
 use super::peers::CallError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,29 +7,30 @@ use std::task::{Poll, Waker};
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::op::Response;
 
-/// What one replica answered.
+/// One replica's response, or the reason why there is none.
 pub(crate) type NodeResponse = (NodeId, Result<Response, CallError>);
 
 #[derive(Default)]
 struct ResponseQueue {
     responses: Vec<NodeResponse>,
-    /// How many answers are missing until the coordinator is woken.
+    /// The number of responses still needed to wake the coordinator.
     missing: usize,
     waker: Option<Waker>,
 }
 
-/// The sending end: each answer is put in here.
+/// The sending half of the channel.
 #[derive(Clone)]
 pub(crate) struct ResponseSender(Arc<Mutex<ResponseQueue>>);
 
-/// The receiving end: the coordinator awaits the answers here.
+/// The receiving half of the channel, which the coordinator awaits.
 pub(crate) struct ResponseReceiver(Arc<Mutex<ResponseQueue>>);
 
 fn lock(state: &Mutex<ResponseQueue>) -> MutexGuard<'_, ResponseQueue> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Both ends for one request. The receiving end is woken only once `min_responses` replicas have answered.
+/// Creates the channel for one request. The receiver is not woken until `min_responses` replicas
+/// have responded.
 pub(crate) fn response_channel(min_responses: usize) -> (ResponseSender, ResponseReceiver) {
     let state =
         Arc::new(Mutex::new(ResponseQueue { missing: min_responses, ..ResponseQueue::default() }));
@@ -36,7 +38,7 @@ pub(crate) fn response_channel(min_responses: usize) -> (ResponseSender, Respons
 }
 
 impl ResponseSender {
-    /// A replica answered.
+    /// Queues a response, and wakes the receiver if enough have arrived.
     pub(crate) fn send(&self, response: NodeResponse) {
         let waker = {
             let mut state = lock(&self.0);
@@ -51,7 +53,8 @@ impl ResponseSender {
 }
 
 impl ResponseReceiver {
-    /// All answers since the last call, in order of arrival; at least one.
+    /// Waits for at least one response, and returns all that arrived since the last call, in order
+    /// of arrival.
     pub(crate) async fn next(&mut self) -> Vec<NodeResponse> {
         std::future::poll_fn(|context| {
             let mut state = lock(&self.0);
@@ -66,7 +69,7 @@ impl ResponseReceiver {
         .await
     }
 
-    /// The answers that came but were too few to wake the receiving end.
+    /// Returns the queued responses, even if they were too few to wake the receiver.
     pub(crate) fn into_remaining(self) -> Vec<NodeResponse> {
         std::mem::take(&mut lock(&self.0).responses)
     }

@@ -1,4 +1,5 @@
-//! Which node runs an operation: any replica can store, the dispatcher hands messages out.
+//! Picks the node that runs an operation. Any replica can store messages, but the dispatcher
+//! delivers them.
 
 use super::coordinator::{Coordinator, StreamRef};
 use std::collections::BTreeSet;
@@ -8,16 +9,16 @@ use tertulia_metadata::Layouts;
 use tertulia_net::membership::{Health, full_disks};
 use tertulia_protocol::quorum::is_quorum;
 
-/// Which node runs an operation.
+/// Where an operation runs.
 pub(crate) enum Route {
-    /// This node.
+    /// On this node.
     Local,
-    /// One of these, the first that can be reached.
+    /// On the first of these nodes that is reachable.
     Remote(Vec<NodeId>),
 }
 
 impl Coordinator {
-    /// Whether this node replicates a stream, and has nothing old or damaged of it.
+    /// Returns whether this node replicates a stream and its copy is neither stale nor corrupt.
     #[must_use]
     pub fn is_replica(&self, stream: &StreamRef) -> bool {
         let replica = &self.deps.replica;
@@ -25,14 +26,14 @@ impl Coordinator {
             && replica.is_healthy(stream.generation)
     }
 
-    /// Whether an answer of that node is to be expected.
+    /// Returns whether a node is expected to respond.
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.deps.replica.node() || self.deps.peers.is_up(node)
     }
 
-    /// The route of an operation that any replica can run. If this node's disk is full, another one is
-    /// preferred: this one lacks new messages and can store none.
+    /// Routes an operation that any replica can run. Prefers another node if this node's disk is
+    /// full, because this replica then lacks recent messages and cannot store new ones.
     pub(crate) fn route_to_replica(&self, stream: &StreamRef) -> Route {
         let replica = &self.deps.replica;
         let is_local = self.is_replica(stream) && !replica.store().is_full();
@@ -47,8 +48,8 @@ impl Coordinator {
         Route::Remote(nodes)
     }
 
-    /// The route of an operation that the dispatcher should run: the first replica in preference order that
-    /// is up. It stays the dispatcher as long as it lives.
+    /// Routes an operation to the dispatcher, which is the first replica in preference order that
+    /// is up. That replica remains the dispatcher until it goes down.
     pub(crate) fn route_to_dispatcher(&self, stream: &StreamRef) -> Route {
         if stream.deadline.is_forwarded() {
             return Route::Local;
@@ -56,21 +57,21 @@ impl Coordinator {
         let local_node = self.deps.replica.node();
         let mut nodes = self.replicas_by_preference(stream);
         if let Some(index) = nodes.iter().position(|node| *node == local_node) {
-            // Replicas behind this node in the order dispatch only when it is gone.
+            // Replicas later in the order dispatch only when this node is down.
             nodes.truncate(index);
             nodes.retain(|node| self.is_up(*node));
         }
         if nodes.is_empty() { Route::Local } else { Route::Remote(nodes) }
     }
 
-    /// Whether this node is the dispatcher of a stream.
+    /// Returns whether this node is the dispatcher of a stream.
     #[must_use]
     pub fn is_dispatcher(&self, stream: &StreamRef) -> bool {
         matches!(self.route_to_dispatcher(stream), Route::Local)
     }
 
-    /// Replicas that seem alive first, and among these those that have room on their disks, each part in
-    /// preference order. This node is there only if its own copy is sound.
+    /// Returns the replicas sorted by whether they are up, then by whether they have disk space,
+    /// then by preference order. Includes this node only if its copy is healthy.
     fn replicas_by_preference(&self, stream: &StreamRef) -> Vec<NodeId> {
         let (local_node, mut nodes) = (self.deps.replica.node(), stream.view.replicas());
         nodes.retain(|node| *node != local_node || self.is_replica(stream));
@@ -79,30 +80,30 @@ impl Coordinator {
         nodes
     }
 
-    /// The nodes whose disks are full up to the reserve, as far as they have reported it.
+    /// Returns the nodes that have reported a disk that is full up to the reserve.
     fn full_disks(&self) -> BTreeSet<NodeId> {
         let (local_node, is_full) = (self.deps.replica.node(), self.deps.replica.store().is_full());
         full_disks(&self.deps.members.borrow(), local_node, is_full)
     }
 
-    /// Whether enough replicas of a stream have room for a majority to store a message. If not, the few with
-    /// room would keep copies of a message that is refused.
+    /// Returns whether a majority of a stream's replicas has disk space for a message. Without this
+    /// check, the minority with space would store copies of a rejected message.
     pub(crate) fn has_space_for(&self, stream: &StreamRef) -> bool {
         let full = self.full_disks();
         let with_space = || stream.view.replicas().into_iter().filter(|node| !full.contains(node));
         full.is_empty() || is_quorum(&stream.view, &with_space().collect())
     }
 
-    /// Loads this node's copy of a stream, if there is one. If that shows damage, the route chosen next
-    /// avoids this node.
+    /// Loads this node's copy of a stream, if it has one. If loading detects corruption, later
+    /// routing avoids this node.
     pub(crate) async fn preload(&self, stream: &StreamRef) {
         if self.is_replica(stream) {
-            // An error comes up again in the operation that needs the copy.
+            // The operation that needs the copy will get the same error.
             let _ = self.deps.replica.cell(stream.generation).await;
         }
     }
 
-    /// What is wrong with this node.
+    /// Returns this node's health.
     #[must_use]
     pub fn health(&self) -> Health {
         let replica = &self.deps.replica;
@@ -112,7 +113,7 @@ impl Coordinator {
         Health { corrupt_messages, clock_offset_seconds: seconds_ahead, ..disk_health }
     }
 
-    /// Which nodes replicate which streams.
+    /// Returns the layouts, which determine the replicas of each stream.
     #[must_use]
     pub fn layouts(&self) -> &Arc<Layouts> {
         &self.deps.layouts

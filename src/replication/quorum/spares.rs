@@ -1,11 +1,12 @@
-//! Spare replicas: those that a quorum does not need may put off their fsync.
+//! Spare replicas: replicas that a quorum does not need, and that may therefore defer their fsync.
 //!
-//! A spare gets each request at once and decides on it at once, so its memory is as recent as that of the others. Only
-//! its commit waits, to share an fsync with later ones, and its answer waits for that commit [R6]. To the protocol
-//! it is a replica with a slow disk. The coordinator hurries it when the others are late or disagree.
+//! A spare receives and decides each request immediately, so its in-memory state is as current as
+//! that of any other replica. Only its commit is deferred, to share an fsync with later commits,
+//! and its response waits for that commit [R6]. To the protocol, a spare is a replica with a slow
+//! disk. The coordinator flushes it when the other replicas are late or disagree.
 //!
-//! The spares of a set of replicas are those that were last to answer. Once a second no replica is a spare, which
-//! shows whether they still are the slowest.
+//! The spares of a replica set are the replicas that were slowest to respond. Once per second a
+//! round runs without spares, to check whether they are still the slowest.
 
 use super::batching::PeerCall;
 use std::collections::BTreeMap;
@@ -16,61 +17,63 @@ use tertulia_protocol::op::Request;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// How long a spare may put off its fsync.
+/// How long a spare may defer its fsync.
 pub const SPARE_SYNC_DELAY: Duration = Duration::from_millis(50);
-/// For how long a round without spares decides which replicas are the spares.
+/// How long a selection of spares stays valid after a round without spares.
 const SELECTION_PERIOD: Duration = Duration::from_secs(1);
-/// The largest request that may wait at a spare, in bytes. A larger one is worth an fsync of its own.
+/// The largest request whose fsync a spare may defer, in bytes. A larger one justifies its own
+/// fsync.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
-/// Calls to spares under way at once. The next call is an ordinary one, and its fsync covers them.
+/// Maximum concurrent calls to spares. Further calls are ordinary calls, whose fsync also covers
+/// the deferred commits.
 const CALLS_MAX: usize = 64;
-/// Spares are hurried when a round takes so many times longer than usual.
+/// Spares are flushed when a round takes this many times the average duration.
 const FLUSH_LATENCY_FACTOR: u32 = 2;
-/// The least time between two hurries.
+/// The minimum time between two flushes.
 const FLUSH_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
-/// What the last rounds have shown about one set of replicas.
+/// Statistics from the recent rounds of one replica set.
 struct RoundStats {
-    /// The replicas that had not answered when the outcome was certain.
+    /// The replicas that had not responded when the outcome became certain.
     slowest: Vec<NodeId>,
-    /// The moving average of the rounds' durations.
+    /// The moving average of the round duration.
     average: Duration,
     /// When the last round without spares ended.
     measured_at: Instant,
 }
 
-/// The spares of one coordinator.
+/// Selects the spares for one coordinator.
 pub(super) struct Spares {
-    /// By the set of replicas. Sets without a recent round are removed when a new one comes.
+    /// Keyed by replica set. Sets without a recent round are removed when a new set is added.
     stats: Mutex<BTreeMap<Vec<NodeId>, RoundStats>>,
     calls: Arc<Semaphore>,
 }
 
-/// One request to a set of replicas.
+/// The state of the spares during one request to a replica set.
 pub(super) struct SpareRound {
     started_at: Instant,
-    /// When the spares are to be hurried.
+    /// When the next flush is due.
     pub(super) flush_at: Instant,
-    /// The replicas that may be asked as spares.
+    /// The replicas that are eligible as spares.
     slowest: Vec<NodeId>,
-    /// The replicas that were asked as spares, and may still be putting off their fsync.
+    /// The replicas that were called as spares and may still be deferring their fsync.
     spares: Vec<NodeId>,
     had_spares: bool,
 }
 
 impl SpareRound {
-    /// Whether a replica may be putting off its fsync.
+    /// Returns whether any replica may still be deferring its fsync.
     pub(super) fn has_spares(&self) -> bool {
         !self.spares.is_empty()
     }
 
-    /// Whether only spares are left among the replicas that have not answered.
+    /// Returns whether all replicas that have not responded yet are spares.
     pub(super) fn needs_spares(&self, pending: &[NodeId]) -> bool {
         pending.iter().all(|node| self.spares.contains(node))
     }
 
-    /// The replicas to hurry now. A hurry may overtake the request, so it is due again at growing intervals, until
-    /// the spares have synced by themselves.
+    /// Returns the replicas to flush now, and schedules the next flush. A flush can overtake the
+    /// request, so it is repeated at growing intervals until the spares have synced on their own.
     pub(super) fn next_flush(&mut self) -> Vec<NodeId> {
         let age = self.started_at.elapsed();
         self.flush_at = self.started_at + age + age.max(FLUSH_INTERVAL_MIN);
@@ -85,7 +88,7 @@ impl Default for Spares {
 }
 
 impl Spares {
-    /// Whether a request is short and frequent, so that an fsync is much of its cost.
+    /// Returns whether a request is of a small, frequent kind whose cost is dominated by the fsync.
     pub(super) fn is_eligible(request: &Request) -> bool {
         PeerCall::is_batchable(request) && request.size_hint() <= REQUEST_BYTES_MAX
     }
@@ -94,7 +97,7 @@ impl Spares {
         self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a round that needs only a majority of these replicas.
+    /// Starts a round that needs only a majority of `replicas`.
     pub(super) fn start_round(&self, replicas: &[NodeId]) -> SpareRound {
         let (started_at, stats) = (Instant::now(), self.stats());
         let recent =
@@ -105,7 +108,8 @@ impl Spares {
         SpareRound { started_at, flush_at, slowest, spares: Vec::new(), had_spares: false }
     }
 
-    /// Makes another node's replica a spare of the round, if it may be one. The call has to keep the permit.
+    /// Makes a remote replica a spare for this round, if it is eligible. The caller must hold the
+    /// permit during the call.
     pub(super) fn try_assign(
         &self,
         round: &mut SpareRound,
@@ -120,7 +124,7 @@ impl Spares {
         Some(permit)
     }
 
-    /// Learns from a round whose outcome became certain while the replicas in `pending` had not answered.
+    /// Records a round whose outcome became certain before the `pending` replicas had responded.
     pub(super) fn finish_round(
         &self,
         round: &SpareRound,
@@ -154,7 +158,7 @@ mod tests {
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
     const ROUND_TIME: Duration = Duration::from_millis(4);
 
-    /// Runs a round that ends without the `pending` replicas; returns its spares.
+    /// Runs a round that finishes without the `pending` replicas, and returns its spares.
     async fn run_round(spares: &Spares, pending: &[NodeId]) -> Vec<NodeId> {
         let mut round = spares.start_round(&NODES);
         NODES.into_iter().for_each(|node| drop(spares.try_assign(&mut round, node)));

@@ -1,10 +1,11 @@
-//! Digests per slot: two replicas see in one call whether any of their streams differ.
+//! Compares slot digests, so that two replicas can detect in one call whether any of their streams
+//! differ.
 //!
-//! A stream that changes is compared at once ([`super::schedule`]). A replica that could not answer then,
-//! as it did not know the queue yet or was no member, would not be asked again before the next change. So
-//! all slots are compared now and then, by the digest that each stream had when it was last compared. Such
-//! a digest may be out of date, and is no evidence: streams that seem to differ are compared as if they
-//! had changed.
+//! A stream is compared right after it changes ([`super::schedule`]). If a peer could not take part
+//! then, because it did not know the queue yet or was not a member, it would not be queried again
+//! until the next change. All slots are therefore compared periodically, using each stream's digest
+//! from its last comparison. Such a digest may be stale and is not evidence: streams that appear to
+//! differ are compared as if they had changed.
 
 use super::Repairer;
 use super::{RepairRequest, RepairResponse};
@@ -15,7 +16,8 @@ use tertulia_base::limits::{COMPARE_STREAMS_MAX, SLOT_STREAMS_MAX};
 use tertulia_protocol::op::ReplicaError;
 
 impl Replica {
-    /// Whether so many streams are still to be compared with a peer that slots tell nothing new.
+    /// Returns whether so many streams are already queued for a peer that comparing slots would add
+    /// nothing.
     fn has_repair_backlog(&self, peer: NodeId) -> bool {
         self.repair_queue().len_for(peer) > COMPARE_STREAMS_MAX
     }
@@ -34,8 +36,8 @@ impl Replica {
 }
 
 impl Repairer {
-    /// Compares the slots that a peer replicates too, and notes the streams that seem to differ. Answers
-    /// whether it came to the end.
+    /// Compares the slots that this node shares with a peer, and queues the streams that appear to
+    /// differ. Returns whether all slots were compared.
     pub(crate) async fn compare_slots(&self, peer: NodeId) -> bool {
         let replica = &self.replica;
         if replica.has_repair_backlog(peer) {

@@ -1,4 +1,4 @@
-//! Gives up damaged messages that no other replica has [R13].
+//! Discards corrupt messages that no other replica has [R13].
 
 use super::Repairer;
 use super::{RepairRequest, RepairResponse};
@@ -11,11 +11,12 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_store::WriteClass;
 
-/// Messages checked in one call.
+/// Maximum messages checked per call.
 const IDS_MAX: usize = 1_000;
 
 impl Repairer {
-    /// Checks with the other replicas the holes that repair has not filled for a while.
+    /// Checks with the other replicas on corrupt messages that repair has failed to restore for a
+    /// while.
     pub(crate) async fn check_corrupt_messages(&self) {
         for cell in self.replica.cells_needing_maintenance() {
             let corrupt = cell.persistently_corrupt();
@@ -27,8 +28,8 @@ impl Repairer {
         }
     }
 
-    /// Gives up damaged messages that no other replica has open: they would block their groups for ever.
-    /// Those that another replica has are pulled from there.
+    /// Discards corrupt messages that are not unsettled on any other replica, because they would
+    /// block their groups forever. Repair pulls the remaining ones from a replica that has them.
     async fn discard_unrecoverable(
         &self,
         stream: &StreamRef,
@@ -39,7 +40,7 @@ impl Repairer {
         let mut peers = stream.view.replicas();
         peers.retain(|node| *node != replica.node());
         if peers.is_empty() {
-            // This is the only copy: an operator has to decide about what is lost.
+            // This is the only copy, so an operator must decide what to do about the lost messages.
             return self.reread_corrupt(stream, cell).await;
         }
         for node in peers {
@@ -55,7 +56,7 @@ impl Repairer {
         }
     }
 
-    /// Fills the holes that can be read after all, because the read error was transient.
+    /// Reads corrupt messages again, and restores those whose read error was transient.
     async fn reread_corrupt(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
         let positions: Vec<_> =
             cell.decide(|state| state.corrupt_positions().take(IDS_MAX).collect());
@@ -74,7 +75,8 @@ impl Repairer {
         }
     }
 
-    /// Which of some messages another replica has open; `None`: it does not respond, or has another subscription set.
+    /// Returns which of `dots` are unsettled on another replica. Returns `None` if it does not
+    /// respond or has a different subscription set.
     async fn unsettled_on(
         &self,
         node: NodeId,

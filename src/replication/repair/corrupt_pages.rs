@@ -1,4 +1,5 @@
-//! Has the store rebuild tables with damaged pages while the node runs, so that their streams can be copied again.
+//! Rebuilds tables with corrupt pages while the node is running, so that the affected streams can
+//! be copied again.
 
 use super::Repairer;
 use crate::replica::corruption::marker_op;
@@ -6,14 +7,16 @@ use crate::replica::scan::has_stream_rows;
 use tertulia_base::env::blocking;
 use tertulia_store::{RowOp, WriteClass};
 
-/// The disk may recover, so only an operator's restart gives such pages up.
+/// The disk may recover, so such pages are discarded only when an operator restarts the node.
 const ONLY_COPY_ERROR: &str = "cannot read disk pages that have no other copy; fix the disk first, because a restart discards their rows";
 
 impl Repairer {
-    /// Rebuilds the tables if a damaged page was found. `last_attempt` has the numbers of damaged and unreadable pages at the
-    /// last attempt: an attempt reads all tables, so it is repeated only when they change.
+    /// Rebuilds the tables if a corrupt page was found. `last_attempt` holds the counts of corrupt
+    /// and unreadable pages at the previous attempt. An attempt reads all tables, so it is repeated
+    /// only when these counts change.
     ///
-    /// Must not run beside [`Repairer::resync_corrupt`], which could clear a mark too early.
+    /// Must not run concurrently with [`Repairer::resync_corrupt`], which could clear a marker too
+    /// early.
     pub(super) async fn rebuild_tables(&self, last_attempt: &mut Option<(usize, usize)>) {
         let store = self.replica.store().clone();
         let Some(corrupt) = store.pending_corruption() else { return };
@@ -33,20 +36,21 @@ impl Repairer {
         }
     }
 
-    /// `false`: metadata is damaged, which only a start repairs.
+    /// Attempts the rebuild. Returns `false` if metadata is corrupt, which only a restart can
+    /// repair.
     async fn try_rebuild(&self, is_disk_failing: bool) -> Result<bool, String> {
         let (replica, catalog) = (&self.replica, self.replica.catalog());
         if is_disk_failing && self.coordinator.layouts().is_single_node() {
             return Err(ONLY_COPY_ERROR.to_owned());
         }
-        // Only a complete catalog names all streams that may have rows in a range.
+        // Only a complete catalog lists every stream that may have rows in a range.
         if catalog.is_partial()
             || catalog.corrupt_keys().iter().any(|key| catalog.get(key).is_none())
         {
             return Ok(false);
         }
         let store = replica.store().clone();
-        // A survey fails if the directory of tables is damaged.
+        // The survey fails if the table directory is corrupt.
         let survey = blocking(&**replica.spawn(), move || store.assess_loss()).await.ok();
         let Some(survey) = survey.filter(|it| it.ranges.iter().all(has_stream_rows)) else {
             return Ok(false);
@@ -64,7 +68,7 @@ impl Repairer {
         let admission = store.admit(WriteClass::Reserve, markers.iter().map(RowOp::bytes).sum());
         let ticket = store.submit(admission.map_err(|error| error.to_string())?, markers);
         ticket.await.map_err(|error| error.to_string())?;
-        // If more damaged pages have turned up, the next attempt covers them.
+        // If more corrupt pages have appeared, the next attempt covers them.
         store.rebuild(survey).await.map(|_| true).map_err(|error| error.to_string())
     }
 }

@@ -1,9 +1,11 @@
-//! Removes a node's rows of streams that it does not replicate, to free the space, and because they grow
-//! old. If the node became a replica again, it would bring back messages that the others have forgotten.
+//! Deletes this node's rows of streams that it no longer replicates. This frees space and removes
+//! stale data: if the node became a replica again, it would resurrect messages that the other
+//! replicas have forgotten.
 //!
-//! Rows of a queue may stay in part when the node replicates it again: the others remember for ever which
-//! numbered messages are settled, so the node learns that, and copies only what it lacks. Nothing stays of
-//! keyed messages, which are forgotten, nor of a topic, which gives its messages to later readers too.
+//! When the node replicates a queue again, some of its rows can stay. Replicas remember permanently
+//! which sequenced messages are settled, so the node learns that and copies only what it lacks. No
+//! rows are retained for keyed messages, which replicas eventually forget, or for topics, which
+//! also deliver their messages to later readers.
 
 use super::Repairer;
 use crate::replica::corruption;
@@ -17,20 +19,23 @@ use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_protocol::stream::StreamKind;
 use tertulia_store::{RowOp, WriteClass};
 
-/// Bytes that the deletion of a row counts for: about the key of a message.
+/// The size charged for deleting a row, roughly the length of a message key.
 const KEY_BYTES: usize = 64;
-/// Between two steps of the sweep of a deleted stream. A step takes some 25 ms of the disk and of a core, on all
-/// replicas at once, and the requests that come meanwhile need time to catch up.
+/// The pause between two steps of sweeping a deleted stream. A step occupies the disk and one core
+/// for about 25 ms, on all replicas simultaneously, and the requests that arrive during it need
+/// time to catch up.
 const SWEEP_PAUSE: Duration = Duration::from_millis(100);
 
 impl Repairer {
-    /// Removes this node's rows of streams that it does not replicate under a layout; and of streams that
-    /// it replicates only by the change under way, what may not stay. All operations admitted before that
-    /// layout must be over, and until this is done the node answers nothing about these streams. Returns
-    /// how many there were.
+    /// Deletes this node's rows of streams that it does not replicate under `layout`. For streams
+    /// that it replicates only because of the change in progress, deletes the rows that cannot be
+    /// retained. Returns the number of streams affected.
+    ///
+    /// All operations admitted before that layout must have finished. Until this completes, the
+    /// node does not respond to requests about these streams.
     ///
     /// # Errors
-    /// The obstacle, as a text for operators; what was removed stays so.
+    /// Returns a message for operators. Rows that were already deleted stay deleted.
     pub async fn drop_moved(&self, layout: &ActiveLayout) -> Result<usize, &'static str> {
         let (replica, mut count) = (&self.replica, 0);
         for (stream, replicas) in replica.catalog().replication_factors() {
@@ -44,7 +49,7 @@ impl Repairer {
             if self.coordinator.layouts().current().id != layout.id {
                 return Err("the layout changed during the operation");
             }
-            // Receivers that wait here have to wait at a replica, also if this node never had a message.
+            // Waiting consumers must move to a replica, even if this node never stored a message.
             if let Ok(Some(cell)) = replica.cell_if_loaded(stream).await {
                 cell.notify_all();
             }
@@ -66,10 +71,11 @@ impl Repairer {
         Ok(count)
     }
 
-    /// Removes what may not stay of a queue that this node replicates again; `false`: nothing may stay.
+    /// Deletes the rows that cannot be retained from a queue that this node replicates again.
+    /// Returns `false` if no rows can be retained.
     ///
     /// # Errors
-    /// The obstacle, as a text for operators.
+    /// Returns a message for operators.
     async fn retain_sequenced(&self, stream: Generation) -> Result<bool, &'static str> {
         let (replica, _exclusive) = (&self.replica, self.rewrite_lock.lock().await);
         let is_queue = replica.bounds(stream).is_some_and(|(kind, _)| kind == StreamKind::Queue);
@@ -91,11 +97,11 @@ impl Repairer {
         Ok(true)
     }
 
-    /// Removes a stream's rows from the disk and empties its state in memory, also for those that hold its
-    /// cell. The mark that it is half removed stays.
+    /// Deletes a stream's rows from disk and resets its in-memory state, including for existing
+    /// references to its cell. Leaves the stream marked as incomplete.
     ///
     /// # Errors
-    /// The obstacle, as a text for operators.
+    /// Returns a message for operators.
     pub(crate) async fn clear(&self, stream: Generation) -> Result<(), &'static str> {
         let (replica, _exclusive) = (&self.replica, self.rewrite_lock.lock().await);
         replica.loaded.save_last_sequence(stream);
@@ -103,15 +109,16 @@ impl Repairer {
         replica.reload(stream).await.map_err(|_| "cannot read the stream's rows")
     }
 
-    /// Removes all rows of a stream, in bounded pieces.
+    /// Deletes all rows of a stream in bounded batches.
     ///
     /// # Errors
-    /// The obstacle, as a text for operators.
+    /// Returns a message for operators.
     pub async fn drop_rows(&self, stream: Generation) -> Result<(), &'static str> {
         self.remove_rows(stream, false).await
     }
 
-    /// Removes all rows of a stream. If it `needs_marker`, the first commit marks it as half removed.
+    /// Deletes all rows of a stream. If the stream continues to exist, set `needs_marker`, so that
+    /// the first commit marks it as incomplete.
     async fn remove_rows(
         &self,
         stream: Generation,
@@ -119,7 +126,8 @@ impl Repairer {
     ) -> Result<(), &'static str> {
         let replica = &self.replica;
         let (store, mut is_swept) = (replica.store().clone(), false);
-        // A stream that goes on lacks this replica until its old rows are gone.
+        // A stream that still exists is without this replica until the old rows are deleted, so do
+        // not pause.
         let pause = if needs_marker { Duration::ZERO } else { SWEEP_PAUSE };
         loop {
             store.barrier().await.map_err(|_| "the store has failed")?;
@@ -135,7 +143,8 @@ impl Repairer {
                 ops.push(corruption::marker_op(stream));
             }
             self.delete_rows(ops).await?;
-            // Only now: the mark is durable. For a few rows a commit is cheaper than a transaction of the tables.
+            // Sweep only now that the marker is durable. For a few rows, a commit is cheaper than a
+            // table transaction.
             if is_large && !std::mem::replace(&mut is_swept, true) {
                 scan::sweep(&store, stream, pause).await.map_err(|_| "the store has failed")?;
             }

@@ -1,4 +1,4 @@
-//! Taking over a replica's part: repair towards a new layout [R2, R49].
+//! Handoff: copies a stream to a node that becomes its replica in a new layout [R2, R49].
 
 use super::Repairer;
 use super::{ATTEMPTS_MAX, PeerCopy, RepairError, RepairRequest, RepairResponse};
@@ -17,12 +17,12 @@ use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::stream::{IdleSnapshot, Stream};
 use tertulia_store::WriteClass;
 
-/// Streams that are read from the disk at once for one answer.
+/// Maximum streams loaded from disk concurrently for one response.
 const CONCURRENT_LOADS_MAX: usize = 32;
 
 impl Replica {
-    /// Answers what this replica knows of those streams in which nothing is open. All of it is durable
-    /// here.
+    /// Responds with this replica's state of each stream that has no unsettled messages. Everything
+    /// in the response is durable on this node.
     pub(crate) async fn handle_idle(
         &self,
         streams: Vec<Generation>,
@@ -34,7 +34,7 @@ impl Replica {
             self.record_digest(stream, idle.summary.clone().digest());
             Some(idle)
         });
-        // Streams that are not in memory are read from the disk.
+        // Streams that are not in memory are loaded from disk.
         let states = stream::iter(queries).buffered(CONCURRENT_LOADS_MAX).collect().await;
         self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
         Ok(RepairResponse::Idle(states))
@@ -42,17 +42,17 @@ impl Replica {
 }
 
 impl Repairer {
-    /// Whether the nodes in `nodes` together have all that the replicas before a change of the layout have
-    /// decided. Replicas whose disks are lost and given up do not count as missing.
+    /// Returns whether `nodes` together hold everything that the replicas before a layout change
+    /// have decided. Replicas that were declared lost do not count as missing.
     #[must_use]
     pub fn is_covered_by(&self, view: &View, nodes: &BTreeSet<NodeId>) -> bool {
         is_read_quorum(&view.old_set_only(), nodes)
             || self.all_queried_or_lost(view, |node| nodes.contains(node))
     }
 
-    /// Whether this node has all of a stream that the replicas before a change have decided, after it has
-    /// copied from these replicas. A damaged copy may lack what it voted for, so it counts only if no other
-    /// replica is left to ask [R13].
+    /// Returns whether this node, having copied from `sources`, holds everything that the stream's
+    /// replicas before a layout change have decided. A corrupt copy may lack data that it voted
+    /// for, so it counts only if no other replica is left to query [R13].
     #[must_use]
     pub fn is_fully_copied(
         &self,
@@ -69,7 +69,8 @@ impl Repairer {
         ) || self.all_queried_or_lost(&stream.view, |node| sources.contains_key(node))
     }
 
-    /// Whether each replica before a change was asked, or is lost and given up.
+    /// Returns whether every replica before a layout change was either queried, or is down and
+    /// declared lost.
     fn all_queried_or_lost(&self, view: &View, was_queried: impl Fn(&NodeId) -> bool) -> bool {
         let layout = self.coordinator.layouts().current();
         let is_lost = |node: &NodeId| {
@@ -79,18 +80,20 @@ impl Repairer {
         view.old_set_only().replicas().iter().all(|node| was_queried(node) || is_lost(node))
     }
 
-    /// Whether no damage is known in this node's copy of a stream.
+    /// Returns whether this node's copy of a stream has no known corruption.
     fn is_locally_intact(&self, stream: Generation) -> bool {
         let is_complete = |state: &mut Stream| state.corrupt_count() == 0;
         !self.replica.corruption().contains(stream)
             && self.replica.loaded_cell(stream).is_none_or(|cell| cell.decide(is_complete))
     }
 
-    /// Copies from another replica all that this node needs to become a replica of a stream: what repair
-    /// brings, and the running leases. Returns whether that replica could give all of its messages.
+    /// Copies from another replica everything that this node needs to become a replica of a stream:
+    /// the data that repair transfers, and the active leases. Returns whether the source could
+    /// provide all of its messages.
     ///
     /// # Errors
-    /// [`RepairError`]; what was taken over stays, and doing it again is safe.
+    /// Returns [`RepairError`] if the copy is interrupted. Data copied so far is retained, and
+    /// retrying is safe.
     pub async fn take_over(
         &self,
         stream: &StreamRef,
@@ -99,7 +102,8 @@ impl Repairer {
         let cell = self.replica.cell(stream.generation).await?;
         let (copy, is_same_set) = self.sync_from(stream, from, false).await?;
         if !is_same_set {
-            // Its settlements could not be compared [R36]. Repair brings it the newer set soon.
+            // Settlements cannot be compared across different sets [R36]. Repair will soon bring
+            // the newer set to the peer.
             return Err(RepairError::NoResponse);
         }
         for reader in cell.decide(|state| state.readers()) {
@@ -108,11 +112,12 @@ impl Repairer {
         Ok(copy)
     }
 
-    /// Takes over many streams at once: those in which nothing is open at the other replica. Returns which
-    /// these were.
+    /// Takes over, in one call, those `streams` that have no unsettled messages on the other
+    /// replica. Returns the streams that were taken over.
     ///
     /// # Errors
-    /// [`RepairError`]; what was taken over stays, and doing it again is safe.
+    /// Returns [`RepairError`] if the call fails. Data copied so far is retained, and retrying is
+    /// safe.
     pub async fn take_over_idle(
         &self,
         streams: Vec<Generation>,
@@ -135,7 +140,7 @@ impl Repairer {
     async fn apply_idle(&self, stream: Generation, idle: &IdleSnapshot) -> bool {
         let replica = &self.replica;
         if idle.is_unused() && matches!(replica.cell_if_loaded(stream).await, Ok(None)) {
-            // Neither side needs to compare what was never used.
+            // Neither side needs to compare a stream that was never used.
             if !replica.has_digest(stream) {
                 replica.record_digest(stream, idle.summary.clone().digest());
             }

@@ -1,5 +1,5 @@
-//! Finds out which of two messages under one key the replicas hold [F2]. The protocol crate's `key_conflicts` has the
-//! rules.
+//! Determines which of two messages with the same key the replicas hold [F2]. The rules are in the
+//! protocol crate's `key_conflicts` module.
 
 use super::{RepairError, RepairRequest, RepairResponse, Repairer};
 use crate::quorum::coordinator::StreamRef;
@@ -15,11 +15,12 @@ use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::stream::{KeyOccupants, KeyedSummary, Resolution, Stream};
 use tertulia_store::WriteClass;
 
-/// Rows that dropping one message changes, about.
+/// The approximate number of rows that change when a message is dropped.
 const ROWS_PER_MESSAGE: usize = 8;
 
 impl Repairer {
-    /// Sends a request to all replicas, this one included. `None` for one that does not respond or has no vote.
+    /// Sends a request to all replicas, including this one. Yields `None` for a peer that does not
+    /// respond or has no vote.
     fn query_all<'a>(
         &'a self,
         stream: &'a StreamRef,
@@ -35,18 +36,19 @@ impl Repairer {
         stream.view.replicas().into_iter().map(query).collect()
     }
 
-    /// Those of some keyed messages that a majority holds. These have won their keys.
+    /// Returns the keyed messages among `ids` that a majority holds. These messages have won their
+    /// keys.
     pub(crate) async fn held_by_majority(
         &self,
         stream: &StreamRef,
         ids: &[KeyedId],
     ) -> BTreeSet<KeyedId> {
-        // A topic with many links must not take all calls that repair may make at once.
+        // A topic with many links must not use up all concurrent repair calls.
         let _permit = self.majority_checks.acquire().await;
         let mut holders = vec![BTreeSet::new(); ids.len()];
         let request = RepairRequest::Holds(stream.generation, ids.to_vec());
         let mut responses = self.query_all(stream, &request);
-        // A replica that is down does not delay what the others agree on.
+        // Stop once the responding replicas agree, so that a replica that is down causes no delay.
         while !holders.iter().all(|nodes| is_quorum(&stream.view, nodes)) {
             let Some(response) = responses.next().await else { break };
             let Some((node, RepairResponse::Settled(held))) = response else { continue };
@@ -92,8 +94,8 @@ impl Repairer {
         Ok(self.replica.apply_repair(cell, size, resolve).await?)
     }
 
-    /// Durably drops this replica's copies of messages whose keys a majority has given to others. Returns whether
-    /// that succeeded.
+    /// Durably drops this replica's copies of messages whose keys a majority has assigned to other
+    /// messages. Returns whether it succeeded.
     pub(crate) async fn discard(&self, stream: &StreamRef, ids: &[KeyedId]) -> bool {
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
         metrics::counter!("tertulia_dedup_conflicts_total").increment(ids.len() as u64);

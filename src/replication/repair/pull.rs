@@ -1,4 +1,4 @@
-//! Catching up: a replica takes in what a peer knows and it does not.
+//! Catch-up: a replica pulls the state that a peer has and it lacks.
 
 use super::Repairer;
 use super::{RepairError, RepairRequest, RepairResponse};
@@ -14,14 +14,15 @@ use tertulia_protocol::stream::{SetFingerprint, Summary};
 use tertulia_store::WriteClass;
 use tokio::time::Instant;
 
-/// Messages that are pulled from one peer, and meanwhile from no other.
+/// Reserves messages while they are pulled from one peer, so that they are not also pulled from
+/// another.
 struct Claim {
     cell: Arc<StreamCell>,
     messages: DotSet,
 }
 
 impl Claim {
-    /// Claims those of some messages that are not being pulled from another peer.
+    /// Claims those `messages` that are not already being pulled from another peer.
     fn acquire(cell: &Arc<StreamCell>, mut messages: DotSet) -> Self {
         let mut missing = cell.missing.lock().unwrap_or_else(PoisonError::into_inner);
         messages.subtract(&missing.being_pulled);
@@ -37,36 +38,38 @@ impl Drop for Claim {
     }
 }
 
-/// What is still to be asked for after a comparison with a peer's summary.
+/// The data that remains to be fetched after merging a peer's summary.
 struct PullPlan {
     messages: DotSet,
     buckets: Vec<u8>,
     is_same_set: bool,
 }
 
-/// The state of the copy that a replica has caught up with.
+/// The state of the peer's copy after a catch-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerCopy {
-    /// The peer knows of every message that it has stored.
+    /// The peer has no corrupt message that this replica lacks.
     Complete,
-    /// The peer has holes that this replica lacks too: other replicas may still have these messages [R13].
+    /// The peer has corrupt messages that this replica also lacks. Other replicas may still have
+    /// them [R13].
     Partial,
 }
 
 impl Repairer {
-    /// Takes in from a peer all that this node's replica lacks of a stream.
+    /// Pulls from a peer everything that this replica lacks of a stream.
     ///
     /// # Errors
-    /// [`RepairError`]; what was taken in before it stays.
+    /// Returns [`RepairError`] if the pull is interrupted. Data pulled so far is retained.
     pub async fn catch_up(&self, stream: &StreamRef, peer: NodeId) -> Result<(), RepairError> {
         self.sync_from(stream, peer, false).await.map(drop)
     }
 
-    /// Like [`Repairer::catch_up`], but without messages that are just being sent to this node, or pulled
-    /// from another peer: a second copy would be useless work, and more of it the higher the load.
+    /// Like [`Repairer::catch_up`], but skips messages that are in flight to this node or being
+    /// pulled from another peer. Transferring them twice would waste work, especially under high
+    /// load.
     ///
     /// # Errors
-    /// [`RepairError`]; what was taken in before it stays.
+    /// Returns [`RepairError`] if the pull is interrupted. Data pulled so far is retained.
     pub(crate) async fn catch_up_in_background(
         &self,
         stream: &StreamRef,
@@ -75,8 +78,8 @@ impl Repairer {
         self.sync_from(stream, peer, true).await.map(drop)
     }
 
-    /// Takes in what a peer knows. Returns the state of its copy, and whether it has the same subscription set:
-    /// otherwise its settlements were not taken in.
+    /// Merges a peer's state into this replica. Returns the state of the peer's copy, and whether
+    /// the peer has the same subscription set. If it does not, its settlements were not merged.
     pub(super) async fn sync_from(
         &self,
         stream: &StreamRef,
@@ -93,8 +96,8 @@ impl Repairer {
             .apply_repair(&cell, size, |state, now_ms| {
                 let changes = state.merge_settled(&summary, now_ms);
                 let own = state.keyed_digests(now_ms);
-                // Buckets that only this side has are asked for, too: a message that is settled at the
-                // peer may be open here.
+                // Also request buckets that only this replica has, because a message that is
+                // settled on the peer may be unsettled here.
                 let all_buckets: BTreeSet<u8> =
                     own.keys().chain(summary.keyed.keys()).copied().collect();
                 let differs = |bucket: &u8| own.get(bucket) != summary.keyed.get(bucket);
@@ -107,9 +110,11 @@ impl Repairer {
             })
             .await?;
         let has_pulled = !(plan.messages.is_empty() && plan.buckets.is_empty());
-        // Keyed holes, then what the peer's buckets name; pulled whenever there are enough for a call.
+        // Start with the corrupt keyed messages, then add those from the peer's buckets. They are
+        // pulled whenever there are enough to fill a call.
         let mut missing_ids: Vec<KeyedId> = plan.messages.keyed().collect();
-        // A full disk takes no messages, but goes on learning what is settled: that frees it.
+        // A replica with a full disk cannot store messages, but it continues to merge settlements,
+        // which free space.
         let mut deferred = None;
         for bucket in plan.buckets {
             let result =
@@ -128,7 +133,8 @@ impl Repairer {
         } else {
             defer_rejection(self.pull(stream, &cell, peer, &sequenced).await, &mut deferred)?;
         }
-        // Only now: the messages that were just pulled may be dead or rescheduled too.
+        // This must follow the pull, because the messages just pulled may also be dead or
+        // rescheduled.
         for (reader, dots) in cell.decide(|state| state.outdated_dead_letter_states(&summary)) {
             self.fetch_dead_letter_states(&cell, peer, reader, dots).await?;
         }
@@ -136,7 +142,7 @@ impl Repairer {
             return Err(error);
         }
         if has_pulled && !skip_in_flight {
-            // The peer may have found damaged messages only when it read them for this node.
+            // The peer may have discovered corrupt messages while reading them for this pull.
             summary = self.summary_from(peer, generation).await?;
         }
         let is_complete =
@@ -144,7 +150,7 @@ impl Repairer {
         Ok((if is_complete { PeerCopy::Complete } else { PeerCopy::Partial }, plan.is_same_set))
     }
 
-    /// Takes over a peer's subscription set if it is newer.
+    /// Adopts a peer's subscription set if it is newer.
     async fn compare_sets(
         &self,
         cell: &Arc<StreamCell>,
@@ -170,7 +176,8 @@ impl Repairer {
     }
 }
 
-/// Keeps a refusal of this node in `deferred`, so that the rest is done first.
+/// Saves the first local rejection in `deferred` instead of returning it, so that the remaining
+/// work runs first.
 pub(crate) fn defer_rejection(
     result: Result<(), RepairError>,
     deferred: &mut Option<RepairError>,

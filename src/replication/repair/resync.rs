@@ -1,5 +1,5 @@
-//! The response to a damaged stream: this replica keeps what is intact, pulls the rest from the other replicas, and
-//! only then votes again [R8].
+//! Resyncs a corrupt stream. The replica keeps its intact rows, pulls the rest from the other
+//! replicas, and only then votes again [R8].
 
 use super::salvage::Redundancy;
 use super::{PeerCopy, RepairRequest, RepairResponse, Repairer};
@@ -13,11 +13,11 @@ use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{COMPARE_INTERVAL, OPERATION_TIMEOUT};
 use tertulia_protocol::stream::SubscriptionSet;
 
-/// After this time all operations that had begun before are over, even if a clock runs a little fast.
+/// The time after which all earlier operations have finished, even if a clock runs slightly fast.
 const OPERATION_DRAIN_TIME: Duration = Duration::from_secs(OPERATION_TIMEOUT.as_secs() + 1);
 
 impl Repairer {
-    /// Worker: repairs damaged tables and streams. Runs for ever.
+    /// Runs the task that repairs corrupt tables and streams. Never returns.
     pub(crate) async fn run_resync(&self) {
         let mut last_attempt = None;
         loop {
@@ -27,12 +27,13 @@ impl Repairer {
         }
     }
 
-    /// Takes the next step in the repair of each damaged stream, as far as the other replicas respond.
+    /// Advances the repair of each corrupt stream by one step, provided that enough replicas
+    /// respond.
     pub async fn resync_corrupt(&self) {
         for (generation, stage) in self.replica.corruption().stages() {
             let result = match self.coordinator.find_stream(generation) {
                 Some(stream) => self.resync(&stream, stage).await,
-                // The stream is deleted, and its rows with it.
+                // The stream was deleted along with its rows.
                 None => self.clear_corruption(generation).await,
             };
             if let Err(reason) = result {
@@ -46,7 +47,7 @@ impl Repairer {
         if !stream.view.contains(replica.node())
             || settings::is_discarded(replica.catalog(), generation)
         {
-            // Other nodes replicate the stream, or it is being deleted.
+            // This node no longer replicates the stream, or the stream is being deleted.
             self.clear(generation).await?;
             return self.clear_corruption(generation).await;
         }
@@ -65,14 +66,16 @@ impl Repairer {
         let Stage::Salvaged(since_ms) = stage else {
             return self.start_resync(stream, Redundancy::Replicated, sets).await;
         };
-        // What this replica has voted for has reached the others once those operations are over.
+        // Wait for earlier operations to finish, so that everything this replica voted for has
+        // reached the other replicas.
         let now_ms = self.coordinator.clock().boottime_ms();
         if Duration::from_millis(now_ms.saturating_sub(since_ms)) < OPERATION_DRAIN_TIME {
             return Ok(());
         }
-        // This node's own copy may lack what it voted for.
+        // This node's own copy may lack data that it voted for.
         let mut sources = BTreeMap::from([(replica.node(), PeerCopy::Partial)]);
-        // Two passes: once its window has expired, a settlement only applies to a message already pulled.
+        // Two passes are needed: after its window has expired, a settlement applies only to a
+        // message that was already pulled.
         for node in sets.keys().chain(sets.keys()).copied() {
             match self.take_over(&stream.with_new_deadline(), node).await {
                 Ok(copy) => sources.insert(node, copy),
@@ -90,10 +93,11 @@ impl Repairer {
         Ok(())
     }
 
-    /// The only copy of a stream goes on with what is intact.
+    /// Salvages the only copy of a stream and resumes serving its intact data.
     async fn salvage_only_copy(&self, stream: &StreamRef) -> Result<(), &'static str> {
         let generation = stream.generation;
-        // During a layout change, new replicas may have what is missing here. They must not take it for settled.
+        // During a layout change, new replicas may have messages that are missing here, and must
+        // not treat them as settled.
         let redundancy = if stream.view.replicas().len() > 1 {
             Redundancy::Replicated
         } else {
@@ -107,10 +111,11 @@ impl Repairer {
         self.finish_resync(generation).await
     }
 
-    /// Prepares a damaged stream to take in another store's copy, if that is undamaged. For `recover`.
+    /// Prepares a corrupt stream for merging another store's copy, if that copy is intact. Used by
+    /// `recover`.
     ///
     /// # Errors
-    /// The reason, as a text for operators.
+    /// Returns a message for operators.
     pub async fn salvage_target(
         &self,
         stream: &StreamRef,
@@ -127,10 +132,11 @@ impl Repairer {
         self.finish_resync(stream.generation).await
     }
 
-    /// Makes the intact messages of a damaged stream in another member's store readable. For `recover`.
+    /// Makes the intact messages of a corrupt stream in another member's store readable. Used by
+    /// `recover`.
     ///
     /// # Errors
-    /// The reason, as a text for operators.
+    /// Returns a message for operators.
     pub async fn salvage_source(
         &self,
         stream: &StreamRef,
@@ -142,7 +148,7 @@ impl Repairer {
         Ok(())
     }
 
-    /// The subscription sets of those nodes that respond. A damaged replica does not.
+    /// Returns the subscription sets of the nodes that respond. A corrupt replica does not respond.
     async fn fetch_sets(
         &self,
         stream: Generation,
@@ -179,7 +185,7 @@ impl Repairer {
         Ok(())
     }
 
-    /// For a stream whose rows are gone.
+    /// Clears the corruption state of a stream whose rows were deleted.
     async fn clear_corruption(&self, generation: Generation) -> Result<(), &'static str> {
         self.replica.clear_corruption_marker(generation).await?;
         self.replica.corruption().remove(generation);
@@ -187,7 +193,7 @@ impl Repairer {
         Ok(())
     }
 
-    /// Has repair and waiting receivers look at a stream that is no longer damaged.
+    /// Queues a stream that is no longer corrupt for comparison, and wakes its waiting consumers.
     fn resume(&self, generation: Generation) {
         self.replica.repair_queue().mark_changed(generation);
         if let Some(cell) = self.replica.loaded_cell(generation) {

@@ -1,8 +1,10 @@
-//! Makes the rows of a damaged stream consistent again, without discarding an intact message or lease [R13].
+//! Makes the rows of a corrupt stream consistent again, without discarding any intact message or
+//! lease [R13].
 //!
-//! The stored messages are the source: sizes, timers, keys and the context are derived from them. A message that is
-//! missing afterwards is unknown here and not settled, so repair pulls it. Every step may be repeated, and the stream
-//! stays marked as damaged until the last one, so a crash only restarts the work.
+//! The stored messages are the source of truth: sizes, delivery metadata, keys and the context are
+//! derived from them. A message that is missing afterwards counts as unknown rather than settled,
+//! so repair pulls it. Every step is idempotent, and the stream stays marked as corrupt until the
+//! last one, so a crash only restarts the work.
 
 use super::Repairer;
 use crate::quorum::coordinator::StreamRef;
@@ -27,25 +29,26 @@ use tertulia_protocol::stream::{
 };
 use tertulia_store::{ReadError, Row, RowOp, Store, Table, WriteClass};
 
-/// Messages read at a time. They are all in memory at once.
+/// The number of messages read at a time, all of which are held in memory.
 const MESSAGES_PER_READ: usize = 32;
-/// Other rows read at a time, and rows per commit.
+/// The number of other rows per read, and of rows per commit.
 const ROWS_PER_STEP: usize = 1_024;
 
-/// The reason, as a text for operators.
+/// A result whose error is a message for operators.
 type SalvageResult<T = ()> = Result<T, &'static str>;
 
-/// Whether other replicas will supply what is missing afterwards.
+/// Whether other replicas can supply the data that is missing after a salvage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Redundancy {
-    /// They will. Nothing that is missing here counts as evidence of a settlement.
+    /// Other replicas exist. Missing data must not count as evidence of a settlement.
     Replicated,
-    /// They will not. Settled keys and settled subscriptions stay as the intact rows have them.
+    /// This is the only copy. The intact rows determine which keys and subscriptions are settled.
     Single,
 }
 
 impl Repairer {
-    /// Rewrites a replica's rows of a damaged stream and reloads it. `set` is used if a topic has lost its own.
+    /// Rewrites a replica's rows of a corrupt stream and reloads it. `set` is used if a topic has
+    /// lost its subscription set.
     pub(super) async fn salvage(
         &self,
         replica: &Replica,
@@ -54,7 +57,8 @@ impl Repairer {
         set: SubscriptionSet,
     ) -> SalvageResult {
         let generation = stream.generation;
-        // The mark is durable first: from now on this replica may know less than it has voted for.
+        // Persist the marker first, because from here on this replica may lack data that it voted
+        // for.
         replica.write(marker_op(generation)).await?;
         let _exclusive = self.rewrite_lock.lock().await;
         let (kind, _) = replica.bounds(generation).ok_or("the stream was deleted")?;
@@ -93,8 +97,8 @@ struct Rewriter<'a> {
 }
 
 impl Rewriter<'_> {
-    /// Calls `visit` with each row of a table, and commits the writes that it adds. A row that is damaged or
-    /// unreadable comes without a value.
+    /// Calls `visit` with each row of a table, and commits the writes that it adds. A corrupt or
+    /// unreadable row is passed as `None`.
     async fn for_each(
         &mut self,
         table: Table,
@@ -115,7 +119,7 @@ impl Rewriter<'_> {
         }
     }
 
-    /// Deletes the rows of a table for which `keep` does not hold, and the damaged ones.
+    /// Deletes the rows of a table that are corrupt or for which `keep` returns false.
     async fn retain(
         &mut self,
         table: Table,
@@ -129,7 +133,7 @@ impl Rewriter<'_> {
         .await
     }
 
-    /// Makes the pending writes durable, and everything submitted before.
+    /// Commits the pending writes, and waits until they and all earlier writes are durable.
     async fn commit(&mut self) -> SalvageResult {
         let store = self.replica.store();
         for ops in std::mem::take(&mut self.pending).chunks(ROWS_PER_STEP) {
@@ -140,7 +144,7 @@ impl Rewriter<'_> {
         store.barrier().await.map(drop).map_err(|_| "the store has failed")
     }
 
-    /// Returns the topic's stored subscription set, or stores `fallback` if that is lost.
+    /// Returns the topic's stored subscription set. If that is lost, stores and returns `fallback`.
     async fn restore_set(&mut self, fallback: SubscriptionSet) -> SalvageResult<SubscriptionSet> {
         let (target_key, mut stored) = (set_key(self.stream), None);
         self.for_each(Table::Streams, |key, row, _| {
@@ -155,7 +159,7 @@ impl Rewriter<'_> {
     }
 }
 
-/// A key, and its row unless that is damaged.
+/// A key and its row, which is `None` if it is corrupt.
 type KeyedRow = (Vec<u8>, Option<Row>);
 
 fn read_rows(
@@ -164,7 +168,7 @@ fn read_rows(
     (from, last): &(Bound<Vec<u8>>, Vec<u8>),
 ) -> Result<Vec<KeyedRow>, ReadError> {
     let limit = if table == Table::Messages { MESSAGES_PER_READ } else { ROWS_PER_STEP };
-    // Unlike a scan, this gets past a value that the disk fails to read.
+    // Unlike a scan, this continues past a value that the disk fails to read.
     let keys = store.keys(table, from.as_ref().map(Vec::as_slice), Bound::Included(last), limit)?;
     let read = |(key, _): (Vec<u8>, _)| match store.get(table, &key) {
         Ok(row) => Ok((key, row)),
@@ -182,17 +186,17 @@ fn parse_identity_key(key: &[u8]) -> Option<Dot> {
     Some(Dot::Keyed(KeyedId(key.get(16..)?.try_into().ok()?)))
 }
 
-/// What has been found of a stream so far.
+/// The data found so far while salvaging a stream.
 struct Inventory<'a> {
     stream: &'a StreamRef,
     redundancy: Redundancy,
-    /// The subscriptions of a topic; `None` for a queue.
+    /// The subscriptions of a topic, or `None` for a queue.
     set: Option<SubscriptionSet>,
     /// Keyed messages whose identity is intact.
     identified: DotSet,
-    /// Messages that some subscription has open.
+    /// Messages that are unsettled for at least one subscription.
     unsettled: DotSet,
-    /// The messages that stay, including holes.
+    /// The messages that are retained, including corrupt ones.
     present: DotSet,
     sizes: Sizes,
     corrupt: Vec<Position>,
@@ -223,13 +227,13 @@ impl<'a> Inventory<'a> {
                 return ops.push(delete(Table::Pending, key.to_vec()));
             };
             self.unsettled.insert(position.1);
-            // The key is all that such a row says, and keys are verified with their page.
+            // Such a row has no value, and its key is verified along with its page.
             ops.extend(row.is_none().then(|| put(Table::Pending, key.to_vec(), &())));
         })
         .await
     }
 
-    /// Counts a stored message, and rewrites the rows that follow from it.
+    /// Adds a stored message to the inventory, and rewrites the rows derived from it.
     fn add_message(&mut self, key: &[u8], row: Option<&Row>, ops: &mut Vec<RowOp>) {
         let Some(position @ (hlc, dot)) = parse_message_key(key) else {
             return ops.push(delete(Table::Messages, key.to_vec()));
@@ -251,7 +255,7 @@ impl<'a> Inventory<'a> {
                 .map(|id| put(Table::Pending, unsettled_key(stream, id, position), &())),
         );
         let Some(message) = message else { return self.corrupt.push(position) };
-        // A keyed message stays under the stamp that this replica saw first.
+        // A keyed message keeps the timestamp that this replica saw first.
         if let Some(meta) = DeliveryMeta::from_message(&message) {
             ops.push(put(
                 Table::DeliveryMeta,
@@ -265,14 +269,15 @@ impl<'a> Inventory<'a> {
         }
     }
 
-    /// The subscriptions for which a message has to be open again. A lost row would look like a settlement, so these
-    /// are all that may have had it, until other replicas report which of them have settled it.
+    /// Returns the subscriptions for which a message must be marked as unsettled again. A lost row
+    /// would look like a settlement, so this includes every subscription that may have had the
+    /// message. Other replicas later report which of them have settled it.
     fn readers_to_restore(&self, dot: Dot, envelope: Option<&Envelope>) -> Vec<SubscriptionId> {
         let is_trusted = self.redundancy == Redundancy::Single && self.unsettled.contains(dot);
         let Some(set) = self.set.as_ref().filter(|_| !is_trusted) else { return Vec::new() };
         let filters = set.filters.iter();
         let Some(envelope) = envelope else { return filters.map(|(id, _)| *id).collect() };
-        // A subscription that began after the publish may have adopted the message.
+        // A subscription created after the publish may have been backfilled with the message.
         let is_older = envelope.header.set_version < set.version;
         let content = is_older.then(|| self.stream.decrypt(envelope)).flatten();
         let matches_filter = |filter| {
@@ -286,7 +291,8 @@ impl<'a> Inventory<'a> {
         matching.map(|(id, _)| *id).collect()
     }
 
-    /// Replaces the rows of sizes. Returns how many messages they named that are gone.
+    /// Rewrites the rows of message sizes. Returns how many messages listed in the old rows are now
+    /// missing.
     async fn write_sizes(&self, rows: &mut Rewriter<'_>) -> SalvageResult<u64> {
         let mut old_sizes = Sizes::default();
         rows.retain(Table::Sizes, |key, row| {
@@ -307,7 +313,7 @@ impl<'a> Inventory<'a> {
         rows.commit().await.map(|()| lost.len())
     }
 
-    /// Deletes damaged rows, and those that describe a message which is not here.
+    /// Deletes corrupt rows, and rows that describe a missing message.
     async fn drop_stale_rows(&self, rows: &mut Rewriter<'_>) -> SalvageResult {
         let is_present = |dot: Option<Dot>| dot.is_some_and(|dot| self.present.contains(dot));
         rows.retain(Table::DeliveryMeta, |key, row| {
@@ -319,7 +325,7 @@ impl<'a> Inventory<'a> {
         })
         .await?;
         if self.redundancy == Redundancy::Replicated {
-            // An identity without its message says that the message is settled.
+            // An identity without its message would mean that the message is settled.
             rows.retain(Table::DedupKeys, |key, _| is_present(parse_identity_key(key))).await?;
         }
         rows.retain(Table::Grants, |_, row| decode::<GrantRow>(row).is_some()).await?;

@@ -1,5 +1,5 @@
-//! When replicas compare their streams: after every change, when a peer comes back, when the digests of
-//! their slots differ, and before a receiver is told that a queue is empty.
+//! Schedules stream comparisons. Replicas compare a stream after every change, when a peer comes
+//! back, when their slot digests differ, and before reporting to a consumer that a queue is empty.
 
 use super::Repairer;
 use super::pull::PeerCopy;
@@ -19,24 +19,25 @@ use tertulia_protocol::quorum::is_read_quorum;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long a peer has to compare digests.
+/// The timeout for a digest comparison.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest time between two rounds.
+/// The minimum time between two rounds.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 impl Repairer {
-    /// Compares with all other nodes that the layout names, as it changes. Runs for ever.
+    /// Runs a comparison loop for every other node in the layout, following layout changes. Never
+    /// returns.
     pub(crate) async fn run_all_comparisons(&self, tasks: &TaskRegistry) {
         let (layouts, replica) = (self.coordinator.layouts(), &self.replica);
         let (mut comparisons, mut known_peers) = (FuturesUnordered::new(), BTreeSet::new());
-        // Which comparisons were due is forgotten at a restart, so all streams are compared. Streams that
-        // this node replicates later are copied, and other differences show in the digests of the slots.
+        // Pending comparisons do not survive a restart, so compare all streams. Streams assigned to
+        // this node later are copied, and any other differences show up in the slot digests.
         for generation in replica.catalog().streams() {
             replica.repair_queue().mark_changed(generation);
         }
         loop {
             let peers = layouts.peers();
-            // One loop per peer: a slow or dead one does not delay the others.
+            // Each peer has its own loop, so a slow or unreachable peer does not delay the rest.
             for peer in peers.difference(&known_peers).copied() {
                 let task = tasks.register(format!("repair:{peer}"));
                 comparisons.push(self.run_comparisons(peer, task));
@@ -53,7 +54,7 @@ impl Repairer {
         }
     }
 
-    /// Compares streams with one peer, for as long as the layout names it.
+    /// Compares streams with one peer for as long as the peer is in the layout.
     async fn run_comparisons(&self, peer: NodeId, task: Task) {
         let replica = &self.replica;
         let (signal, mut slots_compared_at) =
@@ -63,8 +64,7 @@ impl Repairer {
                 () = self.sleep_with_jitter() => {}
                 () = signal.notified() => tokio::time::sleep(ROUND_INTERVAL_MIN).await,
             }
-            // Streams for whose messages a receiver waits are compared whether they have changed or not
-            // [R26].
+            // Streams with waiting consumers are compared even if they have not changed [R26].
             for generation in replica.awaited_streams() {
                 replica.repair_queue().mark_changed(generation);
             }
@@ -73,7 +73,8 @@ impl Repairer {
             let last_error = self.compare_with(peer).await;
             replica.repair_queue().finish_round(peer);
             let is_due = slots_compared_at.is_none_or(|at| at.elapsed() >= COMPARE_SLOTS_INTERVAL);
-            // A peer that does not answer is asked as soon as it is back.
+            // If the peer does not respond, the slot comparison stays due and runs as soon as the
+            // peer is back.
             if is_due && last_error.is_none() && self.compare_slots(peer).await {
                 slots_compared_at = Some(Instant::now());
             }
@@ -82,7 +83,7 @@ impl Repairer {
         replica.repair_queue().remove_peer(peer);
     }
 
-    /// Sleeps for a second, more or less.
+    /// Sleeps for about one second.
     pub(crate) async fn sleep_with_jitter(&self) {
         let jitter = Duration::from_millis(self.coordinator.rng().below(200));
         tokio::time::sleep(COMPARE_INTERVAL - Duration::from_millis(100) + jitter).await;
@@ -102,14 +103,14 @@ impl Repairer {
         }
     }
 
-    /// Makes the comparisons that are due with one peer, and catches up where it knows more. Returns what
-    /// was in the way.
+    /// Runs the comparisons that are due with one peer, and catches up on the streams that differ.
+    /// Returns the last error, if any.
     async fn compare_with(&self, peer: NodeId) -> Option<String> {
         let replica = &self.replica;
         let queue = replica.repair_queue();
         let mut due = queue.take_for(peer, COMPARE_STREAMS_MAX);
-        // A peer that was down may not know yet that it no longer replicates a stream. What it has is old,
-        // and may have been settled and forgotten.
+        // A peer that was down may not know yet that it no longer replicates a stream. Its data is
+        // stale, and may include messages that were settled and forgotten.
         due.retain(|stream, _| {
             self.coordinator.find_stream(*stream).is_none_or(|it| it.view.contains(peer))
         });
@@ -125,7 +126,7 @@ impl Repairer {
                         with_corrupt.push(*generation);
                     }
                 }
-                // It is deleted.
+                // The stream was deleted.
                 Err(ReplicaError::Sealed) => {}
                 Err(_) => queue.requeue(peer, [(*generation, *since)]),
             }
@@ -139,7 +140,7 @@ impl Repairer {
             queue.requeue(peer, due);
             return Some("the node did not respond".to_owned());
         };
-        // A peer with the same digest may have a message undamaged that is a hole here.
+        // A peer with the same digest may have an intact copy of a message that is corrupt here.
         with_corrupt.retain(|generation| !differing.contains(generation));
         differing.extend(with_corrupt);
         let mut last_error = None;
@@ -156,11 +157,11 @@ impl Repairer {
         last_error
     }
 
-    /// Compares a stream with a read quorum of its replicas, so that no message that a majority has can be
-    /// missed. A replica with holes that this one cannot fill does not count for the quorum [R13]; but
-    /// if all peers have answered, there is nothing more to find.
+    /// Compares a stream with a read quorum of its replicas, so that no message stored on a
+    /// majority is missed. Returns whether it succeeded.
     ///
-    /// Returns whether it succeeded.
+    /// A peer with corrupt messages that this replica also lacks does not count toward the
+    /// quorum [R13]. If all peers have responded, however, there is nothing more to find.
     pub(crate) async fn sync_with_read_quorum(
         &self,
         stream: &StreamRef,
@@ -181,7 +182,8 @@ impl Repairer {
             || !has_failed.load(Ordering::Relaxed)
     }
 
-    /// Asks every replica of a stream, this node included. `None` unless all of them answer.
+    /// Sends a request to every replica of a stream, including this one. Returns `None` unless all
+    /// of them respond.
     pub(crate) async fn query_all_strict(
         &self,
         stream: &StreamRef,
@@ -200,8 +202,9 @@ impl Repairer {
         responses.into_iter().collect()
     }
 
-    /// Asks the other replicas until `is_quorum` holds for this node and those that have responded. One round serves
-    /// all callers that waited when it began; `last` has that time.
+    /// Queries the other replicas until this node and those that have responded satisfy
+    /// `is_quorum`. One round serves all callers that were waiting when it started. `last` holds
+    /// the start time of the last successful round.
     pub(crate) async fn query_quorum<F: Future<Output = bool> + Send>(
         &self,
         stream: &StreamRef,

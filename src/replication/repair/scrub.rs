@@ -1,4 +1,4 @@
-//! Reads all messages of a stream on this node, to find damaged ones before a consumer needs them.
+//! Reads all messages of a stream on this node, to detect corruption before a consumer needs them.
 
 use super::Repairer;
 use super::{RepairError, RepairRequest, RepairResponse};
@@ -9,21 +9,22 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::Position;
 
-/// Messages read in one go.
+/// The number of messages verified at a time.
 const BATCH_SIZE: usize = 256;
 
 /// The result of verifying up to [`BATCH_SIZE`] messages.
 pub(super) struct ScrubBatch {
-    /// The messages that could not be read, and are holes now.
+    /// The messages that could not be read and are now marked as corrupt.
     corrupt: DotSet,
-    /// Bytes of the others.
+    /// The total size of the intact messages.
     pub(super) bytes: u64,
-    /// The place after which the next stride begins; `None`: this was the last one.
+    /// The cursor for the next batch, or `None` if this was the last one.
     pub(super) next: Option<Position>,
 }
 
 impl Replica {
-    /// Reads the next messages of a stream. Damaged ones become holes, which repair pulls from another replica.
+    /// Verifies the next batch of a stream's messages. Unreadable messages are marked as corrupt,
+    /// so that repair pulls them from another replica.
     pub(super) async fn verify_batch(
         &self,
         stream: Generation,
@@ -49,7 +50,7 @@ impl Replica {
         let mut corrupt = DotSet::new();
         for position in unreadable {
             let cell = self.cell(stream).await?;
-            // The message may only have been settled meanwhile.
+            // The message may simply have been settled since its position was read.
             self.mark_message_corrupt(&cell, position);
             if cell.decide(|state| state.is_corrupt(position)) {
                 corrupt.insert(position.1);
@@ -58,7 +59,7 @@ impl Replica {
         Ok(ScrubBatch { corrupt, bytes, next })
     }
 
-    /// Responds to [`RepairRequest::Verify`].
+    /// Handles [`RepairRequest::Verify`].
     pub(super) async fn handle_verify(
         &self,
         stream: Generation,
@@ -71,10 +72,11 @@ impl Replica {
 }
 
 impl Repairer {
-    /// Reads every message of a stream, and returns how many holes there are. Takes as long as reading the disk does.
+    /// Reads every message of a stream as fast as the disk allows, and returns the number of
+    /// corrupt messages.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    /// Returns [`ReplicaError`] if the stream was deleted or cannot be read.
     pub async fn scrub(&self, stream: Generation) -> Result<usize, ReplicaError> {
         let (cell, mut after) = (self.replica.cell(stream).await?, None);
         loop {
@@ -85,11 +87,12 @@ impl Repairer {
         }
     }
 
-    /// Has another replica read all its messages of a stream. Returns whether it has every one intact that this
-    /// replica could give it; repair fills its holes meanwhile.
+    /// Makes a peer verify all of its messages of a stream. Returns whether the peer has an intact
+    /// copy of every message that this replica could provide. Repair restores the peer's corrupt
+    /// messages in the background.
     ///
     /// # Errors
-    /// [`RepairError`].
+    /// Returns [`RepairError`] if the peer does not respond or the local stream cannot be loaded.
     pub async fn verify_on_peer(
         &self,
         stream: Generation,
@@ -113,24 +116,24 @@ impl Repairer {
         }))
     }
 
-    /// Reads all rows and messages of a stream from the disk, so that damage is known before other copies are given
-    /// up. Damaged messages become holes.
+    /// Reads all rows and messages of a stream from disk, so that corruption is detected before
+    /// other copies are deleted. Unreadable messages are marked as corrupt.
     ///
     /// # Errors
-    /// [`ReplicaError`], when the stream is gone or cannot be read.
+    /// Returns [`ReplicaError`] if the stream was deleted or cannot be read.
     pub async fn verify_stream(&self, stream: Generation) -> Result<(), ReplicaError> {
-        // The scrub loads a stream that is not in memory, which reads its rows.
+        // If the stream is not in memory, the scrub loads it, which reads its rows anyway.
         if self.replica.loaded_cell(stream).is_some() {
             self.replica.verify_rows(stream).await?;
         }
         self.scrub(stream).await.map(drop)
     }
 
-    /// How many open messages of another replica are still missing here after everything was pulled from
-    /// it: they are damaged there.
+    /// Returns how many of a peer's unsettled messages are still missing here after a full pull.
+    /// These messages are corrupt on the peer.
     ///
     /// # Errors
-    /// [`RepairError`].
+    /// Returns [`RepairError`] if the peer does not respond or the local stream cannot be loaded.
     pub async fn count_missing(
         &self,
         stream: Generation,

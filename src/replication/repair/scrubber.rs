@@ -1,5 +1,6 @@
-//! The background scrubber: reads everything on this node slowly, so that damage is repaired while the other copies
-//! are still good. It loads a stream into memory only if one of its messages is damaged.
+//! The background scrubber. It slowly reads all data on this node, so that corruption is repaired
+//! while the other copies are still intact. It loads a stream into memory only if one of its
+//! messages is corrupt.
 
 use super::Repairer;
 use std::ops::Bound;
@@ -11,21 +12,23 @@ use tertulia_base::tasks::Task;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_store::{CacheCheck, RowOp, Table, WriteClass};
 
-/// No pass begins earlier after a start, which has enough to read, unless the interval is shorter.
+/// The minimum delay before the first pass, because startup already reads heavily. A shorter
+/// interval overrides it.
 const START_DELAY: Duration = Duration::from_secs(60);
-/// Added to the pause after each read, so that small messages and empty queues are limited too.
+/// Added to the pause after each read, so that small messages and empty queues are throttled too.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
-/// Rows of metadata read at a time.
+/// The number of metadata rows read at a time.
 const ROWS_PER_READ: usize = 256;
-/// The row of [`Table::Node`] with the end of the last pass: Unix time in ms, eight bytes, little endian.
+/// The key in [`Table::Node`] that stores when the last pass finished, as a little-endian `u64` of
+/// Unix time in ms.
 const LAST_PASS_KEY: &[u8] = b"scrubbed";
 
-/// The settings `store.scrub_…`.
+/// The `store.scrub_*` settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubSettings {
-    /// `store.scrub_interval_seconds`: from the end of a pass to the next one.
+    /// The time from the end of one pass to the start of the next (`store.scrub_interval_seconds`).
     pub interval: Duration,
-    /// `store.scrub_bytes_per_second`: the highest rate at which data is read. Never 0.
+    /// The maximum read rate (`store.scrub_bytes_per_second`). Must not be 0.
     pub bytes_per_second: u64,
 }
 
@@ -45,7 +48,8 @@ impl ScrubSettings {
 }
 
 impl Repairer {
-    /// Worker: runs a pass after every interval, which goes on across restarts. Runs for ever.
+    /// Runs the task that starts a pass after every interval. The schedule survives restarts. Never
+    /// returns.
     pub async fn run_scrubber(&self, settings: ScrubSettings, task: Task) {
         let store = self.replica.store().clone();
         let row = blocking(&**self.replica.spawn(), move || store.get(Table::Node, LAST_PASS_KEY));
@@ -65,8 +69,8 @@ impl Repairer {
         }
     }
 
-    /// One pass over the metadata and all streams that this node replicates. Returns how many streams could not be
-    /// read; their repair reads them.
+    /// Runs one pass over the metadata and all streams that this node replicates. Returns the
+    /// number of unreadable streams, which are left to repair.
     pub async fn scrub_all(&self, settings: ScrubSettings) -> usize {
         let replica = &self.replica;
         let mut streams = replica.catalog().streams();
@@ -77,7 +81,7 @@ impl Repairer {
         }
         let mut skipped = 0;
         while let Some(stream) = streams.pop() {
-            // Other errors mean that the stream was deleted or moved meanwhile.
+            // Other errors mean that the stream was deleted or moved during the pass.
             let result = self.scrub_throttled(stream, settings).await;
             skipped += usize::from(result == Err(ReplicaError::Corrupt));
             replica.corruption().set_scrub_remaining(streams.len());
@@ -89,22 +93,22 @@ impl Repairer {
         replica.corruption().set_last_scrub(now_ms);
         let (key, bytes) = (LAST_PASS_KEY.to_vec(), now_ms.to_le_bytes().to_vec());
         let row = RowOp::Put { table: Table::Node, key, tag: 1, bytes };
-        // Without this row, the next start only scrubs earlier than necessary.
+        // If this row is lost, the node merely scrubs earlier than necessary after a restart.
         if let Ok(admission) = replica.store().admit(WriteClass::Reserve, row.bytes()) {
             drop(replica.store().submit_internal(admission, vec![row]));
         }
         skipped
     }
 
-    /// Reads the pages of the tables that other reads take from the cache, at the rate in `settings` if there are any.
-    /// Returns `false` if the node has to restart to repair one.
+    /// Verifies on disk the table pages that other reads get from the cache, throttled by
+    /// `settings` if given. Returns `false` if the node must restart to repair a page.
     pub async fn verify_cached(&self, settings: Option<ScrubSettings>) -> bool {
         let mut from = 0;
         loop {
             let store = self.replica.store().clone();
             match blocking(&**self.replica.spawn(), move || store.verify_cached(from)).await {
                 CacheCheck::Done => return true,
-                // The cache may have the only good copy of the page, and a restart would drop it.
+                // The cache may hold the only intact copy of the page, and a restart would drop it.
                 CacheCheck::Corrupt if self.coordinator.layouts().is_single_node() => {
                     self.replica.corruption().report_loss();
                 }
@@ -122,7 +126,8 @@ impl Repairer {
         }
     }
 
-    /// Reading is enough: the store reports a damaged row, and has the table of a damaged page rebuilt.
+    /// Reads all rows of a table. That is sufficient, because the store reports corrupt rows and
+    /// triggers a rebuild for corrupt pages.
     async fn scrub_table(&self, table: Table, settings: ScrubSettings) {
         let mut from = Bound::<Vec<u8>>::Unbounded;
         loop {

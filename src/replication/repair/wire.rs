@@ -1,4 +1,4 @@
-//! What replicas ask each other about their streams, to agree on them.
+//! The wire types of the repair protocol.
 
 use crate::quorum::peers::{CallError, Peer, REPAIR_CALL};
 use crate::replica::slot_digests::{Digests, SlotKey};
@@ -15,94 +15,98 @@ use tertulia_protocol::stream::{
     ReaderProgress, RepairMessage, SetFingerprint, SubscriptionSet, Summary,
 };
 
-/// What a replica asks another about their streams. Sent as postcard: only appended to.
+/// A repair request from one replica to another. Encoded with postcard, so variants may only be
+/// appended.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum RepairRequest {
-    /// Which of these streams have another digest at your side? The asker is named, so that you can
-    /// compare with it too.
+    /// Requests the streams whose digests differ from these. Includes the sender's id, so that the
+    /// receiver can schedule its own comparison.
     Compare(NodeId, Vec<(Generation, u64)>),
-    /// What do you know of this stream?
+    /// Requests the summary of a stream.
     Summary(Generation),
-    /// Which keyed messages of this bucket do you know, after this one?
+    /// Requests the keyed messages known in a bucket, after the given id.
     Keyed(Generation, u8, Option<KeyedId>),
-    /// Send me these of your messages, those after this place first.
+    /// Requests the given messages, starting after the given position.
     Pull(Generation, DotSet, Option<Position>),
-    /// Which readers does this topic have?
+    /// Requests a topic's subscription set.
     Set(Generation),
-    /// Which of these keyed messages are settled for all readers at your side?
+    /// Checks which of these keyed messages are settled for all readers.
     Settled(Generation, Vec<KeyedId>),
-    /// What do you remember of the attempts at these?
+    /// Requests a reader's attempts for the given messages.
     Attempts(Generation, SubscriptionId, DotSet),
-    /// Send me these keyed messages, at most 2,048 of them, in this order.
+    /// Requests up to 2,048 keyed messages, in the given order.
     PullKeyed(Generation, Vec<KeyedId>),
-    /// Which of these keyed messages do you hold, open or settled?
+    /// Checks which of these keyed messages the receiver holds, whether settled or not.
     Holds(Generation, Vec<KeyedId>),
-    /// What do you hold of each of these conflicts?
+    /// Requests what the receiver holds for each of these conflicts.
     Conflicts(Generation, Vec<Conflict>),
-    /// Which version of this topic's set of readers do you have?
+    /// Requests the version of a topic's subscription set.
     SetVersion(Generation),
-    /// What do you remember of the leases of this reader, after this message?
+    /// Requests a reader's leases, starting after the given message.
     Leases(Generation, SubscriptionId, Option<Dot>),
-    /// How far is this reader with what each node has sent?
+    /// Requests a reader's progress through the messages of each origin node.
     Progress(Generation, SubscriptionId),
-    /// Which numbers of these origins, up to these, have you never seen?
+    /// Requests the sequence numbers that the receiver has never seen, up to a limit for each
+    /// origin.
     Gaps(Generation, Vec<(Origin, u64)>),
-    /// Which boots of nodes do you remember, of messages that were sent here or were copied along this
-    /// path?
+    /// Requests the incarnations known for messages that were sent to this stream or copied along
+    /// this path.
     Incarnations(Generation, CopyPath),
-    /// Which of these slots have another digest at your side? The asker is named.
+    /// Requests the slots whose digests differ from these. Includes the sender's id.
     Slots(NodeId, Vec<(SlotKey, u64)>),
-    /// Which of these keyed messages may I forget?
+    /// Checks which of these keyed messages the sender may forget.
     CanForget(Generation, Vec<(KeyedId, DedupWindow)>),
-    /// Which of these messages are not open at your side for this reader?
+    /// Checks which of these messages are not pending for a reader.
     NotPending(Generation, SubscriptionId, Vec<Dot>),
-    /// What do you know of these streams, as far as nothing is open in them?
+    /// Requests the state of each of these streams that has no unsettled messages.
     Idle(Vec<Generation>),
-    /// Verify your next messages on disk, after this place.
+    /// Makes the receiver verify its next batch of messages on disk, after the given position.
     Verify(Generation, Option<Position>),
 }
 
-/// The answer to a [`RepairRequest`].
+/// The response to a [`RepairRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum RepairResponse {
-    /// Not now, or no such stream.
+    /// The replica cannot serve the request now, or has no such stream.
     Rejected,
-    /// These differ.
+    /// The streams whose digests differ.
     Differing(Vec<Generation>),
-    /// What is known.
+    /// The summary of the stream.
     Summary(Box<Summary>),
-    /// The mark of the set of readers, and keyed messages, rising; fewer than fit: there are no more.
+    /// The subscription set's version and hash, and keyed messages in ascending order. A page that
+    /// is not full is the last one.
     Keyed(SetFingerprint, Vec<KeyedSummary>),
-    /// Messages, and after which place to go on; none: there are no more.
+    /// Messages, and the cursor for the next page, which is `None` on the last page.
     Messages(Vec<RepairMessage>, Option<Position>),
-    /// Readers.
+    /// The topic's subscription set.
     Set(SubscriptionSet),
-    /// One answer per message.
+    /// One flag per requested message.
     Settled(Vec<bool>),
-    /// Attempts.
+    /// The requested attempts.
     Attempts(Vec<Attempt>),
-    /// One answer per conflict.
+    /// One entry per requested conflict.
     Holdings(Vec<KeyOccupant>),
-    /// A version.
+    /// The version of the subscription set.
     SetVersion(u64),
-    /// Leases.
+    /// A page of the reader's leases.
     Leases(LeaseSnapshot),
-    /// How far a reader is.
+    /// The reader's progress.
     Progress(ReaderProgress),
-    /// Numbers never seen.
+    /// The sequence numbers that the replica has never seen.
     Gaps(DotSet),
-    /// The boots that are remembered.
+    /// The known incarnations.
     Incarnations(IncarnationRanges),
-    /// Slots that differ, in the order in which they were asked for, with their streams. An answer that
-    /// is full leaves the last ones out.
+    /// The differing slots with their streams, in request order. If the response is full, the last
+    /// slots are omitted.
     Slots(Vec<(SlotKey, Digests)>),
-    /// What is known, stream by stream; `None`: there is more to tell, or it cannot be told.
+    /// The state of each requested stream, or `None` if the stream is not idle or not available.
     Idle(Vec<Option<IdleSnapshot>>),
-    /// The damaged messages among those read, and after which place to go on; none: there are no more.
+    /// The corrupt messages among those verified, and the cursor for the next batch, which is
+    /// `None` after the last batch.
     Verify(DotSet, Option<Position>),
 }
 
-/// Asks another replica, within a deadline.
+/// Sends a repair request to another replica and waits for the response until the deadline.
 pub(super) async fn call(
     peer: &dyn Peer,
     request: &RepairRequest,

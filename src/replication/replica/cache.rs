@@ -1,8 +1,9 @@
-//! The streams in memory: loaded on first use, and evicted when there are many and they are idle.
+//! The stream cache. Streams are loaded on first use, and idle ones are evicted when the cache is
+//! full.
 //!
-//! An evicted stream is as after a crash of the node: all that was decided is queued for the disk, in
-//! order, and loading the stream again waits for that first. A stream is evicted only when nothing else
-//! refers to its cell, so no receiver waits there and no operation uses it.
+//! Evicting a stream is like recovering it after a crash: all of its decisions are already queued
+//! for the disk in order, and a reload waits for those commits first. A stream is evicted only if
+//! nothing else references its cell, so it has no waiting consumers and no operations in progress.
 
 use super::stream_cell::StreamCell;
 use std::collections::BTreeMap;
@@ -11,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::ids::Generation;
 use tokio::sync::OnceCell;
 
-/// Streams considered for eviction when there is one too many.
+/// Maximum number of streams that one eviction pass examines.
 const EVICTION_SCAN_MAX: usize = 8;
 
 /// Holds a stream once it is loaded.
@@ -19,21 +20,21 @@ pub(crate) type CacheSlot = Arc<OnceCell<Arc<StreamCell>>>;
 
 struct CachedStream {
     slot: CacheSlot,
-    /// Used since it was last considered for eviction.
+    /// Whether the stream was used since it was last considered for eviction.
     is_used: bool,
 }
 
 #[derive(Default)]
 struct CachedStreams {
     streams: BTreeMap<Generation, CachedStream>,
-    /// The stream that was last considered for eviction; the next one in order follows.
+    /// The stream that was last considered for eviction. The next pass continues after it.
     cursor: Option<Generation>,
-    /// The greatest numbers that this node has drawn since its start for streams that were evicted or
-    /// cleared. Bounded by the streams there are.
+    /// For each evicted or cleared stream, the highest sequence number allocated in this
+    /// incarnation. Bounded by the number of streams.
     last_sequences: BTreeMap<Generation, u64>,
 }
 
-/// The streams in memory: at most `max`, unless more are in use.
+/// The streams in memory. Holds at most `max` streams, unless more are in use.
 pub(crate) struct LoadedStreams {
     entries: Mutex<CachedStreams>,
     max: usize,
@@ -44,8 +45,8 @@ impl LoadedStreams {
         Self { entries: Mutex::default(), max }
     }
 
-    /// The slot of a stream; if there is none, it is made when `may_create` allows it. A stream is not evicted
-    /// while its slot or its cell is held.
+    /// Returns the slot of a stream, creating it if `may_create` allows. A stream is not evicted
+    /// while its slot or cell is referenced.
     pub(crate) fn slot(
         &self,
         generation: Generation,
@@ -64,44 +65,44 @@ impl LoadedStreams {
         let evicted = entries.evict(self.max);
         update_gauge(entries.streams.len());
         drop(entries);
-        // Outside of the lock: a long queue takes a while to drop.
+        // Drop outside the lock, because freeing a long queue is slow.
         drop(evicted);
         Some(slot)
     }
 
-    /// The greatest number that this node has drawn since its start for a stream that it had in memory
-    /// before.
+    /// Returns the highest sequence number allocated in this incarnation for a stream that was
+    /// evicted or cleared, or 0 if there is none.
     pub(crate) fn last_sequence(&self, generation: Generation) -> u64 {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.last_sequences.get(&generation).copied().unwrap_or(0)
     }
 
-    /// Remembers the numbers drawn for a stream whose rows are about to be removed. If one were drawn
-    /// again, other replicas would take the new message for the old one [R10].
+    /// Saves the highest sequence number of a stream whose rows are about to be deleted. If a
+    /// number were reused, other replicas would mistake the new message for the old one [R10].
     pub(crate) fn save_last_sequence(&self, generation: Generation) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let cell = entries.streams.get(&generation).and_then(|entry| entry.slot.get().cloned());
         cell.into_iter().for_each(|cell| entries.record_sequence(&cell));
     }
 
-    /// The stream, if it is loaded.
+    /// Returns a stream's cell if it is loaded.
     pub(crate) fn get(&self, generation: Generation) -> Option<Arc<StreamCell>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.streams.get(&generation)?.slot.get().cloned()
     }
 
-    /// Whether another stream can be loaded without evicting one.
+    /// Returns whether another stream can be loaded without an eviction.
     pub(crate) fn has_capacity(&self) -> bool {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).streams.len() < self.max
     }
 
-    /// All that are loaded.
+    /// Returns the cells of all loaded streams.
     pub(crate) fn cells(&self) -> Vec<Arc<StreamCell>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.streams.values().filter_map(|entry| entry.slot.get().cloned()).collect()
     }
 
-    /// Forgets a stream whose data was dropped.
+    /// Removes a stream whose data was deleted.
     pub(crate) fn forget(&self, generation: Generation) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.streams.remove(&generation);
@@ -123,8 +124,8 @@ impl CachedStreams {
         }
     }
 
-    /// Evicts streams that are idle and were not used since they were last considered, until there are few
-    /// enough or [`EVICTION_SCAN_MAX`] were considered.
+    /// Evicts idle streams that have not been used since they were last considered. Stops when at
+    /// most `max` remain, or after examining [`EVICTION_SCAN_MAX`] streams.
     fn evict(&mut self, max: usize) -> Vec<StreamCell> {
         let mut evicted = Vec::new();
         for _ in 0..EVICTION_SCAN_MAX {
@@ -157,8 +158,8 @@ impl CachedStreams {
     }
 }
 
-/// Takes the cell out of a slot if nothing else refers to either; else returns the slot as it was. Timers
-/// hold weak references to cells, which are void from here on.
+/// Takes the cell out of a slot if neither is referenced elsewhere, and otherwise returns the slot
+/// unchanged. Taking the cell invalidates the weak references that timers hold.
 fn take_idle(slot: CacheSlot) -> Result<Option<StreamCell>, CacheSlot> {
     let Some(cell) = Arc::try_unwrap(slot)?.into_inner() else { return Ok(None) };
     Arc::try_unwrap(cell).map(Some).map_err(|cell| Arc::new(OnceCell::from(cell)))

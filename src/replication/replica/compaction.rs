@@ -1,4 +1,5 @@
-//! When a stream's context was last made smaller: gaps closed, and ended boots of nodes forgotten [F16].
+//! Schedules the compaction of a stream's context, which closes gaps and prunes old
+//! incarnations [F16].
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -9,14 +10,16 @@ use tertulia_base::limits::{
 };
 use tokio::time::Instant;
 
-/// When the context was last made smaller, for the stream itself and for copies along each of its links.
+/// Tracks when the context was last compacted, for the stream itself and for the copies on each of
+/// its links.
 #[derive(Debug, Default)]
 pub(crate) struct CompactionSchedule {
     links: Mutex<BTreeMap<LinkId, LinkSchedule>>,
     incarnations_pruned_at: Mutex<Option<Instant>>,
 }
 
-/// Copies that went along a link since its gaps were last closed.
+/// The compaction state of one link. `count` is the number of copies since its gaps were last
+/// closed.
 #[derive(Debug, Default)]
 struct LinkSchedule {
     count: usize,
@@ -24,7 +27,7 @@ struct LinkSchedule {
     incarnations_pruned_at: Option<Instant>,
 }
 
-/// Whether the period has passed since the last time; if so, a new one begins.
+/// Returns whether `period` has elapsed since `last`. If so, starts a new period.
 fn start_period_if_due(last: &mut Option<Instant>, period: Duration) -> bool {
     let is_due = last.is_none_or(|last| last.elapsed() >= period);
     if is_due {
@@ -34,8 +37,8 @@ fn start_period_if_due(last: &mut Option<Instant>, period: Duration) -> bool {
 }
 
 impl CompactionSchedule {
-    /// Counts copies. Answers whether to close the gaps that they left, and whether to forget ended boots
-    /// too.
+    /// Counts copies made over a link. Returns whether to close the gaps they left, and whether to
+    /// prune old incarnations as well.
     pub(crate) fn record_copies(&self, link: LinkId, copies: usize) -> (bool, bool) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         let schedule = links.entry(link).or_default();
@@ -52,7 +55,8 @@ impl CompactionSchedule {
         )
     }
 
-    /// Whether it is time again to forget ended boots of nodes in the stream itself.
+    /// Returns whether it is time to prune old incarnations in the stream itself. If so, starts a
+    /// new period.
     pub(crate) fn should_prune_incarnations(&self) -> bool {
         start_period_if_due(
             &mut self.incarnations_pruned_at.lock().unwrap_or_else(PoisonError::into_inner),

@@ -1,8 +1,9 @@
-//! Streams whose rows on this node's disk cannot be read.
+//! Tracks the streams whose rows on this node's disk are unreadable.
 //!
-//! A replica has to remember which leases it has granted, and what is settled. One that has lost a part of
-//! that neither votes on the stream nor answers questions about it, as if it were down [R8]. It keeps what
-//! is intact, pulls the rest from the other replicas, and takes part again (`repair::resync`).
+//! A replica must remember which leases it has granted and which messages are settled. If it loses
+//! part of that state, it acts as if it were down for that stream: it neither votes nor responds to
+//! repair requests [R8]. It keeps the intact rows, pulls the rest from the other replicas, and then
+//! resumes (`repair::resync`).
 
 use super::Replica;
 use std::collections::BTreeMap;
@@ -16,40 +17,43 @@ use tertulia_net::membership::Health;
 use tertulia_store::{ReadError, RowOp, Store, Table, WriteClass};
 use tokio_util::sync::CancellationToken;
 
-/// Prefix of the keys in [`Table::Node`] that name streams which are being copied anew. The stream's
-/// generation follows.
+/// The key prefix in [`Table::Node`] of the markers for streams that must be copied again. It is
+/// followed by the stream's generation.
 const KEY_PREFIX: &[u8] = b"damaged/";
-/// The end of the range of these keys.
+/// The exclusive end of the range of marker keys.
 const KEYS_END: &[u8] = b"damaged0";
-/// The only format so far: no bytes.
+/// The format tag of a marker, whose value is empty.
 const FORMAT: u8 = 1;
-/// More than the streams that there can be.
+/// An upper bound on the number of streams.
 const STREAMS_MAX: usize = 1 << 20;
 
-/// How far a damaged stream has come.
+/// The repair progress of a corrupt stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// Its rows are as they were found.
+    /// The rows have not been salvaged yet.
     Unreadable,
-    /// Its intact rows are consistent again, since that time (boottime, ms).
+    /// The intact rows have been consistent again since this boottime, in ms.
     Salvaged(u64),
 }
 
-/// The streams that are damaged here. Bounded by the streams there are.
+/// Tracks the corrupt streams on this node, and related health data. Bounded by the number of
+/// streams.
 #[derive(Debug, Default)]
 pub struct CorruptionTracker {
     streams: Mutex<BTreeMap<Generation, Stage>>,
-    /// Their number, readable without the lock: every operation checks it, and it is mostly 0.
+    /// The length of `streams`, readable without the lock. Every operation checks it, and it is
+    /// usually 0.
     count: AtomicUsize,
-    /// How many other streams this node has to copy after a change of the layout, as operators see it.
+    /// The number of other streams that this node must copy after a layout change. Reported to
+    /// operators.
     replicas_pending: AtomicU64,
     /// Whether the only copy of a stream has lost rows since the node started.
     has_lost_data: AtomicBool,
-    /// Streams that the scrubber's current pass has not read yet.
+    /// The number of streams that the current scrub pass has not read yet.
     scrub_remaining: AtomicU64,
-    /// The end of the scrubber's last pass, Unix time in ms; 0: there was none.
+    /// When the last scrub pass finished, as Unix time in ms, or 0 if none has.
     last_scrub_ms: AtomicU64,
-    /// Cancelled when there is damage that only a start repairs.
+    /// Canceled when the node finds corruption that only a restart can repair.
     restart: CancellationToken,
 }
 
@@ -57,18 +61,18 @@ fn marker_key(stream: Generation) -> Vec<u8> {
     [KEY_PREFIX, &stream.0[..]].concat()
 }
 
-/// The write that marks a stream's rows as incomplete. A stream that is loaded from half of its rows may
-/// look as if everything were settled.
+/// Returns the write that marks a stream's rows as incomplete. Without the marker, a stream loaded
+/// from partial rows could look fully settled.
 pub(crate) fn marker_op(stream: Generation) -> RowOp {
     RowOp::Put { table: Table::Node, key: marker_key(stream), tag: FORMAT, bytes: Vec::new() }
 }
 
 impl CorruptionTracker {
-    /// Finds the streams that were being removed or copied when the node ended. Their repair
-    /// starts over.
+    /// Loads the markers of streams that were being removed or copied when the node stopped. Their
+    /// repair starts over.
     ///
     /// # Errors
-    /// [`ReadError`].
+    /// Returns [`ReadError`] if the markers cannot be read.
     pub fn open(store: &Store) -> Result<Arc<Self>, ReadError> {
         let (from, to) = (Bound::Included(KEY_PREFIX), Bound::Excluded(KEYS_END));
         let rows = store.scan(Table::Node, from, to, STREAMS_MAX)?;
@@ -80,7 +84,8 @@ impl CorruptionTracker {
         Ok(Arc::new(Self { streams: Mutex::new(streams), count, ..Self::default() }))
     }
 
-    /// Notes streams that lost rows while the store was opened. Returns the writes that make this durable.
+    /// Records streams that lost rows while the store was being opened. Returns the writes that
+    /// persist their markers.
     #[must_use]
     pub fn record_lost(&self, streams: &[Generation]) -> Vec<RowOp> {
         for stream in streams {
@@ -97,7 +102,7 @@ impl CorruptionTracker {
         result
     }
 
-    /// What is wrong with this node; `store` is its store.
+    /// Returns this node's storage health.
     #[must_use]
     pub fn health(&self, store: &Store) -> Health {
         Health {
@@ -126,7 +131,7 @@ impl CorruptionTracker {
         self.last_scrub_ms.store(wall_ms, Ordering::Relaxed);
     }
 
-    /// Keeps a loss that cannot be repaired in the node's health, until it restarts.
+    /// Reports an unrepairable data loss in the node's health until the next restart.
     pub(crate) fn report_loss(&self) {
         self.has_lost_data.store(true, Ordering::Relaxed);
     }
@@ -135,48 +140,48 @@ impl CorruptionTracker {
         self.restart.cancel();
     }
 
-    /// Returns when the node has found damage that only a start repairs.
+    /// Waits until the node finds corruption that only a restart can repair.
     pub async fn restart_requested(&self) {
         self.restart.cancelled().await;
     }
 
-    /// The damaged streams.
+    /// Returns the corrupt streams.
     #[must_use]
     pub fn streams(&self) -> Vec<Generation> {
         self.stages().into_iter().map(|(stream, _)| stream).collect()
     }
 
-    /// How many streams are damaged.
+    /// Returns the number of corrupt streams.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Whether no stream is damaged.
+    /// Returns `true` if no stream is corrupt.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether a stream is damaged.
+    /// Returns whether a stream is corrupt.
     #[must_use]
     pub fn contains(&self, stream: Generation) -> bool {
         !self.is_empty() && self.update(|streams| streams.contains_key(&stream))
     }
 
-    /// Whether the rows of a stream are known to be unreadable.
+    /// Returns whether a stream's rows are known to be unreadable.
     pub(crate) fn is_unreadable(&self, stream: Generation) -> bool {
         let is_unreadable =
             |streams: &mut BTreeMap<_, _>| streams.get(&stream) == Some(&Stage::Unreadable);
         !self.is_empty() && self.update(is_unreadable)
     }
 
-    /// Notes a damaged stream; `false` when it was already noted as unreadable.
+    /// Marks a stream as unreadable. Returns `false` if it already was.
     pub(crate) fn mark_unreadable(&self, stream: Generation) -> bool {
         self.update(|streams| streams.insert(stream, Stage::Unreadable)) != Some(Stage::Unreadable)
     }
 
-    /// Notes that a stream's rows can be loaded again. It still does not vote.
+    /// Records that a stream's rows can be loaded again. The replica still does not vote on it.
     pub(crate) fn mark_salvaged(&self, stream: Generation, clock: &dyn Clock) {
         self.update(|streams| streams.insert(stream, Stage::Salvaged(clock.boottime_ms())));
     }
@@ -185,7 +190,8 @@ impl CorruptionTracker {
         self.update(|streams| streams.remove(&stream));
     }
 
-    /// Notes that a stream is copied; `false`: a read has failed since it was salvaged, so it stays damaged.
+    /// Marks a stream as repaired. Returns `false` and leaves it corrupt if another read has failed
+    /// since it was salvaged.
     pub(crate) fn finish_repair(&self, stream: Generation) -> bool {
         self.update(|streams| {
             let is_repaired = streams.get(&stream) != Some(&Stage::Unreadable);
@@ -202,25 +208,26 @@ impl CorruptionTracker {
 }
 
 impl Replica {
-    /// The streams that are damaged here.
+    /// Returns the tracker of corrupt streams.
     #[must_use]
     pub fn corruption(&self) -> &CorruptionTracker {
         &self.deps.corruption
     }
 
-    /// Whether this replica still has all that it has voted for in a stream.
+    /// Returns whether this replica still has everything that it has voted for in a stream.
     #[must_use]
     pub fn is_healthy(&self, stream: Generation) -> bool {
         !rule_on(Rule::CorruptReplicasDoNotVote) || !self.deps.corruption.contains(stream)
     }
 
-    /// Whether the removal of a stream's rows has begun here, and was not brought to its end.
+    /// Returns whether a stream is marked as incomplete, because a removal or repair of its rows
+    /// has not finished.
     pub(crate) fn has_corruption_marker(&self, stream: Generation) -> bool {
-        // A mark that cannot be read counts as there.
+        // An unreadable marker counts as present.
         !matches!(self.store().get(Table::Node, &marker_key(stream)), Ok(None))
     }
 
-    /// Removes the mark of a stream whose removal has come to its end.
+    /// Deletes a stream's marker once its removal or repair has finished.
     pub(crate) async fn clear_corruption_marker(
         &self,
         stream: Generation,

@@ -1,7 +1,7 @@
-//! Which nodes have a vote on a stream: the replicas of its view, and no others.
+//! Checks whether this node may vote on a stream. Only the replicas in the stream's view may.
 //!
-//! A node whose folder was wiped gets a new id and is no member. That it does not know a message is no
-//! evidence that the message is settled [R1, F15].
+//! A node whose data directory was wiped gets a new id and is not a member. The absence of a
+//! message on such a node is not evidence that the message is settled [R1, F15].
 
 use super::Replica;
 use super::settings;
@@ -17,12 +17,13 @@ use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::{OpHeader, ReplicaError, StoreOp};
 
 impl Replica {
-    /// Refuses if this node has no vote at all: a gateway decides nothing about streams.
+    /// Fails if this node is not a voting member. Non-members make no decisions about streams.
     pub(crate) fn check_member(&self) -> Result<(), ReplicaError> {
         if self.deps.layouts.is_voter() { Ok(()) } else { Err(ReplicaError::NotMember) }
     }
 
-    /// Refuses if this node is no replica of the stream: it has neither votes nor evidence to give.
+    /// Fails if this node is not a replica of the stream, and so can provide neither votes nor
+    /// evidence.
     pub(crate) fn check_replica(&self, stream: Generation) -> Result<(), ReplicaError> {
         self.check_member()?;
         let (layout, local_node) = (self.deps.layouts.current(), self.deps.node);
@@ -37,7 +38,7 @@ impl Replica {
         }
     }
 
-    /// Refuses if this node is no replica of the stream, or its copy is damaged [R8].
+    /// Fails if this node is not a replica of the stream, or if its copy is corrupt [R8].
     pub(crate) fn check_healthy(&self, stream: Generation) -> Result<(), ReplicaError> {
         self.check_replica(stream)?;
         if self.is_healthy(stream) { Ok(()) } else { Err(ReplicaError::Corrupt) }
@@ -49,7 +50,7 @@ impl Replica {
         if header.view == votes_in { Ok(()) } else { Err(ReplicaError::ViewChanged) }
     }
 
-    /// The stream of an operation, for one of its replicas.
+    /// Checks that this node may vote on a request, and returns the cell of its stream.
     pub(crate) async fn cell_for(
         &self,
         header: &OpHeader,
@@ -58,14 +59,14 @@ impl Replica {
         self.cell(header.stream).await
     }
 
-    /// Refuses messages whose numbers were not drawn by a replica [R17]. Messages that come by repair or
-    /// with a lease were checked when they were first stored.
+    /// Rejects messages whose sequence numbers were not allocated by a replica [R17]. Messages that
+    /// arrive through repair or with a lease were checked when they were first stored.
     pub(crate) fn check_origins(&self, op: &StoreOp) -> Result<(), ReplicaError> {
         let origin = |envelope: &Arc<Envelope>| match envelope.header.dot {
             Dot::Sequenced { node, .. } => Some(node),
             Dot::Keyed(_) | Dot::Derived { .. } => None,
         };
-        // All messages of a batch are numbered by one node.
+        // All messages of a batch are sequenced by the same node.
         let origins: BTreeSet<NodeId> = op.envelopes.iter().filter_map(origin).collect();
         let layout = self.deps.layouts.current();
         let view = self.view_in(&layout, op.header.stream);
@@ -77,7 +78,7 @@ impl Replica {
         if are_replicas { Ok(()) } else { Err(ReplicaError::NotMember) }
     }
 
-    /// Whether no other node has a complete copy of a stream.
+    /// Returns `true` if no other node has a complete copy of a stream.
     pub(crate) fn is_only_copy(&self, stream: Generation) -> bool {
         let layout = self.deps.layouts.current();
         let view = self.view_in(&layout, stream);
@@ -86,8 +87,8 @@ impl Replica {
         })
     }
 
-    /// The view of a stream; `None` when every member replicates it. Also `None` when no record of it is
-    /// here: [`Replica::cell`] refuses such a stream.
+    /// Returns the view of a stream, or `None` if every member replicates it. Also returns `None`
+    /// if this node has no record of the stream, which [`Replica::cell`] then rejects.
     fn view_in(&self, layout: &ActiveLayout, stream: Generation) -> Option<View> {
         let replication_factor = settings::replication_factor(&self.deps.catalog, stream)?;
         let is_on_all_members =

@@ -1,4 +1,4 @@
-//! When a message has expired, as this replica sees it.
+//! Decides whether messages have expired according to this replica.
 
 use super::read::MessageRow;
 use super::stream_cell::StreamCell;
@@ -9,7 +9,7 @@ use tertulia_protocol::op::{LeaseOp, ReplicaError};
 use tertulia_protocol::stream::{Position, Stream};
 
 impl Replica {
-    /// Whether a message has expired for a reader with that retention, in ms.
+    /// Returns whether a message has expired for a reader with the given retention.
     pub(crate) fn has_expired(
         &self,
         cell: &StreamCell,
@@ -21,8 +21,9 @@ impl Replica {
         })
     }
 
-    /// Which messages of a lease request have expired here. The replica grants a lease to drop a message
-    /// only for these, so one fast clock expires nothing [F18].
+    /// Returns, for each message of a lease request, whether it has expired on this replica. The
+    /// replica grants a lease for dropping a message only if it has, so a single fast clock cannot
+    /// expire messages [F18].
     pub(super) async fn check_expired(
         &self,
         cell: &StreamCell,
@@ -30,7 +31,7 @@ impl Replica {
     ) -> Result<Vec<bool>, ReplicaError> {
         let rules = settings::reader_rules(&self.deps.catalog, cell.generation, op.reader);
         self.deps.store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
-        // When sends under one key race, each replica keeps the stamp that it saw first.
+        // When sends with the same key race, each replica stores the timestamp that it saw first.
         let local_positions =
             |state: &Stream| op.dots.iter().map(|dot| state.local_position(dot.position)).collect();
         let positions: Vec<Position> = cell.decide(|state| local_positions(state));

@@ -1,4 +1,4 @@
-//! How a replica votes on leases: on its own as the dispatcher, and on those of others.
+//! Lease votes, on this node's own requests as the dispatcher and on those of other nodes.
 
 use super::rows::ROW_BYTES;
 use super::stream_cell::StreamCell;
@@ -34,16 +34,17 @@ impl Replica {
         Ok((ticket, Response::Leased(expired.into_iter().map(vote).collect())))
     }
 
-    /// A counter above every one that was granted, also by replicas that were given up [R24].
+    /// Returns a counter higher than any granted so far, including by replicas that were
+    /// permanently lost [R24].
     pub(crate) fn next_counter(&self, stream: &Stream, reader: SubscriptionId) -> u64 {
         stream.next_counter(reader).max(self.deps.layouts.current().layout.min_counter())
     }
 
-    /// Votes on a lease of a loaded stream. A counter of 0 is replaced by the next one, in the
-    /// same decision: no other lease comes between [R24].
+    /// Votes on a lease request for a loaded stream. A counter of 0 is replaced with the next
+    /// counter within the same decision, so no other lease can come in between [R24].
     ///
     /// # Errors
-    /// [`ReplicaError`], and nothing was granted.
+    /// Returns [`ReplicaError`] if the request is rejected, in which case nothing was granted.
     pub fn lease(
         &self,
         cell: &Arc<StreamCell>,
@@ -75,10 +76,11 @@ impl Replica {
         })
     }
 
-    /// Waits until a ticket of [`Replica::lease`] is durable, and answers with its votes.
+    /// Waits until a ticket from [`Replica::lease`] is durable, and returns the reply with its
+    /// votes.
     ///
     /// # Errors
-    /// [`StoreFailed`].
+    /// Returns [`StoreFailed`] if the commit fails.
     pub async fn reply_leased(
         &self,
         ticket: Ticket,

@@ -1,4 +1,4 @@
-//! Loads streams from the disk into memory on first use.
+//! Loads streams from disk into memory on first use.
 
 use super::Replica;
 use super::scan::LoadError;
@@ -13,11 +13,12 @@ use tertulia_protocol::stream::LoadedStream;
 use tertulia_protocol::stream::Stream;
 
 impl Replica {
-    /// The stream in memory, loaded on first touch.
+    /// Returns a stream's cell, loading it on first use.
     ///
     /// # Errors
-    /// [`ReplicaError::Sealed`] when no record knows the generation: data is made on a positive record
-    /// only [F20]; [`ReplicaError::Corrupt`] when it cannot be read.
+    /// Returns [`ReplicaError::Sealed`] if the generation has no record, because data is created
+    /// only for an existing record [F20]. Returns [`ReplicaError::Damaged`] if the stream cannot be
+    /// read.
     pub async fn cell(&self, generation: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
         if self.corruption().is_unreadable(generation) {
             return Err(ReplicaError::Corrupt);
@@ -30,7 +31,8 @@ impl Replica {
         slot.get_or_try_init(|| self.load(generation)).await.cloned()
     }
 
-    /// The stream if it is in memory or is being loaded; `None` otherwise, and then it is not loaded.
+    /// Returns a stream's cell if it is in memory or being loaded. Otherwise returns `None` without
+    /// loading it.
     pub(crate) async fn cell_if_loaded(
         &self,
         generation: Generation,
@@ -39,7 +41,8 @@ impl Replica {
         slot.get_or_try_init(|| self.load(generation)).await.cloned().map(Some)
     }
 
-    /// Reads all rows of a stream but its payloads, to find damage. The stream may be in use.
+    /// Reads all rows of a stream except its payloads, to detect corruption. The stream may be in
+    /// use.
     pub(crate) async fn verify_rows(&self, generation: Generation) -> Result<(), ReplicaError> {
         let store = self.deps.store.clone();
         let (kind, _) = self.bounds(generation).ok_or(ReplicaError::Sealed)?;
@@ -49,12 +52,12 @@ impl Replica {
             .map_err(|error| self.handle_read_error(generation, &error))
     }
 
-    /// The stream as it is on the disk, and the service clock's time of that.
+    /// Reads a stream from disk. Also returns the service clock's time at which it was loaded.
     async fn read(&self, generation: Generation) -> Result<(Stream, u64), ReplicaError> {
         let store = self.deps.store.clone();
         let (kind, _) = self.bounds(generation).ok_or(ReplicaError::Sealed)?;
-        // The stream may have been in memory before: what it decided then must be on the disk before it is
-        // read.
+        // If the stream was in memory before, its earlier decisions must reach the disk before it
+        // is read.
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let read = move || scan::load(&store, generation, kind);
         let loaded = match blocking(&*self.deps.spawn, read).await {
@@ -71,7 +74,8 @@ impl Replica {
         Ok((stream, now_ms))
     }
 
-    /// The response to a failed read: this replica stops voting on the stream until it has copied it again [R8].
+    /// Handles a failed read. On corruption, this replica stops voting on the stream until it has
+    /// copied it again [R8].
     pub(crate) fn handle_read_error(
         &self,
         generation: Generation,
@@ -84,12 +88,12 @@ impl Replica {
         ReplicaError::Corrupt
     }
 
-    /// Stops voting on a stream, and reports why.
+    /// Marks a stream as corrupt, which stops this replica from voting on it, and logs the cause.
     pub(crate) fn mark_corrupt(&self, generation: Generation, error: &dyn Display) {
         if self.corruption().mark_unreadable(generation) {
             let name = settings::name(&self.deps.catalog, generation);
             tracing::error!(%error, name, stream = %generation, "found a corrupt queue or topic on this disk");
-            // Receivers that wait here have to move to another replica.
+            // Consumers waiting on this node must move to another replica.
             if let Some(cell) = self.loaded_cell(generation) {
                 cell.notify_all();
             }
@@ -118,7 +122,8 @@ impl Replica {
         Ok(cell)
     }
 
-    /// Replaces the state of a stream in memory by what is on the disk, also for those that hold its cell.
+    /// Reloads a stream's in-memory state from disk. Existing references to its cell see the new
+    /// state.
     pub(crate) async fn reload(&self, generation: Generation) -> Result<(), ReplicaError> {
         let Some(cell) = self.cell_if_loaded(generation).await? else { return Ok(()) };
         let (stream, _) = self.read(generation).await?;

@@ -1,4 +1,5 @@
-//! Messages that peers have and this replica lacks: most are on their way, and not worth a second copy.
+//! Tracks messages that peers have and this replica lacks. Most are still in flight, so pulling
+//! them would be wasted work.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,21 +7,23 @@ use tertulia_base::ids::NodeId;
 use tertulia_protocol::crdt::context::DotSet;
 use tokio::time::Instant;
 
-/// A message that is missing for less than this is most likely on its way from its coordinator.
+/// A message that has been missing for less than this is probably still in flight from its
+/// coordinator.
 const IN_FLIGHT_TIME: Duration = Duration::from_secs(1);
 
 /// Messages that peers had and this replica lacked.
 #[derive(Debug, Default)]
 pub(crate) struct MissingMessages {
-    /// By peer, with the time of the comparison.
+    /// The time of the last comparison with each peer, and the messages that were missing then.
     by_peer: BTreeMap<NodeId, (Instant, DotSet)>,
-    /// Messages that are being pulled, each from one peer.
+    /// Messages that are currently being pulled, each from a single peer.
     pub(crate) being_pulled: DotSet,
 }
 
 impl MissingMessages {
-    /// The messages that this replica lacked at an earlier comparison with a peer and still lacks. Under
-    /// load some are always on their way to both.
+    /// Returns the messages that were missing at an earlier comparison with `peer` and are still
+    /// missing. A single comparison is not enough, because under load some messages are always in
+    /// flight.
     pub(crate) fn still_missing(&mut self, peer: NodeId, missing: DotSet, now: Instant) -> DotSet {
         let still_missing = match self.by_peer.get(&peer) {
             Some((compared_at, _)) if now.duration_since(*compared_at) < IN_FLIGHT_TIME => {

@@ -1,4 +1,4 @@
-//! Reads messages in order to vote on them, and reports the damage that it finds [G18].
+//! Reads messages in order to vote on them, and reports any corruption that it finds [G18].
 
 use super::rows::message_key;
 use super::{Replica, scan};
@@ -9,20 +9,21 @@ use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::Position;
 use tertulia_store::Table;
 
-/// What the disk has at a place.
+/// The result of reading the message at a position.
 pub(crate) enum MessageRow {
     Intact(StoredMessage),
-    /// The message is settled or was never stored here, or the caller's place for it is wrong.
+    /// The message is settled or was never stored here, or the caller has the wrong position for
+    /// it.
     Absent,
-    /// It has been noted as a hole.
+    /// The message is unreadable and has been marked as corrupt.
     Corrupt,
 }
 
 impl Replica {
-    /// Reads one row per place. Does not wait for queued commits.
+    /// Reads one row per position. Does not wait for queued commits.
     ///
     /// # Errors
-    /// Those of [`Replica::handle_read_error`].
+    /// Returns the error from [`Replica::handle_read_error`] if a read fails.
     pub(crate) async fn read_messages(
         &self,
         generation: Generation,

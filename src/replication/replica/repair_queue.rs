@@ -1,4 +1,4 @@
-//! Which streams this replica still has to compare with which peers.
+//! Tracks which streams this replica must still compare with each peer.
 
 use super::Replica;
 use super::stream_cell::StreamCell;
@@ -11,33 +11,34 @@ use tertulia_protocol::stream::Position;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Streams that are to be compared with peers. Bounded by the streams there are.
+/// The streams that are due for comparison with peers. Bounded by the number of streams.
 #[derive(Debug, Default)]
 pub struct RepairQueue {
     changed: Lock<BTreeSet<Generation>>,
     peers: Lock<BTreeMap<NodeId, PeerQueue>>,
 }
 
-/// What is to be compared with one peer.
+/// The comparisons that are due with one peer.
 #[derive(Debug, Default)]
 struct PeerQueue {
-    /// The streams that are to be compared, and since when.
+    /// The queued streams, each with the time at which it became due.
     streams: BTreeMap<Generation, Instant>,
-    /// The streams that are being compared now, and since when they were due.
+    /// The streams being compared now, each with the time at which it became due.
     in_progress: BTreeMap<Generation, Instant>,
-    /// The last stream that was taken. The next round goes on after it, so busy streams starve no others.
+    /// The last stream taken. The next round continues after it, so busy streams cannot starve
+    /// others.
     last: Option<Generation>,
     /// Notified when another stream is found to differ.
     signal: Arc<Notify>,
 }
 
 impl RepairQueue {
-    /// Notes that a stream has changed here.
+    /// Records that a stream has changed on this node.
     pub fn mark_changed(&self, stream: Generation) {
         self.changed.lock().unwrap_or_else(PoisonError::into_inner).insert(stream);
     }
 
-    /// Notes that a stream is to be compared with a peer.
+    /// Queues a stream for comparison with a peer.
     pub fn push_for(&self, peer: NodeId, stream: Generation) {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let due = peers.entry(peer).or_default();
@@ -52,7 +53,7 @@ impl RepairQueue {
         peers.entry(peer).or_default().signal.clone()
     }
 
-    /// Forgets what was to be compared with a peer that has left.
+    /// Drops the queue of a peer that has left.
     pub(crate) fn remove_peer(&self, peer: NodeId) {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
     }
@@ -61,7 +62,7 @@ impl RepairQueue {
         std::mem::take(&mut *self.changed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Takes up to so many streams that are to be compared with a peer.
+    /// Takes up to `max` streams that are due for comparison with a peer.
     pub(crate) fn take_for(&self, peer: NodeId, max: usize) -> BTreeMap<Generation, Instant> {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(PeerQueue { streams, in_progress, last, .. }) = peers.get_mut(&peer) else {
@@ -75,7 +76,7 @@ impl RepairQueue {
         in_progress.clone()
     }
 
-    /// Notes that the streams that were taken have been compared. Those that were put back are still due.
+    /// Records that the streams taken for a peer have been compared. Requeued streams remain due.
     pub(crate) fn finish_round(&self, peer: NodeId) {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         peers.entry(peer).or_default().in_progress.clear();
@@ -94,7 +95,7 @@ impl RepairQueue {
         }
     }
 
-    /// Since when a stream is to be compared with a peer.
+    /// Returns when a stream became due for comparison with a peer, or `None` if it is not due.
     #[must_use]
     pub fn due_since(&self, peer: NodeId, stream: Generation) -> Option<Instant> {
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -102,7 +103,7 @@ impl RepairQueue {
         due.in_progress.get(&stream).or_else(|| due.streams.get(&stream)).copied()
     }
 
-    /// For each stream that is to be compared with a peer, since when.
+    /// Returns, for each stream that is due for comparison with a peer, when it became due.
     #[must_use]
     pub fn due_times(&self, peer: NodeId) -> Vec<Instant> {
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -111,20 +112,20 @@ impl RepairQueue {
         streams.into_values().copied().collect()
     }
 
-    /// How many streams are to be compared with a peer.
+    /// Returns the number of streams queued for a peer.
     pub(crate) fn len_for(&self, peer: NodeId) -> usize {
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         peers.get(&peer).map_or(0, |due| due.streams.len())
     }
 
-    /// How many comparisons are due.
+    /// Returns the number of queued comparisons across all peers.
     #[must_use]
     pub fn len(&self) -> usize {
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         peers.values().map(|due| due.streams.len()).sum()
     }
 
-    /// Whether none is due.
+    /// Returns `true` if no comparison is queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -132,9 +133,9 @@ impl RepairQueue {
 }
 
 impl Replica {
-    /// Notes a message that is present and does not open as a hole, unless it was settled meanwhile.
+    /// Marks a stored but unreadable message as corrupt, unless it has been settled since the read.
     pub(crate) fn mark_message_corrupt(&self, cell: &StreamCell, position: Position) {
-        // Repair pulls it from a replica that has it undamaged.
+        // Repair pulls the message from a replica that has an intact copy.
         if cell.decide(|stream| stream.mark_corrupt(position)) {
             self.repair_queue().mark_changed(cell.generation);
             let name = super::settings::name(self.catalog(), cell.generation);

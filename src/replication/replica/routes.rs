@@ -1,4 +1,4 @@
-//! Which readers of a topic want a message.
+//! Matches messages against the subscription filters of a topic.
 
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
@@ -6,10 +6,10 @@ use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::stream::SubscriptionSet;
 
-/// Filters up to which all messages of a publish are matched without letting other tasks run.
+/// With more filters than this, matching yields to other tasks after each message.
 const FILTERS_WITHOUT_YIELD_MAX: usize = 100;
 
-/// A set of subscriptions with its filters compiled.
+/// A subscription set with its filters compiled.
 pub struct Routes {
     set: Arc<SubscriptionSet>,
     /// The readers in the order of the matcher's filters.
@@ -25,13 +25,13 @@ impl Routes {
         Self { readers: readers.collect(), matcher, set }
     }
 
-    /// The set that they were compiled from.
+    /// Returns the set from which the filters were compiled.
     #[must_use]
     pub fn set(&self) -> &Arc<SubscriptionSet> {
         &self.set
     }
 
-    /// For each message, the readers that want it.
+    /// Returns the matching readers for each message.
     pub async fn match_readers(&self, messages: Vec<&Content>) -> Vec<Vec<SubscriptionId>> {
         let (mut matched, mut known_keys) = (Vec::with_capacity(messages.len()), KeyCache::new());
         for Content { routing_key, attributes, .. } in messages {

@@ -1,5 +1,5 @@
-//! Keys and rows of streams in the store. Keys are made so that their byte order is the dispatch
-//! order: a head-of-queue read never walks over what is gone.
+//! The keys and rows of streams in the store. Keys sort in dispatch order, so reading the head of a
+//! queue never scans past deleted messages.
 
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -11,20 +11,21 @@ use tertulia_protocol::op::Change;
 use tertulia_protocol::stream::{Position, Sizes, Stream};
 use tertulia_store::{RowOp, Table};
 
-/// Format tag of today's rows.
+/// The format tag of the current row version.
 pub const TAG: u8 = 1;
-/// Bytes of a row beside what it carries, for the bound on waiting writes.
+/// The overhead per row in bytes, counted against the limit on pending writes.
 pub const ROW_BYTES: usize = 160;
-/// Bytes of a key, at most.
+/// The maximum key length in bytes.
 const KEY_BYTES: usize = 112;
-/// Bytes of the rows that come with each message: its times, its lease.
+/// The buffer size for the small rows that accompany a message, such as its delivery metadata and
+/// lease.
 const SMALL_ROW_BYTES: usize = 96;
 
 const SEQUENCED: u8 = 0;
 const KEYED: u8 = 1;
 const DERIVED: u8 = 2;
 
-/// `dot` in an order-preserving form.
+/// Appends `dot` in an order-preserving encoding.
 fn push_dot(key: &mut Vec<u8>, dot: Dot) {
     let push_numbers = |node: NodeId, incarnation: Incarnation, seq: u64, key: &mut Vec<u8>| {
         key.extend(node.0.to_be_bytes());
@@ -49,7 +50,7 @@ fn push_dot(key: &mut Vec<u8>, dot: Dot) {
     }
 }
 
-/// Reads numbers off a key.
+/// Parses the fields of a key from left to right.
 struct KeyParser<'a>(&'a [u8]);
 
 impl KeyParser<'_> {
@@ -95,7 +96,7 @@ fn push_position(key: &mut Vec<u8>, (hlc, dot): Position) {
     push_dot(key, dot);
 }
 
-/// The key of a message.
+/// Returns the key of a message.
 pub fn message_key(stream: Generation, position: Position) -> Vec<u8> {
     let mut key = Vec::with_capacity(KEY_BYTES);
     key.extend(stream.0);
@@ -103,7 +104,7 @@ pub fn message_key(stream: Generation, position: Position) -> Vec<u8> {
     key
 }
 
-/// The key of a message that a reader of a topic is not done with.
+/// Returns the key that marks a message as unsettled for one reader of a topic.
 pub fn unsettled_key(stream: Generation, reader: SubscriptionId, position: Position) -> Vec<u8> {
     let mut key = Vec::with_capacity(KEY_BYTES);
     key.extend(stream.0);
@@ -112,41 +113,42 @@ pub fn unsettled_key(stream: Generation, reader: SubscriptionId, position: Posit
     key
 }
 
-/// The place that follows a key's first bytes; `None` when they name none.
+/// Parses the position that follows the first `skip` bytes of a key. Returns `None` if the key is
+/// malformed.
 fn parse_position_after(key: &[u8], skip: usize) -> Option<Position> {
     let mut parser = KeyParser(key.get(skip..)?);
     let position = parser.position()?;
     parser.0.is_empty().then_some(position)
 }
 
-/// The place that a message's key names; `None` when it names none.
+/// Returns the position in a message's key, or `None` if the key is malformed.
 pub fn parse_message_key(key: &[u8]) -> Option<Position> {
     parse_position_after(key, 16)
 }
 
-/// The reader and place that an open message's key names; `None` when it names none.
+/// Returns the reader and position in an [`unsettled_key`], or `None` if the key is malformed.
 pub fn parse_unsettled_key(key: &[u8]) -> Option<(SubscriptionId, Position)> {
     Some((parse_reader(key)?, parse_position_after(key, 32)?))
 }
 
-/// The reader that a key names after its stream.
+/// Returns the reader id that follows the stream in a key.
 pub fn parse_reader(key: &[u8]) -> Option<SubscriptionId> {
     key.get(16..32)?.try_into().ok().map(SubscriptionId)
 }
 
-/// The dot that a mark's key names.
+/// Returns the dot in a [`meta_key`].
 pub fn parse_meta_key(key: &[u8]) -> Option<Dot> {
     let mut parser = KeyParser(key.get(16..)?);
     let dot = parser.dot()?;
     parser.0.is_empty().then_some(dot)
 }
 
-/// The dot that the key of a row of sizes names.
+/// Returns the dot in a [`sizes_key`].
 pub fn parse_sizes_key(key: &[u8]) -> Option<Dot> {
     parse_meta_key(key)
 }
 
-/// The key of a message's times and group.
+/// Returns the key of a message's delivery metadata (its times and group).
 pub fn meta_key(stream: Generation, dot: Dot) -> Vec<u8> {
     let mut key = Vec::with_capacity(KEY_BYTES);
     key.extend(stream.0);
@@ -154,22 +156,22 @@ pub fn meta_key(stream: Generation, dot: Dot) -> Vec<u8> {
     key
 }
 
-/// The key of a row of sizes.
+/// Returns the key of a row of message sizes.
 pub fn sizes_key(stream: Generation, dot: Dot) -> Vec<u8> {
     meta_key(stream, dot)
 }
 
-/// The key of a keyed message's identity.
+/// Returns the key of a keyed message's identity.
 pub fn identity_key(stream: Generation, id: KeyedId) -> Vec<u8> {
     [stream.0, id.0].concat()
 }
 
-/// The key of a grant.
+/// Returns the key of a grant.
 pub fn grant_key(stream: Generation, reader: SubscriptionId, requester: RequesterId) -> Vec<u8> {
     [stream.0, reader.0, requester.0].concat()
 }
 
-/// The key of an attempt.
+/// Returns the key of an attempt.
 pub fn attempt_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u8> {
     let mut key = Vec::with_capacity(KEY_BYTES);
     key.extend(stream.0);
@@ -178,36 +180,37 @@ pub fn attempt_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<
     key
 }
 
-/// Ends the key of a reason: it lies right behind its attempt.
+/// The suffix of a failure reason's key, which sorts it directly after its attempt.
 const REASON: u8 = 0xff;
 
-/// The key of the reason why a message failed last.
+/// Returns the key of a message's last failure reason.
 pub fn reason_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u8> {
     let mut key = attempt_key(stream, reader, dot);
     key.push(REASON);
     key
 }
 
-/// The reader and message that a reason's key names; `None`: it is an attempt's.
+/// Returns the reader and dot in a [`reason_key`], or `None` for the key of an attempt.
 pub fn parse_reason_key(key: &[u8]) -> Option<(SubscriptionId, Dot)> {
     let mut parser = KeyParser(key.get(32..)?);
     let dot = parser.dot()?;
     (parser.0 == [REASON]).then_some((parse_reader(key)?, dot))
 }
 
-/// The key of what is kept of a reader.
+/// Returns the key of a reader's stored state.
 pub fn reader_key(stream: Generation, reader: SubscriptionId) -> Vec<u8> {
     [stream.0, reader.0].concat()
 }
 
-/// The key of a stream's subscription set.
+/// Returns the key of a stream's subscription set.
 pub fn set_key(stream: Generation) -> Vec<u8> {
     [&stream.0[..], b"set"].concat()
 }
 
-/// Whether a row of a queue is removed when its node becomes a replica again after a while. These are rows
-/// about leases and about keyed messages, which the others may have forgotten since [F1]. Of numbered
-/// messages the others remember for ever which are settled, so their rows may stay.
+/// Returns whether a queue's row must be deleted when this node becomes a replica again. This
+/// applies to the rows of leases and keyed messages, which the other replicas may have forgotten
+/// since [F1]. Rows of sequenced messages can stay, because replicas remember permanently which of
+/// those are settled.
 pub fn is_short_lived(table: Table, key: &[u8]) -> bool {
     let is_keyed = |dot: Option<Dot>| dot.is_some_and(|dot| dot.key().is_some());
     match table {
@@ -218,14 +221,14 @@ pub fn is_short_lived(table: Table, key: &[u8]) -> bool {
     }
 }
 
-/// The bounds of all rows of a stream in a table keyed by it.
+/// Returns the key range of a stream in a table keyed by stream.
 pub fn stream_range(stream: Generation) -> (Vec<u8>, Vec<u8>) {
     let mut end = stream.0.to_vec();
     end.extend([0xff; 96]);
     (stream.0.to_vec(), end)
 }
 
-/// The bounds of all rows of a reader in a table keyed by stream and reader.
+/// Returns the key range of a reader in a table keyed by stream and reader.
 pub fn reader_range(stream: Generation, reader: SubscriptionId) -> (Vec<u8>, Vec<u8>) {
     let first = reader_key(stream, reader);
     let mut end = first.clone();
@@ -233,21 +236,21 @@ pub fn reader_range(stream: Generation, reader: SubscriptionId) -> (Vec<u8>, Vec
     (first, end)
 }
 
-/// The write of a row.
+/// Returns the operation that encodes and writes a row.
 pub fn put(table: Table, key: Vec<u8>, row: &impl Serialize) -> RowOp {
     let bytes = encode(row, SMALL_ROW_BYTES);
     RowOp::Put { table, key, tag: TAG, bytes }
 }
 
-/// The removal of a row.
+/// Returns the operation that deletes a row.
 pub fn delete(table: Table, key: Vec<u8>) -> RowOp {
     RowOp::Delete { table, key }
 }
 
-/// The writes of a decision.
+/// Converts the changes of a decision to row operations.
 pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) -> Vec<RowOp> {
     let empty = Vec::new();
-    // A commit that stores or removes a message updates its size too [R13].
+    // A commit that stores or deletes a message also updates its size [R13].
     let size_row = |change: &Change| match change {
         Change::PutMessage((_, dot), _) | Change::DeleteMessage((_, dot)) => {
             Some(Sizes::row_key(*dot))

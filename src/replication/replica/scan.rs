@@ -1,4 +1,4 @@
-//! Reading streams from the disk. Blocking: callers run it where that is allowed.
+//! Reads streams from disk. These functions block, so callers must run them off the async runtime.
 
 use super::rows::{
     is_short_lived, message_key, parse_message_key, parse_meta_key, parse_reader, parse_reason_key,
@@ -19,24 +19,23 @@ use tertulia_protocol::stream::{
 };
 use tertulia_store::{LostRange, ReadError, Row, RowOp, Store, StoreClosed, Table};
 
-/// Rows read in one go.
 const ROWS_PER_READ: usize = 1_024;
-/// Places read of each reader when a stream is loaded.
+/// The number of positions read per reader when a stream is loaded.
 const HEAD_POSITIONS: usize = limits::WINDOW_MESSAGES_MAX / 8;
 
-/// A stream cannot be read.
+/// The reason why a stream cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The store cannot be read.
+    /// Reading from the store failed.
     #[error("cannot read the store: {0}")]
     Read(#[from] ReadError),
-    /// A row that is needed whole is damaged; it is repaired from a peer, never guessed [R8].
+    /// A required row is corrupt. It is repaired from a peer, never guessed [R8].
     #[error("a row in table {0:?} is corrupt")]
     Corrupt(Table),
 }
 
 impl LoadError {
-    /// Whether the disk is at fault; otherwise the store is closed.
+    /// Returns whether the error is due to the disk, as opposed to a closed store.
     #[must_use]
     pub fn is_corruption(&self) -> bool {
         !matches!(self, Self::Read(ReadError::Closed))
@@ -47,7 +46,7 @@ fn decode<T: DeserializeOwned>(table: Table, row: &Row) -> Result<T, LoadError> 
     postcard::from_bytes(&row.bytes).map_err(|_| LoadError::Corrupt(table))
 }
 
-/// Calls `visit` with every row of a stream in a table. Fails if one of them is damaged.
+/// Calls `visit` with every row of a stream in a table. Fails if any row is corrupt.
 fn for_each_row(
     store: &Store,
     table: Table,
@@ -70,10 +69,12 @@ fn for_each_row(
     }
 }
 
-/// Everything that a stream's state in memory is made of. Nothing may write to the stream meanwhile.
+/// Reads everything needed to build a stream's in-memory state. The stream must not be written
+/// concurrently.
 ///
 /// # Errors
-/// [`LoadError`]. Payloads are not needed: a damaged message becomes a hole when it is read.
+/// Returns [`LoadError`] if a required row cannot be read. Payloads are not required: a corrupt
+/// message is marked as such when it is read.
 pub fn load(
     store: &Store,
     stream: Generation,
@@ -83,7 +84,8 @@ pub fn load(
     check_context(&loaded).map(|()| loaded)
 }
 
-/// Reads and decodes a stream's rows. They are no snapshot: if the stream is in use, they may not fit together.
+/// Reads and decodes a stream's rows. This is not a snapshot, so the rows may be inconsistent if
+/// the stream is in use.
 pub(super) fn read_rows(
     store: &Store,
     stream: Generation,
@@ -123,7 +125,8 @@ pub(super) fn read_rows(
     Ok(loaded)
 }
 
-/// Every stored message is in the context [R12], unless a write was lost between two others.
+/// Checks that every stored message is in the context [R12]. This fails only if a write was lost
+/// between two others.
 fn check_context(loaded: &LoadedStream) -> Result<(), LoadError> {
     let mut unknown = loaded.sizes.dots();
     unknown.subtract(&loaded.meta.context);
@@ -171,7 +174,8 @@ fn load_sizes(
     })
 }
 
-/// Loads the first places of a queue. Payloads may be many times the memory, and stay on the disk.
+/// Loads the first positions of a queue. Payloads stay on disk, because they may far exceed the
+/// available memory.
 fn load_head(
     store: &Store,
     stream: Generation,
@@ -193,7 +197,7 @@ fn load_unsettled(
             parse_unsettled_key(key).ok_or(LoadError::Corrupt(Table::Pending))?;
         let reader = loaded.readers.entry(reader).or_default();
         reader.pending.insert(position.1);
-        // Rows come in the order of places.
+        // Rows are sorted by position.
         if reader.head.len() < HEAD_POSITIONS {
             reader.head.push(position);
         } else {
@@ -203,14 +207,15 @@ fn load_unsettled(
     })
 }
 
-/// Places, rising, and the one after which the next page begins; `None`: there are no more.
+/// Positions in ascending order, and the cursor for the next page, which is `None` on the last
+/// page.
 pub type PositionPage = (Vec<Position>, Option<Position>);
 
-/// Up to `limit` places of a reader after the given one, or from its first; those of damaged rows among
-/// them come on top.
+/// Returns up to `limit` positions of a reader, starting after `after` or at the beginning.
+/// Positions of corrupt rows are included and do not count against the limit.
 ///
 /// # Errors
-/// [`LoadError`].
+/// Returns [`LoadError`] if the table cannot be read.
 pub fn positions(
     store: &Store,
     stream: Generation,
@@ -246,10 +251,10 @@ pub fn positions(
     Ok((positions, next))
 }
 
-/// One message; `None` when its row is gone or damaged.
+/// Reads one message. Returns `None` if its row is missing or corrupt.
 ///
 /// # Errors
-/// [`ReadError`] when the disk cannot be asked: then nothing is known of the message.
+/// Returns [`ReadError`] if the disk read fails, in which case the state of the message is unknown.
 pub fn message(
     store: &Store,
     stream: Generation,
@@ -262,8 +267,8 @@ pub fn message(
     }
 }
 
-/// Like [`message`]. If this is the stream's only copy, a failed read costs the message and not the stream: no other
-/// replica could serve the rest.
+/// Like [`message`], but if this is the stream's only copy, a failed read affects only the message
+/// and not the whole stream. No other replica could serve the remaining messages.
 pub(crate) fn payload(
     store: &Store,
     (stream, is_only_copy): (Generation, bool),
@@ -275,10 +280,11 @@ pub(crate) fn payload(
     }
 }
 
-/// Why a message failed last, sealed; `None` when no reason was given, or the row is damaged.
+/// Reads a message's last failure reason, still encrypted. Returns `None` if no reason was given or
+/// the row is corrupt.
 ///
 /// # Errors
-/// [`ReadError`] when the disk cannot be asked.
+/// Returns [`ReadError`] if the disk read fails.
 pub fn reason(
     store: &Store,
     stream: Generation,
@@ -292,13 +298,13 @@ pub fn reason(
     }
 }
 
-/// Whether a lost range is in a table with rows of streams.
+/// Returns whether a lost range is in a table that holds stream rows.
 #[must_use]
 pub fn has_stream_rows(range: &LostRange) -> bool {
     STREAM_TABLES.iter().any(|table| range.is_in(*table))
 }
 
-/// The tables with rows of streams, in the order of deletion: the stream's own rows go last.
+/// The tables that hold stream rows, in deletion order. The stream's own rows are deleted last.
 pub const STREAM_TABLES: [Table; 8] = [
     Table::Messages,
     Table::Sizes,
@@ -310,11 +316,11 @@ pub const STREAM_TABLES: [Table; 8] = [
     Table::Streams,
 ];
 
-/// Removes the bulk of a stream's rows, but not the stream itself; [`deletions`] finds the rest. For `pause`
-/// see [`Store::sweep`].
+/// Deletes most of a stream's rows, but not the stream itself. [`deletions`] finds the rest. See
+/// [`Store::sweep`] for `pause`.
 ///
 /// # Errors
-/// [`StoreClosed`].
+/// Returns [`StoreClosed`] if the store is closed.
 pub async fn sweep(store: &Store, stream: Generation, pause: Duration) -> Result<(), StoreClosed> {
     for table in STREAM_TABLES.into_iter().filter(|table| *table != Table::Streams) {
         store.sweep(table, &stream.0, pause).await?;
@@ -322,11 +328,11 @@ pub async fn sweep(store: &Store, stream: Generation, pause: Duration) -> Result
     Ok(())
 }
 
-/// Up to `limit` deletions of a stream's rows, and those of damaged ones on the way; the last ones
-/// remove the stream itself. Empty: nothing is left.
+/// Returns deletions for up to `limit` rows of a stream, plus any corrupt rows among them. The
+/// final batch deletes the stream itself. An empty result means that no rows are left.
 ///
 /// # Errors
-/// [`LoadError`].
+/// Returns [`LoadError`] if a table cannot be read.
 pub fn deletions(store: &Store, stream: Generation, limit: usize) -> Result<Vec<RowOp>, LoadError> {
     let (first, last) = stream_range(stream);
     let mut ops = Vec::new();
@@ -341,15 +347,16 @@ pub fn deletions(store: &Store, stream: Generation, limit: usize) -> Result<Vec<
     Ok(ops)
 }
 
-/// How far a walk over the rows of a stream has come: the table, and the last key in it.
+/// The progress of a scan over a stream's rows: an index into [`STREAM_TABLES`], and the last key
+/// read from that table.
 pub type ScanCursor = (usize, Option<Vec<u8>>);
 
-/// Deletions of the rows for which `is_short_lived` holds, about `limit` at a time, and where to go on;
-/// `None`: that was the end.
+/// Returns deletions for about `limit` rows that match `is_short_lived`, and the cursor to continue
+/// from, which is `None` at the end.
 ///
 /// # Errors
-/// [`LoadError::Corrupt`] also while a purge of keyed messages goes on: it finds what it has to remove by
-/// these rows.
+/// Returns [`LoadError::Corrupt`] if a row is corrupt, and also while a purge of keyed messages is
+/// in progress, because the purge needs these rows to find its messages.
 pub fn short_lived_deletions(
     store: &Store,
     stream: Generation,
@@ -385,10 +392,11 @@ pub fn short_lived_deletions(
     Ok((ops, (table_index < STREAM_TABLES.len()).then_some((table_index, after))))
 }
 
-/// The next streams that have a row of their own, after the given one. Empty: there are no more.
+/// Returns the next page of streams that have their own row, starting after `after`. An empty
+/// result means that there are no more.
 ///
 /// # Errors
-/// [`LoadError`].
+/// Returns [`LoadError`] if the table cannot be read.
 pub fn streams(
     store: &Store,
     after: Option<Generation>,
@@ -403,7 +411,7 @@ pub fn streams(
         )?;
         let next = rows.last().filter(|_| rows.len() >= ROWS_PER_READ).map(|(key, _)| key.clone());
         let read = |(key, row): (Vec<u8>, Result<Row, _>)| {
-            // Rows with longer keys are of readers and sets.
+            // Longer keys belong to readers and subscription sets.
             let generation = Generation(key.try_into().ok()?);
             let meta = row.ok().and_then(|row| decode(Table::Streams, &row).ok());
             if meta.is_none() {
@@ -480,8 +488,8 @@ mod tests {
         put(Table::Messages, message_key(STREAM, position), BODY.to_vec())
     }
 
-    /// Five messages in a file, with a flipped bit at `offset` bytes after the start of each occurrence of
-    /// `bytes`.
+    /// Creates a store with five messages, then flips a bit `offset` bytes after the start of each
+    /// occurrence of `bytes` in its file.
     async fn corrupt_store(bytes: &[u8], offset: usize) -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
         let (store, tables) = (scratch_at(dir.path()), dir.path().join(FileDisk::FILES[0]));
@@ -499,7 +507,7 @@ mod tests {
         (dir, store)
     }
 
-    /// Deletes the stream; answers how many rows were asked for.
+    /// Deletes the stream and returns the number of row deletions submitted.
     async fn delete(store: &Store) -> usize {
         let mut count = 0;
         for _ in 0..20 {
@@ -513,7 +521,7 @@ mod tests {
         panic!("the deletion did not finish");
     }
 
-    /// Damaged rows do not count against the limit: a search gives more rows than it was asked for.
+    /// Corrupt rows do not count against the limit, so a scan can return more rows than requested.
     #[tokio::test]
     async fn r13_stream_with_corrupt_rows_can_be_read_and_deleted() {
         let (_file, store) = corrupt_store(BODY, 0).await;
@@ -530,7 +538,7 @@ mod tests {
         assert_eq!(delete(&store).await, 9);
     }
 
-    /// With a flipped bit in its first bytes, the key seems to belong to another stream.
+    /// A bit flip in the first bytes makes the key appear to belong to another stream.
     #[tokio::test]
     async fn r13_row_with_corrupt_key_is_not_treated_as_absent() {
         let RowOp::Put { key, .. } = put_message(2) else { unreachable!() };

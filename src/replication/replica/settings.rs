@@ -1,4 +1,4 @@
-//! What the settings of a stream mean to the protocol, read from its record.
+//! Translates the settings in a stream's record into protocol rules and limits.
 
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits;
@@ -9,7 +9,7 @@ use tertulia_protocol::record::{DeletionState, Kind, RecordKey, RecordState, Val
 use tertulia_protocol::settings::{Ordering, QueueConfig, SubscriptionConfig, TopicConfig};
 use tertulia_protocol::stream::{StoreLimits, StreamKind, SubscriptionSet};
 
-/// Rules of a reader without a record: its messages neither die nor expire.
+/// The rules for a reader without a record. Its messages are never dead-lettered and never expire.
 const FALLBACK_RULES: Rules = Rules {
     max_failures: 0,
     backoff_min_ms: 0,
@@ -22,7 +22,7 @@ fn to_ms(seconds: i32) -> u64 {
     u64::try_from(seconds).unwrap_or(0) * 1_000
 }
 
-/// What a queue's settings mean.
+/// Returns the rules for a queue's settings.
 #[must_use]
 pub fn queue_rules(config: &QueueConfig) -> Rules {
     Rules {
@@ -34,7 +34,7 @@ pub fn queue_rules(config: &QueueConfig) -> Rules {
     }
 }
 
-/// What a subscription's settings mean, with those of its topic.
+/// Returns the rules for a subscription's settings, combined with those of its topic.
 #[must_use]
 pub fn subscription_rules(config: &SubscriptionConfig, topic: &TopicConfig) -> Rules {
     Rules {
@@ -54,7 +54,7 @@ fn bounds(dedup_window_seconds: i32, max_bytes: i64) -> StoreLimits {
     }
 }
 
-/// The owner of a stream, by its record. Streams without a record share an id that no user has.
+/// Returns the owner of a stream. Streams without a record share an id that belongs to no user.
 pub(super) fn owner(catalog: &Catalog, generation: Generation) -> UserId {
     match catalog.stream_by_generation(generation).as_ref().map(|(_, record)| &record.value) {
         Some(Value::Queue(queue)) => queue.owner,
@@ -63,13 +63,13 @@ pub(super) fn owner(catalog: &Catalog, generation: Generation) -> UserId {
     }
 }
 
-/// The kind of a stream and its limits, by its record; `None`: it has no record.
+/// Returns a stream's kind and limits, or `None` if it has no record.
 pub(crate) fn kind_and_bounds(
     catalog: &Catalog,
     generation: Generation,
 ) -> Option<(StreamKind, StoreLimits)> {
     let Some((_, record)) = catalog.stream_by_generation(generation) else {
-        // [R40] A stream that was deleted long ago has no record either, and must not come back.
+        // A stream that was deleted long ago also has no record, and must not be recreated [R40].
         return (!rule_on(Rule::DropUnknownStreams)).then(|| (StreamKind::Queue, bounds(0, 0)));
     };
     match &record.value {
@@ -85,14 +85,15 @@ pub(crate) fn kind_and_bounds(
     }
 }
 
-/// The name of the queue or topic of a stream, for operators; empty: it has no record.
+/// Returns the name of a stream's queue or topic for display, or an empty string if it has no
+/// record.
 #[must_use]
 pub fn name(catalog: &Catalog, generation: Generation) -> String {
     let (key, _) = catalog.stream_by_generation(generation).unzip();
     key.map(|key| String::from_utf8_lossy(&key.name).into_owned()).unwrap_or_default()
 }
 
-/// The latest decided subscription set of a topic that this node knows of.
+/// Returns the latest decided subscription set of a topic that is known to this node.
 pub(crate) fn subscriptions(catalog: &Catalog, topic: Generation) -> Option<SubscriptionSet> {
     match &catalog.get(&RecordKey::new(Kind::Readers, topic.0))?.value {
         Value::Readers(set) => Some(set.clone()),
@@ -100,7 +101,7 @@ pub(crate) fn subscriptions(catalog: &Catalog, topic: Generation) -> Option<Subs
     }
 }
 
-/// Whether a queue or topic is being deleted with all its messages.
+/// Returns whether a queue or topic is being deleted along with its messages.
 pub(crate) fn is_discarded(catalog: &Catalog, generation: Generation) -> bool {
     let Some((_, record)) = catalog.stream_by_generation(generation) else { return true };
     let deletion = match &record.value {
@@ -111,13 +112,13 @@ pub(crate) fn is_discarded(catalog: &Catalog, generation: Generation) -> bool {
     record.state == RecordState::Sealed && deletion == DeletionState::Discard
 }
 
-/// Whether a queue makes dead letters of its expired messages.
+/// Returns whether a queue dead-letters its expired messages.
 pub(crate) fn dead_letters_expired(catalog: &Catalog, generation: Generation) -> bool {
     let record = catalog.stream_by_generation(generation);
     record.is_some_and(|(_, it)| it.queue().is_some_and(|queue| queue.config.dead_letter_expired))
 }
 
-/// How many replicas the record of a stream asks for; `None`: it has no record.
+/// Returns the configured number of replicas of a stream, or `None` if it has no record.
 pub(crate) fn replication_factor(catalog: &Catalog, generation: Generation) -> Option<usize> {
     let (_, record) = catalog.stream_by_generation(generation)?;
     let replicas = match &record.value {
@@ -128,7 +129,7 @@ pub(crate) fn replication_factor(catalog: &Catalog, generation: Generation) -> O
     Some(usize::try_from(replicas).unwrap_or(1).max(1))
 }
 
-/// The rules that a reader's record sets.
+/// Returns the rules from a reader's record.
 #[must_use]
 pub fn reader_rules(catalog: &Catalog, generation: Generation, id: SubscriptionId) -> Rules {
     let Some((_, stream)) = catalog.stream_by_generation(generation) else { return FALLBACK_RULES };
@@ -139,7 +140,7 @@ pub fn reader_rules(catalog: &Catalog, generation: Generation, id: SubscriptionI
             match found.as_ref().map(|(_, record)| &record.value) {
                 Some(Value::Subscription(subscription)) => {
                     let rules = subscription_rules(&subscription.config, &topic.config);
-                    // A link keeps the order that its queue promises.
+                    // A link preserves the ordering that its target queue guarantees.
                     let is_ordered =
                         |target| reader_rules(catalog, target, SubscriptionId::QUEUE).is_grouped;
                     let feeds_ordered = subscription

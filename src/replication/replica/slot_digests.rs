@@ -1,4 +1,5 @@
-//! Digests of this node's streams by placement slot: few numbers show whether any stream differs.
+//! Digests of this node's streams, combined per placement slot, so that a few numbers show whether
+//! any stream differs.
 
 use super::{Replica, settings};
 use serde::{Deserialize, Serialize};
@@ -7,19 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{MutexGuard, PoisonError};
 use tertulia_base::ids::Generation;
 
-/// Streams that have the same replicas.
+/// Identifies a group of streams that have the same replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SlotKey {
-    /// Their placement slot.
+    /// The placement slot of the streams.
     pub slot: u16,
-    /// How many replicas their settings ask for.
+    /// The configured number of replicas.
     pub replicas: u8,
 }
 
-/// Streams, and what the digest of each was when it was last compared.
+/// The digest of each stream as of its last comparison.
 pub type Digests = BTreeMap<Generation, u64>;
 
-/// The digests of this node's streams by slot. Bounded by the streams there are.
+/// The digests of this node's streams by slot. Bounded by the number of streams.
 #[derive(Debug, Default)]
 pub(crate) struct SlotDigests {
     slots: BTreeMap<SlotKey, SlotDigest>,
@@ -28,14 +29,14 @@ pub(crate) struct SlotDigests {
 
 #[derive(Debug, Default)]
 struct SlotDigest {
-    /// Combines the digests of all its streams.
+    /// The combined digest of all streams in the slot.
     digest: u64,
     streams: Digests,
 }
 
 impl SlotDigests {
     fn insert(&mut self, key: SlotKey, stream: Generation, digest: u64) {
-        // Its settings may ask for another number of replicas now.
+        // The stream's replication factor, and thus its key, may have changed.
         self.remove(stream);
         let slot = self.slots.entry(key).or_default();
         slot.digest ^= mix(stream, digest);
@@ -58,8 +59,8 @@ impl SlotDigests {
         self.slots.iter().map(|(key, slot)| (*key, slot.digest)).collect()
     }
 
-    /// The slots that have another digest here than at the asker, with their streams. Once the answer has
-    /// `max` streams, further slots are left out.
+    /// Returns the slots whose local digest differs from the peer's, each with its streams. Omits
+    /// further slots once the result holds `max` streams.
     pub(crate) fn differing_slots(
         &self,
         peer_digests: &[(SlotKey, u64)],
@@ -77,7 +78,8 @@ impl SlotDigests {
         differing
     }
 
-    /// The streams of a slot whose digests differ here and at a peer, or that only one of the two has.
+    /// Returns the streams of a slot whose local digest differs from the peer's, or that exist on
+    /// only one side.
     pub(crate) fn differing_streams(
         &self,
         key: SlotKey,
@@ -100,17 +102,17 @@ impl Replica {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a digest of the stream is kept.
+    /// Returns whether a digest is recorded for the stream.
     pub(crate) fn has_digest(&self, stream: Generation) -> bool {
         self.slots().slot_keys.contains_key(&stream)
     }
 
-    /// Keeps a digest that was just computed.
+    /// Records a newly computed digest.
     pub(crate) fn record_digest(&self, stream: Generation, digest: u64) {
         let slot = self.deps.layouts.current().placement.slot_of(stream);
         let mut slots = self.slots();
-        // Checked under the lock: if the record goes after this, `forget` comes later and removes the
-        // digest.
+        // Check under the lock. If the record is deleted after this point, `forget` runs later and
+        // removes the digest.
         if let Some(replicas) = settings::replication_factor(&self.deps.catalog, stream) {
             let replicas = u8::try_from(replicas).unwrap_or(u8::MAX);
             slots.insert(SlotKey { slot, replicas }, stream, digest);
@@ -139,7 +141,7 @@ mod tests {
         assert_ne!(local.digests(), peer.digests());
         (0..9).for_each(|n| peer.insert(SLOT, stream(n), 5));
         assert_eq!(local.digests(), peer.digests());
-        // Its settings ask for more replicas now.
+        // The stream's replication factor increases.
         peer.insert(SlotKey { replicas: 5, ..SLOT }, stream(1), 5);
         assert_ne!(local.digests(), peer.digests());
         peer.remove(stream(1));
@@ -161,7 +163,7 @@ mod tests {
         assert_eq!(local.differing_streams(SLOT, &peer_slots[0].1), BTreeSet::from([stream(1)]));
         assert_eq!(peer.differing_slots(&local.digests(), 3).len(), 2);
         assert!(local.differing_slots(&local.digests(), 3).is_empty());
-        // A replica without any streams differs in all of them.
+        // A replica with no streams differs on every stream.
         let empty_slots = SlotDigests::default().differing_slots(&local.digests(), 3);
         assert_eq!(local.differing_streams(SLOT, &empty_slots[0].1).len(), 2);
     }

@@ -1,4 +1,5 @@
-//! How a replica stores messages: those that it numbers as the coordinator, and those that others send.
+//! Stores messages, both those that this node sequences as the coordinator and those that other
+//! nodes send.
 
 use super::read::MessageRow;
 use super::rows::ROW_BYTES;
@@ -14,34 +15,35 @@ use tertulia_protocol::op::{OpHeader, ReplicaError, Response, StoreOp, StoreVote
 use tertulia_protocol::stream::Position;
 use tertulia_store::{Admission, Flush, Ticket, WriteClass};
 
-/// How a message that is being sent gets its name.
+/// How a new message gets its id.
 #[derive(Clone, Copy, Debug)]
 pub enum IdSource {
-    /// It gets this replica's next number.
+    /// The message gets this replica's next sequence number.
     Sequenced,
-    /// It is a copy, and has this name.
+    /// The message is a copy and already has this id.
     Explicit(KeyedId),
-    /// By its deduplication key and its content hash.
+    /// The id is derived from the deduplication key and the content hash.
     Keyed(DedupKey, [u8; 32]),
 }
 
-/// What a replica assigns to a message that is being sent.
+/// The values that a replica assigns to a new message.
 #[derive(Clone, Copy, Debug)]
 pub struct Assignment {
-    /// Its stamp and name.
+    /// The message's timestamp and id.
     pub position: Position,
     /// The cluster time, in ms.
     pub sent_ms: u64,
-    /// Its deduplication window, if it has a key.
+    /// The deduplication window, if the message has a key.
     pub dedup: Option<DedupWindow>,
 }
 
 impl Replica {
-    /// Names, seals and stores messages in one decision: the coordinator's own vote. Each naming comes with
-    /// whether its message has a group.
+    /// Assigns ids to messages, encrypts them and stores them in one decision. This is the
+    /// coordinator's own vote. The flag beside each id source is true if the message has a group.
     ///
     /// # Errors
-    /// [`ReplicaError`], and no number was drawn.
+    /// Returns [`ReplicaError`] if the request is rejected, in which case no sequence number was
+    /// allocated.
     pub fn originate(
         &self,
         cell: &Arc<StreamCell>,
@@ -54,8 +56,9 @@ impl Replica {
         self.check_view(&header)?;
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
         let cache_payloads = self.budget.can_cache_payloads();
-        // A cluster has the median of its clocks instead, and relies on stamps that follow it: a node that takes
-        // over a group may have missed its last message [F24].
+        // Only a single node uses monotonic timestamps. In a cluster, timestamps must follow the
+        // median clock, because a node that takes over a group may have missed the group's last
+        // message [F24].
         let is_single_node = self.deps.layouts.current().layout.len() == 1;
         let stored = self.with_state(cell, |stream, now_ms| {
             stream.check_writable(header.record_version)?;
@@ -94,7 +97,7 @@ impl Replica {
         Ok((op, votes, ticket))
     }
 
-    /// Wakes the receivers that wait for what was stored.
+    /// Sets the stream's next timer and wakes the consumers waiting for the stored messages.
     fn after_store(&self, cell: &Arc<StreamCell>, op: &StoreOp, next: Option<u64>) {
         if let Some(at_ms) = next {
             self.deps.timers.set(cell, at_ms);
@@ -113,10 +116,11 @@ impl Replica {
         }
     }
 
-    /// Waits until a ticket of [`Replica::originate`] is durable, and answers with its votes.
+    /// Waits until a ticket from [`Replica::originate`] is durable, and returns the reply with its
+    /// votes.
     ///
     /// # Errors
-    /// [`StoreFailed`].
+    /// Returns [`StoreFailed`] if the commit fails.
     pub async fn reply_stored(
         &self,
         ticket: Ticket,
@@ -133,7 +137,8 @@ impl Replica {
         self.check_view(&op.header)?;
         self.check_origins(op)?;
         for envelope in &op.envelopes {
-            // A stamp far ahead is refused, not merged [F24]. A link's copy has the stamp of its original.
+            // A timestamp far in the future is rejected instead of merged [F24]. A copy made by a
+            // link has the timestamp of its original.
             if envelope.header.hop == 0 {
                 self.deps.hlc.observe(envelope.header.hlc).map_err(|_| ReplicaError::ClockAhead)?;
             }
@@ -153,7 +158,8 @@ impl Replica {
         Ok((ticket, Response::Stored(votes)))
     }
 
-    /// Refuses a known dot with another content [R11]. A keyed dot is a hash of its content.
+    /// Rejects a known dot that arrives with different content [R11]. Keyed dots need no check,
+    /// because they are a hash of the content.
     async fn check_same_content(
         &self,
         cell: &StreamCell,
@@ -171,7 +177,7 @@ impl Replica {
         if known.is_empty() {
             return Ok(());
         }
-        // The row may still be on its way to the disk.
+        // The row may not have reached the disk yet.
         self.deps.store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let positions = known.iter().map(|e| (e.header.hlc, e.header.dot)).collect();
         let rows = self.read_messages(cell.generation, positions).await?;
@@ -179,9 +185,9 @@ impl Replica {
             MessageRow::Intact(message) => {
                 message.envelope.header.content_mac == e.header.content_mac
             }
-            // The dot is stored under another stamp.
+            // The dot is stored under a different timestamp.
             MessageRow::Absent => false,
-            // This request fills the hole [F23].
+            // This request replaces the corrupt message [F23].
             MessageRow::Corrupt => true,
         });
         if is_same { Ok(()) } else { Err(ReplicaError::ContentConflict) }

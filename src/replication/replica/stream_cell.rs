@@ -1,4 +1,5 @@
-//! One stream in memory: its state behind a short lock, and the receivers that wait for its messages.
+//! A stream in memory: its state behind a briefly held lock, and the consumers waiting for its
+//! messages.
 
 use super::compaction::CompactionSchedule;
 use super::missing::MissingMessages;
@@ -15,11 +16,11 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::stream::{Position, Stream};
 use tokio::sync::Notify;
 
-/// What all streams together keep in memory, to bound and to measure it.
+/// Tracks the memory use of all streams, for limits and metrics.
 #[derive(Debug)]
 pub struct MemoryBudget {
     payload_bytes: AtomicUsize,
-    /// By the owners of the streams.
+    /// Delivery metadata entries, counted per stream owner.
     delivery_meta: Mutex<Ledger<UserId>>,
     corrupt_messages: AtomicUsize,
     keys: AtomicUsize,
@@ -37,7 +38,8 @@ impl Default for MemoryBudget {
     }
 }
 
-/// The share of one stream: bytes of payloads, marks, holes, and remembered keys.
+/// One stream's usage: payload bytes, delivery metadata entries, corrupt messages and deduplication
+/// keys.
 type MemoryUse = (usize, usize, usize, usize);
 
 fn memory_use(stream: &Stream) -> MemoryUse {
@@ -50,7 +52,7 @@ fn memory_use(stream: &Stream) -> MemoryUse {
 }
 
 impl MemoryBudget {
-    /// Whether another payload may be kept.
+    /// Returns whether the payload cache is below its limit.
     #[must_use]
     pub fn can_cache_payloads(&self) -> bool {
         self.payload_bytes.load(Relaxed) < limits::PAYLOAD_CACHE_BYTES_MAX
@@ -60,7 +62,7 @@ impl MemoryBudget {
         self.delivery_meta.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Messages that are here and do not open.
+    /// Returns the number of stored messages that are corrupt.
     pub(crate) fn corrupt_messages(&self) -> usize {
         self.corrupt_messages.load(Relaxed)
     }
@@ -83,7 +85,8 @@ impl MemoryBudget {
     }
 }
 
-/// Moves a sum along with one of its parts; returns the sum when it changed.
+/// Updates a total after one of its terms changed from `before` to `after`. Returns the new total
+/// if it changed.
 #[allow(clippy::cast_precision_loss, reason = "only used for a gauge")]
 fn adjust_total(total: &AtomicUsize, before: usize, after: usize) -> Option<f64> {
     match after.cmp(&before) {
@@ -97,17 +100,17 @@ fn adjust_total(total: &AtomicUsize, before: usize, after: usize) -> Option<f64>
     }
 }
 
-/// Streams in which the broker has work left: messages to drop or to move to the dead letters, rows of a
-/// purge to remove. Bounded by the streams there are.
+/// The streams with pending maintenance: messages to drop or dead-letter, or purged rows to delete.
+/// Bounded by the number of streams.
 #[derive(Debug, Default)]
 pub struct MaintenanceQueue {
     streams: Mutex<BTreeSet<Generation>>,
-    /// Notified when a stream is noted.
+    /// Notified when a stream is added.
     pub signal: Notify,
 }
 
 impl MaintenanceQueue {
-    /// Notes a stream.
+    /// Adds a stream, unless it is already queued.
     pub fn push(&self, stream: Generation) {
         let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         if streams.insert(stream) {
@@ -115,34 +118,35 @@ impl MaintenanceQueue {
         }
     }
 
-    /// How many streams are noted.
+    /// Returns the number of queued streams.
     #[must_use]
     pub fn len(&self) -> usize {
         self.streams.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// Whether no stream is noted.
+    /// Returns `true` if no stream is queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Takes all streams that were noted.
+    /// Removes and returns all queued streams.
     #[must_use]
     pub fn take(&self) -> BTreeSet<Generation> {
         std::mem::take(&mut *self.streams.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// The cells that have made a decision since background work last found nothing to do in them. The others cost a
-/// node at rest nothing. Bounded by the cells there are.
+/// The cells that have made a decision since maintenance last found them idle. All other cells are
+/// skipped, so they cost an idle node nothing. Bounded by the number of cells.
 #[derive(Debug, Default)]
 pub struct ActiveCells {
     cells: Mutex<BTreeSet<CellId>>,
     next_id: AtomicU64,
 }
 
-/// A stream, and a number that tells its cells apart: one that was dropped from memory may still be held.
+/// A stream and a unique cell number. The number is needed because a cell may still be referenced
+/// after its removal from the cache.
 type CellId = (Generation, u64);
 
 impl ActiveCells {
@@ -150,34 +154,34 @@ impl ActiveCells {
         self.cells.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Their streams.
+    /// Returns the streams that have an active cell.
     pub(super) fn streams(&self) -> BTreeSet<Generation> {
         self.cells().iter().map(|(stream, _)| *stream).collect()
     }
 }
 
-/// Which of a reader's messages a receiver asks for.
+/// Selects which of a reader's messages a consumer requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Side {
     /// Messages that can be leased.
     Ready,
-    /// Dead messages.
+    /// Dead letters.
     Dead,
 }
 
 impl Side {
-    /// Both.
+    /// Both sides.
     pub const ALL: [Self; 2] = [Self::Ready, Self::Dead];
 }
 
-/// Wakes the receivers that wait for a reader's messages of one side.
+/// Wakes the consumers waiting on one side of a reader.
 #[derive(Debug, Default)]
 pub struct Notifier {
-    /// Notified once per message that came to be on this side.
+    /// Notified once for each message that becomes available on this side.
     pub signal: Notify,
-    /// Receivers that may be waiting.
+    /// The number of consumers that may be waiting.
     pub waiters: AtomicUsize,
-    /// Held while one receiver reads messages from the disk; the others wait for what it finds.
+    /// Held while one consumer reads messages from disk. Other consumers wait for its result.
     pub refill_lock: tokio::sync::Mutex<()>,
 }
 
@@ -191,47 +195,51 @@ impl Notifier {
 
 /// A loaded stream.
 pub struct StreamCell {
-    /// The stream.
     pub generation: Generation,
-    /// The stream's owner when it was loaded: its marks count against that user's share.
+    /// The stream's owner at load time. The stream's delivery metadata counts against this user's
+    /// share.
     owner: UserId,
-    /// Held for the time of one decision and never over an await; commits are queued under it, so
-    /// their order is the order of the decisions.
+    /// Held for one decision and never across an await. Commits are queued under this lock, so they
+    /// are in decision order.
     state: Mutex<Stream>,
-    /// Whether the cell is listed in `used`. Both change only under the lock of `state`.
+    /// Whether the cell is listed in `active`. Both change only while `state` is locked.
     is_active: AtomicBool,
     active: Arc<ActiveCells>,
     id: CellId,
     budget: Arc<MemoryBudget>,
     maintenance_queue: Arc<MaintenanceQueue>,
     notifiers: Mutex<BTreeMap<(SubscriptionId, Side), Arc<Notifier>>>,
-    /// When the last successful comparison with a read quorum of the replicas began; held while one runs.
+    /// When the last successful comparison with a read quorum started. Locked while a comparison
+    /// runs.
     pub(crate) confirmed_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
-    /// When a read quorum was last asked for its subscription sets; held while one is asked.
+    /// When subscription sets were last fetched from a read quorum. Locked during the fetch.
     pub(crate) set_confirmed_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
-    /// When another replica was last asked for its leases; held while one is asked.
+    /// When leases were last fetched from another replica. Locked during the fetch.
     pub(crate) leases_fetched_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
-    /// Held while messages move to the dead letters: two rounds at once would deny each other the leases.
+    /// Held while messages are dead-lettered. Two concurrent rounds would block each other's
+    /// leases.
     pub(crate) dead_letter_lock: tokio::sync::Mutex<()>,
-    /// For each new subscription, up to where this node has given it the messages that are older than it.
+    /// For each new subscription, the position up to which this node has backfilled older messages.
     backfill_cursors: Mutex<BTreeMap<SubscriptionId, Position>>,
-    /// The filters of the subscription set that the last publish was matched against.
+    /// The compiled filters of the subscription set that the last publish used.
     routes: Mutex<Option<Arc<Routes>>>,
-    /// Messages that were missing here at the last comparisons.
+    /// The messages that this replica lacked at the last comparisons.
     pub(crate) missing: Mutex<MissingMessages>,
-    /// When its context was last made smaller.
+    /// Tracks when the stream's context was last compacted.
     pub(crate) compaction: CompactionSchedule,
-    /// The holes when `persistently_corrupt` last looked, and when that was.
+    /// The time of the last check by `persistently_corrupt`, and the messages that were corrupt
+    /// then.
     last_corrupt: Mutex<Option<(tokio::time::Instant, DotSet)>>,
 }
 
 impl StreamCell {
-    /// For each new subscription, up to where this node has given it the messages that are older than it.
+    /// Returns, for each new subscription, the position up to which this node has backfilled older
+    /// messages.
     pub(crate) fn backfill_cursors(&self) -> MutexGuard<'_, BTreeMap<SubscriptionId, Position>> {
         self.backfill_cursors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A cell around a loaded stream.
+    /// Creates the cell for a loaded stream.
     #[must_use]
     pub fn new(
         generation: Generation,
@@ -267,8 +275,9 @@ impl StreamCell {
         }
     }
 
-    /// Messages that have not opened for longer than any operation takes: copies that were on their way to
-    /// other replicas when the damage was found have arrived by now.
+    /// Returns the messages that have been corrupt for longer than any operation can take. Any
+    /// copies that were in flight to other replicas when the corruption was found have arrived by
+    /// now.
     pub(crate) fn persistently_corrupt(&self) -> DotSet {
         let corrupt = self.decide(|stream| stream.corrupt_dots());
         let mut last = self.last_corrupt.lock().unwrap_or_else(PoisonError::into_inner);
@@ -283,7 +292,7 @@ impl StreamCell {
         persistent
     }
 
-    /// The filters of the topic's subscriptions. They are compiled once for each set.
+    /// Returns the topic's subscription filters, which are compiled once per set.
     pub fn routes(&self) -> Arc<Routes> {
         let set = self.decide(|stream| stream.subscriptions().clone());
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -291,26 +300,26 @@ impl StreamCell {
         routes.get_or_insert_with(|| Arc::new(Routes::compile(set))).clone()
     }
 
-    /// Whether the times and the group of another message may be kept.
+    /// Returns whether the owner's share allows storing delivery metadata for another message.
     #[must_use]
     pub fn can_store_delivery_meta(&self) -> bool {
         self.budget.delivery_meta().allows(self.owner, 1)
     }
 
-    /// Whether a receiver waits for messages here.
+    /// Returns whether any consumer is waiting on this cell.
     pub fn has_waiters(&self) -> bool {
         let notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
         notifiers.values().any(|notifier| notifier.waiters.load(Relaxed) > 0)
     }
 
-    /// How many receivers of a reader wait here.
+    /// Returns the number of consumers waiting on a reader.
     pub fn waiter_count(&self, id: SubscriptionId) -> usize {
         let notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
         let reader_notifiers = Side::ALL.into_iter().filter_map(|side| notifiers.get(&(id, side)));
         reader_notifiers.map(|notifier| notifier.waiters.load(Relaxed)).sum()
     }
 
-    /// Makes one decision on the state.
+    /// Runs one decision under the stream's lock, and accounts for any change in memory use.
     pub fn decide<T>(&self, f: impl FnOnce(&mut Stream) -> T) -> T {
         let mut stream = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.is_active.swap(true, Relaxed) {
@@ -325,13 +334,14 @@ impl StreamCell {
         result
     }
 
-    /// Reads the state for statistics, without counting as a use. `count` may change nothing but statistics.
+    /// Reads the state for statistics without marking the cell as active. The closure must not
+    /// change anything except statistics.
     pub(crate) fn inspect<T>(&self, f: impl FnOnce(&mut Stream) -> T) -> T {
         f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Whether background work may find something to do here, or a receiver waits. If not, the cell leaves the
-    /// [`ActiveCells`] until its next decision.
+    /// Returns whether the stream may need maintenance or has a waiting consumer. If not, removes
+    /// the cell from [`ActiveCells`] until its next decision.
     pub(super) fn needs_maintenance(&self) -> bool {
         let had_corrupt =
             self.last_corrupt.lock().unwrap_or_else(PoisonError::into_inner).is_some();
@@ -343,7 +353,8 @@ impl StreamCell {
         is_needed
     }
 
-    /// Handles what became due for any reader, and wakes receivers. Returns when something is due next.
+    /// Processes everything that has become due for any reader, and wakes consumers. Returns the
+    /// next due time.
     pub fn wake(&self, now_ms: u64) -> Option<u64> {
         let (counts, has_work, next) = self.decide(|stream| {
             let mut counts = Vec::new();
@@ -353,10 +364,10 @@ impl StreamCell {
                 let dead = stream.counts(id).dead;
                 let count = stream.wake(id, now_ms);
                 counts.push((id, Side::Ready, count));
-                // A lease of a dead message ran out: it is among the dead again.
+                // A dead letter whose lease has expired is available on the dead side again.
                 let newly_dead = stream.counts(id).dead.saturating_sub(dead);
                 counts.push((id, Side::Dead, usize::try_from(newly_dead).unwrap_or(usize::MAX)));
-                // Some readers of a topic are links: the broker has to forward their messages.
+                // Some readers of a topic are links, whose messages the broker must forward.
                 has_work |= stream.has_maintenance_due(id) || (is_topic && count > 0);
             }
             (counts, has_work, stream.next_wake_ms())
@@ -370,23 +381,23 @@ impl StreamCell {
         next
     }
 
-    /// The list of streams in which the broker has work left.
+    /// Returns the queue of streams with pending maintenance.
     pub fn maintenance_queue(&self) -> &Arc<MaintenanceQueue> {
         &self.maintenance_queue
     }
 
-    /// Notes that the broker has something to do here.
+    /// Queues this stream for maintenance.
     pub fn schedule_maintenance(&self) {
         self.maintenance_queue.push(self.generation);
     }
 
-    /// The bell of one side of a reader.
+    /// Returns the notifier for one side of a reader.
     pub fn notifier(&self, id: SubscriptionId, side: Side) -> Arc<Notifier> {
         let mut notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
         notifiers.entry((id, side)).or_default().clone()
     }
 
-    /// Wakes as many receivers as messages came to be on one side.
+    /// Wakes one waiting consumer for each message that became available on a side.
     pub fn notify(&self, id: SubscriptionId, side: Side, messages: usize) {
         if messages == 0 {
             return;
@@ -397,8 +408,9 @@ impl StreamCell {
         }
     }
 
-    /// Wakes one receiver on each side that has messages and still waits. Another replica may have leased
-    /// such a message without this one knowing, so nothing tells this one when the lease ends.
+    /// Wakes one consumer on each side that has both messages and waiters. Another replica may have
+    /// leased such a message without this replica's knowledge, so no local timer fires when the
+    /// lease expires.
     pub fn renotify(&self) {
         let awaited: Vec<_> = {
             let notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -412,13 +424,13 @@ impl StreamCell {
                 Side::Dead => stream.counts(id).dead > 0,
             };
             if self.decide(has_messages) {
-                // A receiver that gets a message wakes the next one.
+                // A consumer that gets a message wakes the next one.
                 notifier.notify(1);
             }
         }
     }
 
-    /// Wakes all receivers: the stream was closed, or its readers have changed.
+    /// Wakes all consumers, for example after the stream was sealed or its readers changed.
     pub fn notify_all(&self) {
         let notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);
         for notifier in notifiers.values() {

@@ -1,5 +1,6 @@
-//! Worker: wakes receivers when leases or pauses end and when delayed messages become due. The whole node
-//! has one timer: an idle queue costs nothing, a busy one an entry.
+//! The task that wakes consumers when a lease expires, a backoff ends or a delayed message becomes
+//! due. The node has a single timer, so an idle queue costs nothing and a busy queue costs one
+//! entry.
 
 use super::stream_cell::{MaintenanceQueue, StreamCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,7 @@ use tokio::sync::Notify;
 
 #[derive(Default)]
 struct Schedule {
-    /// Streams by the time of their next change, on the service clock in ms.
+    /// Streams ordered by their next due time, in ms on the service clock.
     order: BTreeSet<(u64, Generation)>,
     /// The entry of each stream in `order`.
     streams: BTreeMap<Generation, Timer>,
@@ -23,7 +24,7 @@ struct Timer {
     maintenance_queue: Arc<MaintenanceQueue>,
 }
 
-/// Streams in which a lease, a pause or a delay is going to end.
+/// Tracks the streams with a pending lease expiry, backoff or delay.
 pub struct Timers {
     service_clock: Arc<ServiceClock>,
     schedule: Mutex<Schedule>,
@@ -31,17 +32,18 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Nothing watched yet.
+    /// Creates an empty set of timers.
     #[must_use]
     pub fn new(service_clock: Arc<ServiceClock>) -> Arc<Self> {
         Arc::new(Self { service_clock, schedule: Mutex::default(), wakeup: Notify::new() })
     }
 
-    /// Looks at the stream again at that time.
+    /// Schedules a wakeup of the stream at `until_ms`, unless an earlier one is already scheduled.
     pub fn set(&self, cell: &Arc<StreamCell>, until_ms: u64) {
         let mut schedule = self.schedule.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = schedule.streams.get(&cell.generation) {
-            // The entry may belong to an evicted cell: the new one knows all that the old one did.
+            // The entry may belong to an evicted cell. It can be replaced, because the new cell has
+            // all the state of the old one.
             let is_same_cell = std::ptr::eq(entry.cell.as_ptr(), Arc::as_ptr(cell));
             let at_ms = entry.at_ms;
             if is_same_cell && at_ms <= until_ms {
@@ -75,7 +77,7 @@ impl Timers {
             {
                 match cell.upgrade() {
                     Some(cell) => due.push(cell),
-                    // The stream was evicted. The worker that handles leftovers loads it, which wakes it.
+                    // The stream was evicted. The maintenance task reloads it, which wakes it.
                     None => maintenance_queue.push(generation),
                 }
             }
@@ -83,7 +85,7 @@ impl Timers {
         due
     }
 
-    /// Runs for ever.
+    /// Fires timers as they become due. Never returns.
     pub async fn run(self: Arc<Self>) {
         loop {
             let wait =

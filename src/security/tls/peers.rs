@@ -1,8 +1,8 @@
-//! TLS between nodes: both ends show a certificate of the cluster's authority for nodes [F30].
+//! Mutual TLS between nodes. Both sides present a certificate from the cluster's node CA [F30].
 //!
-//! A certificate names its node in a URI and lives as long as the authority. An earlier end would protect
-//! nothing, since any holder of the secret can issue another one, and a node whose clock is wrong must
-//! still be talked to. So no clock is asked in these handshakes at all.
+//! A certificate identifies its node by a URI and is valid for as long as the CA. A shorter
+//! validity would add no security, since anyone with the secret can issue a new certificate, and a
+//! node with a wrong clock must stay reachable. These handshakes therefore never read the clock.
 
 use super::{CaKey, TlsError, build_ca, distinguished_name, new_leaf};
 use crate::keys::Keys;
@@ -21,14 +21,13 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use zeroize::Zeroizing;
 
-/// What stands before a node's id in its certificate.
+/// The prefix of the node id in a certificate's URI.
 const URI_PREFIX: &str = "tertulia:node:";
-/// The name under which every node is connected to: which one it is, its URI tells.
+/// The server name of every node. The URI identifies the individual node.
 const HOST: &str = "node.tertulia.internal";
-/// Spoken on these connections.
 const ALPN_PROTOCOL: &[u8] = b"tertulia-peer/1";
 
-/// Both sides of the handshakes of one node.
+/// The client and server TLS configurations of one node.
 #[derive(Clone)]
 pub struct PeerTls {
     client: Arc<ClientConfig>,
@@ -36,10 +35,10 @@ pub struct PeerTls {
 }
 
 impl PeerTls {
-    /// Issues this node a certificate under the authority that follows from the cluster's keys.
+    /// Derives the node CA from the cluster's keys and issues a certificate for this node.
     ///
     /// # Errors
-    /// [`TlsError`] when signing fails or the provider lacks TLS 1.3.
+    /// Returns a [`TlsError`] if signing fails or the provider does not support TLS 1.3.
     pub fn new(
         keys: &Keys,
         cluster_name: &str,
@@ -58,27 +57,29 @@ impl PeerTls {
         Ok(Self { client: Arc::new(client), server: Arc::new(server) })
     }
 
-    /// The connecting side: shows this node's certificate, and wants the far end's.
+    /// Returns the configuration for outbound connections. It presents this node's certificate and
+    /// verifies the peer's.
     #[must_use]
     pub fn client_config(&self) -> Arc<ClientConfig> {
         self.client.clone()
     }
 
-    /// The accepting side: shows this node's certificate, and wants the far end's.
+    /// Returns the configuration for inbound connections. It presents this node's certificate and
+    /// requires the peer's.
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
         self.server.clone()
     }
 
-    /// The name to connect to.
+    /// Returns the server name to use when connecting to a peer.
     #[must_use]
     pub fn host() -> ServerName<'static> {
         ServerName::try_from(HOST).expect("the constant is a valid server name")
     }
 }
 
-/// The node that a certificate names; the handshake has found it genuine. `None` when it names
-/// none, or more than one.
+/// Extracts the node id from a certificate that the handshake has verified. Returns `None` unless
+/// the certificate identifies exactly one node.
 #[must_use]
 pub fn node_id_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
@@ -90,7 +91,7 @@ pub fn node_id_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     let (Some(uri), None) = (uris.next(), uris.next()) else { return None };
     let digits = uri.strip_prefix(URI_PREFIX)?;
     let node = NodeId(u64::from_str_radix(digits, 16).ok()?);
-    // One way to write an id: no signs, no capitals, no digits left out.
+    // Accept only the canonical form: no sign, no uppercase and no missing digits.
     (node.to_string() == digits).then_some(node)
 }
 
@@ -125,7 +126,7 @@ fn client_config(
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![leaf], key)?;
     config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
-    // Every connection shows certificates anew.
+    // Every connection must present its certificates.
     config.resumption = Resumption::disabled();
     Ok(config)
 }
@@ -149,7 +150,7 @@ fn server_config(
     Ok(config)
 }
 
-/// A moment within the authority's life, always the same one.
+/// Always returns the same time within the CA's validity period.
 #[derive(Debug)]
 struct FixedTime;
 
@@ -173,7 +174,8 @@ mod tests {
         PeerTls::new(keys, "prod", NodeId(node), &SystemRng).unwrap()
     }
 
-    /// Shakes hands over a stream and sends a byte each way; answers which node each end saw.
+    /// Performs a handshake and sends one byte in each direction. Returns the peer's node id as
+    /// seen by the client and by the server.
     async fn handshake(
         client: Arc<ClientConfig>,
         server: Arc<ServerConfig>,

@@ -1,4 +1,4 @@
-//! The certificate that a listener shows, replaced while it runs.
+//! The certificate that a listener serves, which can be replaced at runtime.
 
 use super::TlsError;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -8,17 +8,17 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use std::sync::{Arc, PoisonError, RwLock};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// A chain with its key, known to belong together.
+/// A certificate chain with its matching private key.
 pub struct Certificate {
     certified: Arc<CertifiedKey>,
     not_after_ms: u64,
 }
 
 impl Certificate {
-    /// Reads chain and key, both PEM.
+    /// Parses a PEM chain and a PEM key.
     ///
     /// # Errors
-    /// [`TlsError`] when a text is not PEM or the two do not belong together.
+    /// Returns a [`TlsError`] if either is not valid PEM or the key does not match the certificate.
     pub fn parse(chain_pem: &[u8], key_pem: &[u8]) -> Result<Self, TlsError> {
         let chain = CertificateDer::pem_slice_iter(chain_pem)
             .collect::<Result<Vec<_>, _>>()
@@ -34,24 +34,25 @@ impl Certificate {
         Ok(Self { certified, not_after_ms })
     }
 
-    /// When it ends, in ms since 1970.
+    /// Returns the expiry time, in ms since the Unix epoch.
     #[must_use]
     pub fn not_after_ms(&self) -> u64 {
         self.not_after_ms
     }
 }
 
-/// What handshakes of one listener show. Connections that stand keep what they were shown.
+/// The certificate that a listener presents in handshakes. Replacing it does not affect established
+/// connections.
 pub struct ServingCert(RwLock<Arc<CertifiedKey>>);
 
 impl ServingCert {
-    /// Begins with a certificate.
+    /// Creates a resolver that serves `certificate`.
     #[must_use]
     pub fn new(certificate: &Certificate) -> Arc<Self> {
         Arc::new(Self(RwLock::new(certificate.certified.clone())))
     }
 
-    /// Handshakes from now on show this one.
+    /// Serves `certificate` in all future handshakes.
     pub fn replace(&self, certificate: &Certificate) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = certificate.certified.clone();
     }
@@ -63,7 +64,7 @@ impl ResolvesServerCert for ServingCert {
     }
 }
 
-/// Without the key.
+/// Omits the key.
 impl std::fmt::Debug for ServingCert {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ServingCert")

@@ -1,4 +1,4 @@
-//! Certificates as clients read them, and whole handshakes in memory.
+//! Tests for certificate contents and for complete in-memory handshakes.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
@@ -24,7 +24,7 @@ fn der(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
 }
 
-/// A whole handshake in memory. Returns the protocol and the TLS version agreed on.
+/// Performs an in-memory handshake and returns the negotiated ALPN protocol and TLS version.
 fn handshake(
     ca_pem: &str,
     issued: &IssuedCert,
@@ -219,7 +219,7 @@ fn unusable_certificate_or_key_returns_specific_error() {
     assert!(matches!(parse_error("", &issued.key_pem), Some(TlsError::CertificateUnreadable)));
     assert!(matches!(parse_error(&issued.chain_pem, ""), Some(TlsError::KeyUnreadable)));
     assert!(matches!(parse_error(&issued.chain_pem, &other.key_pem), Some(TlsError::Unusable(_))));
-    // Half of a file, as if it were still being written.
+    // A truncated file, as if it were still being written.
     let half = &issued.chain_pem[..issued.chain_pem.len() / 2];
     assert!(matches!(parse_error(half, &issued.key_pem), Some(TlsError::CertificateUnreadable)));
     let complete = Certificate::parse(issued.chain_pem.as_bytes(), issued.key_pem.as_bytes());
@@ -229,7 +229,7 @@ fn unusable_certificate_or_key_returns_specific_error() {
 const GOLDEN_CA_PUBLIC: &str = "04433d3c5035d96e9580af40741d53a0c9dd25f00ba5b69b8a750cd0b55dc0eea0b5917e7c63d236e73f385b1cedfecdb524b727e05996cccc188122237826e526";
 const GOLDEN_SCALAR: &str = "431905529c0166ce652e96b7ccca0a99679b73e19ad16947f01cf013fc632550";
 
-/// Whoever has the cluster's secret can issue these, and no client accepts them.
+/// Anyone with the cluster secret can issue certificates for other hosts, but clients reject them.
 #[test]
 fn clients_enforce_name_constraints() {
     let ca = ca();

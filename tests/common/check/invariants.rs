@@ -1,63 +1,66 @@
-//! The laws, judged over the lines of a history: what clients did, when it began and ended on one clock, and
-//! what they were answered. Two operations are ordered only when one ended before the other began;
-//! overlapping ones break no law.
+//! Checks the message invariants on a history: each client operation, its start and end on a shared
+//! clock, and its outcome. Two operations are ordered only if one ended before the other started.
+//! Overlapping operations violate no invariant.
 
 use super::{Line, Op, Outcome};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The bounds that a history must keep.
+/// The bounds that a history must satisfy.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// By how much a lease may end early, in thousandths: more than zero when clocks run outside their bound.
+    /// How early a lease may expire, in thousandths of its duration. Nonzero when clock drift
+    /// exceeds its bound.
     pub early_per_mille: u64,
-    /// How long a queue may take to run empty, in ns.
+    /// The maximum time for draining a queue.
     pub drain_ns: u64,
 }
 
-/// The messages and queues that break a law. All sets must be empty.
+/// The messages and queues that violate an invariant. All sets must be empty.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// total-queue: acknowledged, never delivered, and not purged, expired or settled.
+    /// total-queue: the send was acknowledged, but the message was never delivered, purged, expired
+    /// or settled.
     pub lost: BTreeSet<String>,
-    /// total-queue: delivered and never sent.
+    /// total-queue: the message was delivered but never sent.
     pub unexpected: BTreeSet<String>,
-    /// total-queue: a keyed send that became two messages.
+    /// total-queue: a keyed send created two messages.
     pub dedup_failed: BTreeSet<String>,
-    /// C-FAIL: delivered although every send of it was refused for certain.
+    /// C-FAIL: the message was delivered although every send of it was definitely rejected.
     pub delivered_after_rejection: BTreeSet<String>,
-    /// C-ACK: delivered by a receive that began after an acknowledgement was answered.
+    /// C-ACK: the message was delivered by a receive that started after a successful ack.
     pub delivered_after_ack: BTreeSet<String>,
-    /// C-ATTEMPT: a later delivery whose fence is not above an earlier one's.
+    /// C-ATTEMPT: a later delivery did not have a higher fencing token than an earlier one.
     pub fence_regressed: BTreeSet<String>,
-    /// C-LEASE: two clients held it at one time.
+    /// C-LEASE: two clients leased the message at the same time.
     pub overlapping_leases: BTreeSet<String>,
-    /// Delivered by a receive that began after the answer to a purge that removed it.
+    /// The message was delivered by a receive that started after a purge had removed it.
     pub delivered_after_purge: BTreeSet<String>,
-    /// `auto_ack` gives a message at most once.
+    /// `auto_ack` delivered the message more than once.
     pub auto_acked_twice: BTreeSet<String>,
-    /// C-CONS: acknowledged to its sender and delivered, but never settled, purged or expired.
+    /// C-CONS: the send was acknowledged and the message delivered, but it was never settled,
+    /// purged or expired.
     pub unaccounted: BTreeSet<String>,
-    /// C-DRAIN: a queue with messages that did not run empty in time.
+    /// C-DRAIN: the queue had messages and did not drain in time.
     pub not_drained: BTreeSet<String>,
-    /// What was counted.
     pub counts: Counts,
 }
 
-/// The numbers of a history.
+/// Statistics of a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub sent: usize,
     pub delivered: usize,
     pub acked: usize,
-    /// Messages of unknown outcome that were delivered: legal.
+    /// Messages that were delivered although their send had an unknown outcome, which is allowed.
     pub recovered: usize,
-    /// Messages without a key that were delivered under two ids: legal only when they were sent twice.
+    /// Unkeyed messages that were delivered under two ids, which is allowed only if they were sent
+    /// twice.
     pub duplicated: usize,
     pub lease_intervals: usize,
 }
 
 impl Findings {
-    /// The names and members of the sets that are not empty.
+    /// Returns the name and contents of each nonempty set.
     pub fn violations(&self) -> Vec<(&'static str, &BTreeSet<String>)> {
         let sets = [
             ("lost", &self.lost),
@@ -83,7 +86,7 @@ struct MessageOps<'a> {
     receives: Vec<&'a Line>,
     acks: Vec<&'a Line>,
     takes: Vec<&'a Line>,
-    /// Operations that end or change a lease: acks, releases, extensions.
+    /// Operations that release or change a lease: acks, releases and extensions.
     settles: Vec<&'a Line>,
 }
 
@@ -91,12 +94,12 @@ fn end_ns(line: &Line) -> u64 {
     line.returned_ns.unwrap_or(u64::MAX)
 }
 
-/// Judges a history that ends with its queues drained.
+/// Checks a history that ends with its queues drained.
 pub fn check(lines: &[Line], bounds: Bounds) -> Findings {
     let mut by_message: BTreeMap<(&str, &str), MessageOps<'_>> = BTreeMap::new();
     let mut purges: BTreeMap<&str, Vec<&Line>> = BTreeMap::new();
     let mut findings = Findings::default();
-    // Receives with `auto_ack` whose answer was lost: each may have taken one message.
+    // Counts the `auto_ack` receives whose response was lost. Each may have consumed one message.
     let mut lost_takes: BTreeMap<&str, usize> = BTreeMap::new();
     let (mut used_queues, mut drained) = (BTreeSet::new(), BTreeSet::new());
     for line in lines {
@@ -182,8 +185,9 @@ fn check_message(
         is_delivered && !ops.sends.is_empty() && is_rejected,
     );
     flag(&mut findings.unaccounted, is_missing && is_delivered);
-    // A purge removes what was acknowledged before it began, and none of that may be delivered again.
-    // It also frees their keys: each send under a key that may have come after it makes a new message [R34].
+    // A purge removes the messages whose send was acknowledged before it started, and none of them
+    // may be delivered again. It also frees their keys, so a keyed send that may have followed it
+    // creates a new message [R34].
     let key_resets = purges.iter().filter(|purge| is_between_sends(ops, purge)).count();
     let accepted = ops.sends.iter().filter(|send| send.outcome != Outcome::NotStored);
     let sent_at = accepted.map(|send| end_ns(send)).max().filter(|_| is_stored).unwrap_or(u64::MAX);
@@ -195,7 +199,8 @@ fn check_message(
     let ids: BTreeSet<_> = ops.receives.iter().map(|receive| receive.id.as_deref()).collect();
     let is_keyed = ops.sends.iter().any(|send| send.key.is_some());
     let expects_one = is_keyed || ops.sends.len() == 1;
-    // Settlements name no id, so they cannot be told apart among several messages with one body.
+    // Settlements carry no message id, so they are ambiguous when several messages have the same
+    // body.
     let is_single = (key_resets == 0 && expects_one) || ids.len() <= 1;
     let acked_at = ops.acks.iter().filter(|ack| ack.outcome == Outcome::Done).map(|a| end_ns(a));
     let acked_at = acked_at.chain(ops.takes.iter().map(|take| end_ns(take))).min();
@@ -215,7 +220,8 @@ fn check_message(
     counts.lease_intervals += intervals.len();
 }
 
-/// Whether one send of a message may have come before a purge, and another one after the purge began.
+/// Returns whether one send of a message may have preceded a purge, and another may have followed
+/// its start.
 fn is_between_sends(ops: &MessageOps<'_>, purge: &Line) -> bool {
     let is_after = |(index, first): (usize, &&Line)| {
         let mut others = ops.sends.iter().enumerate().filter(|(other, _)| *other != index);
@@ -224,8 +230,8 @@ fn is_between_sends(ops: &MessageOps<'_>, purge: &Line) -> bool {
     ops.sends.iter().enumerate().any(is_after)
 }
 
-/// Whether a purge may have removed a message for good. It has not if the message was sent again after it, and
-/// no send ran beside it.
+/// Returns whether a purge may have removed a message permanently. That is ruled out if the message
+/// was sent again after the purge and no send overlapped the purge.
 fn may_be_purged(ops: &MessageOps<'_>, purge: &Line) -> bool {
     let (earlier, later): (Vec<&Line>, Vec<&Line>) =
         ops.sends.iter().partition(|send| send.invoked_ns < end_ns(purge));
@@ -246,8 +252,10 @@ fn has_fence_regression(receives: &[&Line]) -> bool {
         .any(|(a, b)| a.fence == b.fence || (end_ns(a) < b.invoked_ns && a.fence > b.fence))
 }
 
-/// The time in which a lease was certainly held, and which lease: from the answer that gave or extended it to
-/// the first settlement that could have ended it, or to its end, counted from before the request.
+/// An interval during which a lease was definitely valid, and the lease's message id and fencing
+/// token. It starts at the response that granted or extended the lease. It ends at the first
+/// settlement that could have released the lease, or at the expiry as measured from the start of
+/// the request.
 type LeaseInterval<'a> = (u64, u64, (Option<&'a str>, Option<i64>));
 
 fn lease_intervals<'a>(ops: &MessageOps<'a>, bounds: Bounds) -> Vec<LeaseInterval<'a>> {

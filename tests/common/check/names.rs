@@ -1,6 +1,6 @@
-//! Judges operations on names by what clients saw: C-NAME (creating and deleting a name is linearizable),
-//! C-GEN (a name made anew starts empty) and G12 (nothing is acknowledged after a deletion). The etag tells
-//! creations apart: versions of one name never come again.
+//! Checks client-observed operations on names: C-NAME (creating and deleting a name is
+//! linearizable), C-GEN (a recreated name starts empty) and G12 (no send is acknowledged after a
+//! deletion). Etags distinguish the creations of a name, because its versions never repeat.
 
 pub mod linearizability;
 
@@ -8,38 +8,38 @@ use super::permissions::{self, PermissionOp};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The end of an operation whose outcome is unknown.
+/// The return time of an operation whose outcome is unknown.
 pub const NEVER: u64 = u64::MAX;
 
-/// The result of an operation on a name, as its client saw it. Operations that were certainly refused say
-/// nothing about the name and are left out, except for sends.
+/// An operation on a name, with the result that its client observed. Definitely rejected operations
+/// reveal nothing about the name and are omitted, except for sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum NameOp {
-    /// A creation was answered 201, with this etag.
+    /// A creation returned 201 with this etag.
     Created(String),
-    /// A creation was answered 200: the name exists already, with this etag.
+    /// A creation returned 200 because the name already exists with this etag.
     Found(String),
-    /// A creation of unknown outcome.
+    /// A creation with an unknown outcome.
     Creating,
-    /// A deletion was answered 204.
+    /// A deletion returned 204.
     Deleted,
-    /// A deletion of unknown outcome.
+    /// A deletion with an unknown outcome.
     Deleting,
-    /// Any operation was answered 404.
+    /// Any operation returned 404.
     Absent,
-    /// A read was answered 200, with this etag. It may be a little behind.
+    /// A read returned 200 with this etag, which may be slightly stale.
     Read(String),
-    /// A message of this body was acknowledged.
+    /// A send of this body was acknowledged.
     Sent(String),
-    /// A send of this body, of unknown outcome.
+    /// A send of this body has an unknown outcome.
     Sending(String),
-    /// A send of this body, certainly refused.
+    /// A send of this body was definitely rejected.
     NotSent(String),
     /// A receive delivered these bodies.
     Received(Vec<String>),
 }
 
-/// An operation on a name.
+/// One client's call on a name, with its timing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Call {
     pub name: String,
@@ -50,24 +50,24 @@ pub struct Call {
     pub op: NameOp,
 }
 
-/// What is wrong, and how often the interesting cases occurred.
+/// The violations found, and how often the interesting cases occurred.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// C-NAME: no order of these operations explains the answers.
+    /// C-NAME: no order of these operations is consistent with their responses.
     pub not_linearizable: Vec<String>,
-    /// A read showed a creation that had been gone for longer than a copy may be behind.
+    /// A read returned a creation that had been deleted for longer than a cached record may lag.
     pub stale_reads: Vec<String>,
-    /// C-GEN: a message of an earlier creation was delivered, or one that was refused.
+    /// C-GEN: a message from an earlier creation, or a rejected message, was delivered.
     pub resurrected: Vec<String>,
-    /// G12: a send that began after a deletion was answered was acknowledged.
+    /// G12: a send was acknowledged although it started after a deletion had returned.
     pub sent_after_delete: Vec<String>,
-    /// Reads that were behind, within the bound.
+    /// Reads that were stale, but within the bound.
     pub lagging_reads: usize,
-    /// Overlapping creations of one name, where one made it and the other found it.
+    /// Overlapping creations of one name, where one created it and the other found it.
     pub concurrent_creates: usize,
     /// Deletions that overlapped a creation.
     pub deletes_during_create: usize,
-    /// Names for which the search was given up.
+    /// Names for which the linearizability search was abandoned.
     pub undecided: usize,
 }
 
@@ -83,7 +83,7 @@ impl Findings {
     }
 }
 
-/// Judges the operations; a read may be `max_lag_ns` behind.
+/// Checks the operations, allowing reads to lag by up to `max_lag_ns`.
 pub fn check(calls: &[Call], max_lag_ns: u64) -> Findings {
     let mut findings = Findings::default();
     let mut by_name: BTreeMap<&str, Vec<&Call>> = BTreeMap::new();
@@ -111,8 +111,8 @@ fn etag(op: &NameOp) -> Option<&str> {
     }
 }
 
-/// Finds reads that show a deleted creation. A creation that an answer had shown is gone once a later
-/// deletion, or a later creation with another etag, was answered.
+/// Finds reads that return a deleted creation. A creation that appeared in a response counts as
+/// deleted once a later deletion, or a later creation with another etag, has returned.
 fn check_reads(findings: &mut Findings, calls: &[&Call], max_lag_ns: u64) {
     let mut first_seen: BTreeMap<&str, u64> = BTreeMap::new();
     for call in calls {
@@ -142,7 +142,8 @@ fn check_reads(findings: &mut Findings, calls: &[&Call], max_lag_ns: u64) {
     }
 }
 
-/// Finds messages that were delivered after their creation of the name was deleted, or never sent.
+/// Finds delivered messages that were never sent, were rejected, or belong to a deleted creation of
+/// the name.
 fn check_deliveries(findings: &mut Findings, calls: &[&Call]) {
     let mut sends: BTreeMap<&str, &Call> = BTreeMap::new();
     for call in calls {
@@ -160,7 +161,8 @@ fn check_deliveries(findings: &mut Findings, calls: &[&Call]) {
             if matches!(send.op, NameOp::NotSent(_)) {
                 findings.resurrected.push(format!("{body} was rejected, {call:?}"));
             }
-            // A send without an answer has no end after which a deletion could have begun.
+            // A send with an unknown outcome never ends, so no deletion counts as starting after
+            // it.
             let is_between = |removal: &&&Call| {
                 removal.op == NameOp::Deleted
                     && removal.invoked_ns > send.returned_ns
@@ -189,7 +191,8 @@ fn count_overlaps(findings: &mut Findings, calls: &[&Call]) {
     }
 }
 
-/// The right to send to a name, for [`rights::check`]: a creation gives it, a deletion takes it.
+/// Models a name as the permission to send to it, for [`permissions::check`]: a creation grants it
+/// and a deletion revokes it.
 fn to_permission_ops(calls: &[Call]) -> Vec<PermissionOp> {
     let created_etags: BTreeSet<(&str, &str)> = calls
         .iter()
@@ -201,7 +204,8 @@ fn to_permission_ops(calls: &[Call]) -> Vec<PermissionOp> {
     let to_permission_op = |call: &Call| {
         let action = match &call.op {
             NameOp::Created(_) | NameOp::Creating => permissions::PermissionAction::Granted,
-            // If no answer named this etag as created, the request that found it may have made it.
+            // If no response reported this etag as created, the request that found it may have
+            // created it.
             NameOp::Found(etag) if !created_etags.contains(&(&call.name, etag)) => {
                 permissions::PermissionAction::Granted
             }

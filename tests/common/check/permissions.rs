@@ -1,25 +1,25 @@
-//! C-REVOKE: after a revocation is answered, no request that begins later can use the right. This holds for
-//! sessions, grants and all other rights.
+//! C-REVOKE: once a revocation has returned, no request that starts later can use the permission.
+//! This applies to sessions, grants and every other kind of permission.
 
 use serde::Serialize;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum PermissionAction {
-    /// The right was given; with `returned_ns` of `u64::MAX`, perhaps.
+    /// The permission was granted. If `returned_ns` is `u64::MAX`, the outcome is unknown.
     Granted,
-    /// Its revocation was answered.
+    /// A revocation succeeded.
     Revoked,
-    /// It was used, and accepted.
+    /// A request that needs the permission was accepted.
     Used,
-    /// It was tried, and refused.
+    /// A request that needs the permission was rejected.
     Denied,
 }
 
-/// An operation on a right.
+/// An operation on a permission.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PermissionOp {
-    /// The name of the right: a session, a grant.
+    /// Identifies the session or grant.
     pub name: String,
     pub process: u64,
     pub invoked_ns: u64,
@@ -27,7 +27,8 @@ pub struct PermissionOp {
     pub action: PermissionAction,
 }
 
-/// Uses that began after the right was taken and before it could have been given again.
+/// Returns the uses that started after a revocation and before the permission could have been
+/// granted again.
 pub fn check(ops: &[PermissionOp]) -> Vec<String> {
     let mut by_name: BTreeMap<&str, Vec<&PermissionOp>> = BTreeMap::new();
     for op in ops {

@@ -1,6 +1,6 @@
-//! Cells: each runs one workload under one kind of fault, on three hosts that `netns.sh` makes of one
-//! machine. Each cell has a cluster of its own and writes its result as a line into a file; a cell that is
-//! in that file is not run again.
+//! The fault matrix. Each cell runs one workload under one kind of fault, on three hosts that
+//! `netns.sh` emulates on one machine. A cell gets its own cluster and appends its result to a file
+//! as one line. Cells that are already in that file are skipped.
 
 use crate::cluster::{CLOCK_FILE, Cluster, Endpoint, NODES};
 use crate::common::check::invariants::Counts;
@@ -15,24 +15,24 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The kinds of faults.
+/// The kinds of injected faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
-    /// One node and the two others do not reach each other; clients reach all.
+    /// One node is partitioned from the other two. Clients can reach all nodes.
     Halves,
-    /// Neither nodes nor clients reach a node.
+    /// One node is unreachable for both nodes and clients.
     Cable,
-    /// Two nodes do not reach each other; the third reaches both.
+    /// Two nodes cannot reach each other, but the third can reach both.
     Bridge,
-    /// What each node sends reaches only the next one.
+    /// Each node's packets reach only the next node.
     Ring,
-    /// What a node sends to the others is lost, what they send to it is not.
+    /// One node's packets to the other nodes are dropped, but it still receives theirs.
     OneWay,
-    /// Like `Halves`, on and off several times a second.
+    /// Like `Halves`, but toggled several times per second.
     Flapping,
-    /// A machine loses its power: what its node did not sync is gone.
+    /// A host loses power, and with it all unsynced writes.
     PowerLoss,
-    /// A node's disk has no room.
+    /// A node's disk is full.
     DiskFull,
     /// A node's wall clock is set hours ahead or back.
     ClockStep,
@@ -57,12 +57,12 @@ const FAULTS: [Fault; 11] = [
 ];
 
 const SECONDS: u64 = 20;
-/// A node's disk, in MiB: a few times what one commit may take.
+/// The size of a node's disk, which is a few times the maximum size of a commit.
 const DISK_MIB: u64 = 512;
-/// The file system writes nothing by itself for so long, nor does the kernel (`netns.sh`): what a node does
-/// not sync is lost with the power.
+/// Disables file system commits for ten minutes. `netns.sh` also disables kernel writeback, so a
+/// power loss discards everything that the node has not synced.
 const MOUNT_OPTIONS: &str = "loop,commit=600";
-/// Below that much free disk, and a commit's, a node takes no messages.
+/// A node rejects messages when its free space falls below this reserve plus one commit.
 const RESERVE_BYTES: &str = "33554432";
 
 fn env_number(name: &str, default: u64) -> u64 {
@@ -78,7 +78,7 @@ fn host(node: usize) -> String {
     format!("10.77.0.{}", node + 1)
 }
 
-/// Drops the packets that match this.
+/// Drops the packets that match an nftables selector.
 fn drop_packets(selector: &[&str]) {
     let rule = ["add", "rule", "bridge", "fault", "forward", "ip"];
     run("nft", &[&rule[..], selector, &["drop"]].concat());
@@ -91,7 +91,7 @@ fn isolate(node: usize, is_both_ways: bool) {
     }
 }
 
-/// Drops what one node sends to another.
+/// Drops the packets from one node to another.
 fn cut_one_way(from: usize, to: usize) {
     drop_packets(&["saddr", &host(from % NODES), "ip", "daddr", &host(to % NODES)]);
 }
@@ -100,14 +100,14 @@ fn heal_network() {
     run("nft", &["flush", "chain", "bridge", "fault", "forward"]);
 }
 
-/// A disk in a file, with a file system that keeps what was synced.
+/// Mounts a node's disk image as its data directory.
 fn mount_image(dir: &Path) {
     let (image, data) = (dir.join("disk"), dir.join("data"));
     run("mount", &["-o", MOUNT_OPTIONS, &image.display().to_string(), &data.display().to_string()]);
 }
 
-/// The power goes: the next start finds what lies in the file now. What the kernel still has in memory is
-/// written when the file system is unmounted, and thrown away.
+/// Simulates a power loss by snapshotting the disk image. Unmounting flushes the page cache to the
+/// original image, which the snapshot then replaces.
 fn lose_power(dir: &Path) {
     let (image, snapshot, data) = (dir.join("disk"), dir.join("kept"), dir.join("data"));
     run("cp", &["--sparse=always", &image.display().to_string(), &snapshot.display().to_string()]);
@@ -116,14 +116,15 @@ fn lose_power(dir: &Path) {
     mount_image(dir);
 }
 
-/// Writes until nothing more fits.
+/// Writes to a file until the disk is full.
 fn fill(path: &Path) {
     let (mut file, zeros) = (File::create(path).unwrap(), vec![0; 1 << 20]);
     while file.write_all(&zeros).is_ok() {}
 }
 
-/// Three hosts whose clocks can be set, and whose disks are small; they are file systems in a file where
-/// the power goes. With `is_grown` the first node is a cluster of its own, and the others are no members yet.
+/// Starts three hosts with adjustable clocks and small disks, which are image files in power loss
+/// tests. With `is_grown`, the first node starts as a single-node cluster and the other two as
+/// non-members.
 async fn start_hosts(fault: Fault, is_grown: bool) -> Cluster {
     let endpoint = |node: usize| Endpoint {
         namespace: Some(format!("tertulia-{}-{node}", env_number("CHAOS_LANE", 0))),
@@ -160,7 +161,7 @@ async fn start_hosts(fault: Fault, is_grown: bool) -> Cluster {
     cluster
 }
 
-/// A fault at a node, and its end.
+/// Injects a fault at a node and then heals it.
 struct FaultInjection {
     fault: Fault,
     node: usize,
@@ -222,7 +223,7 @@ impl FaultInjection {
     }
 }
 
-/// Runs one cell; returns its line of the results.
+/// Runs one cell and returns its result line.
 async fn run_cell(mix: Mix, fault: Fault, duration: Duration, is_grown: bool) -> Value {
     let mut cluster = start_hosts(fault, is_grown).await;
     let load = Load::new(&cluster).await;
@@ -243,7 +244,7 @@ async fn run_cell(mix: Mix, fault: Fault, duration: Duration, is_grown: bool) ->
             from_ns,
             to_ns: load.now_ns(),
         });
-        // A node may end rather than go on with a disk that failed it [R7].
+        // A node may exit rather than continue after a disk failure [R7].
         if !cluster.node(node).is_running() {
             exited += 1;
             cluster.start(node).await;
@@ -266,7 +267,7 @@ async fn run_cell(mix: Mix, fault: Fault, duration: Duration, is_grown: bool) ->
     })
 }
 
-/// Whether a line of the results is about this cell.
+/// Returns whether a result line belongs to this cell.
 fn is_result_of(line: &str, mix: Mix, fault: Fault, is_grown: bool) -> bool {
     let line: Value = serde_json::from_str(line).unwrap();
     line["workload"] == mix.name
@@ -279,7 +280,7 @@ async fn cells() {
     let Some(results) = std::env::var_os("CHAOS_RESULTS") else { return };
     let _guard = CLUSTER_LOCK.lock().await;
     let duration = Duration::from_secs(env_number("CHAOS_SECONDS", SECONDS));
-    // Several processes run this test at once, and share the cells.
+    // Several processes run this test concurrently and divide the cells among them.
     let (lane, lanes) = (env_number("CHAOS_LANE", 0), env_number("CHAOS_LANES", 1));
     run("nft", &["add", "table", "bridge", "fault"]);
     let hook = "{ type filter hook forward priority 0; }";

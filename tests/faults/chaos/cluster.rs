@@ -1,4 +1,4 @@
-//! Real processes that form a cluster, and the faults that befall them.
+//! A cluster of real processes, with helpers for injecting faults.
 
 use crate::common::process::{Ports, Process, run};
 use futures_util::future::join_all;
@@ -9,16 +9,16 @@ use tempfile::TempDir;
 use tertulia_base::rng::SystemRng;
 use tertulia_security::ClusterSecret;
 
-/// How many nodes a cluster has, unless a test says otherwise.
+/// The default number of nodes.
 pub const NODES: usize = 3;
-/// By how much a node's wall clock is wrong, where libfaketime is loaded.
+/// The file from which libfaketime, if it is loaded, reads a node's wall clock offset.
 pub const CLOCK_FILE: &str = "clock";
 
-/// The addresses of a node.
+/// The network location of a node.
 pub struct Endpoint {
-    /// The network namespace that it lives in; `None`: this one.
+    /// The node's network namespace. `None` means the current one.
     pub namespace: Option<String>,
-    /// For clients; the other nodes use the port after it.
+    /// The client address. Peers use the next port.
     pub address: SocketAddr,
 }
 
@@ -26,7 +26,7 @@ pub struct Cluster {
     dir: TempDir,
     secret: String,
     endpoints: Vec<Endpoint>,
-    /// Settings beside those that every cluster needs.
+    /// Settings in addition to those that every cluster needs.
     settings: Vec<(String, String)>,
     nodes: Vec<Option<Process>>,
     ports: Option<Ports>,
@@ -46,19 +46,19 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// Starts three nodes that form a cluster, on this machine's loopback.
+    /// Bootstraps a three-node cluster on the loopback interface.
     pub async fn bootstrap() -> Self {
         Self::bootstrap_with(NODES).await
     }
 
-    /// Starts so many nodes, five at most, that form a cluster on this machine's loopback.
+    /// Bootstraps a cluster of up to five nodes on the loopback interface.
     pub async fn bootstrap_with(nodes: usize) -> Self {
         let mut cluster = Self::on_loopback(nodes);
         cluster.start_all().await;
         cluster
     }
 
-    /// Starts one node that is a cluster alone, and two that found it and are no members yet.
+    /// Starts a single-node cluster, and two nodes that discover it but are not members yet.
     pub async fn single_node() -> Self {
         let mut cluster = Self::on_loopback(NODES);
         cluster.start_single_node().await;
@@ -67,7 +67,7 @@ impl Cluster {
 
     fn on_loopback(nodes: usize) -> Self {
         let ports = Ports::reserve();
-        // Four ports for a node: two of its own, and two for a copy of it.
+        // Each node gets four ports: two for itself and two for a copy of it.
         let endpoint = |index| Endpoint { namespace: None, address: ports.address(4 * index) };
         let endpoints = (0..nodes).map(endpoint).collect();
         let mut cluster = Self::new(endpoints, Vec::new());
@@ -75,26 +75,26 @@ impl Cluster {
         cluster
     }
 
-    /// Folders alone: no node is started yet.
+    /// Creates the cluster's directory without starting any node.
     pub fn new(endpoints: Vec<Endpoint>, settings: Vec<(String, String)>) -> Self {
         let secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
         let (dir, nodes) = (tempfile::tempdir().unwrap(), endpoints.iter().map(|_| None).collect());
         Self { dir, secret, endpoints, settings, nodes, ports: None }
     }
 
-    /// The folder of a node.
+    /// Returns a node's directory, creating it if necessary.
     pub fn node_dir(&self, index: usize) -> PathBuf {
         let dir = self.dir.path().join(format!("node-{index}"));
         std::fs::create_dir_all(&dir).unwrap();
         dir
     }
 
-    /// Starts a node from its folder, or as a new one if that is empty.
+    /// Starts a node from its directory, or as a new node if that is empty.
     async fn launch(&self, index: usize) -> Process {
         self.launch_with_seeds(index, &self.endpoints).await
     }
 
-    /// Starts a node from its folder, with the addresses of these nodes as its seeds.
+    /// Starts a node from its directory, with the given nodes as its seeds.
     async fn launch_with_seeds(&self, index: usize, seed_nodes: &[Endpoint]) -> Process {
         let dir = self.node_dir(index);
         let settings = self.settings_for(index, seed_nodes);
@@ -124,40 +124,42 @@ impl Cluster {
         settings.chain(self.settings.iter().cloned()).collect()
     }
 
-    /// Starts a node; returns when it says where it serves.
+    /// Starts a node and waits until it prints its address.
     pub async fn start(&mut self, index: usize) {
         self.nodes[index] = Some(self.launch(index).await);
     }
 
-    /// Starts a node with one more setting.
+    /// Starts a node with one additional setting.
     pub async fn start_with(&mut self, index: usize, name: &str, value: String) {
         self.settings.push((name.to_owned(), value));
         self.start(index).await;
         self.settings.pop();
     }
 
-    /// The value of a metric without labels at a node; `None`: the node does not tell it.
+    /// Returns the value of an unlabeled metric on a node, or `None` if the node does not report
+    /// it.
     pub async fn metric(&self, index: usize, name: &str) -> Option<f64> {
         let response = self.client().get(format!("{}/metrics", self.urls()[index])).send().await;
         let text = response.ok()?.text().await.ok()?;
         text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
     }
 
-    /// Starts a node that ends by itself; returns what it said.
+    /// Starts a node that is expected to exit with an error, and returns its stderr.
     pub async fn start_expecting_failure(&self, index: usize) -> String {
         let settings = self.settings_for(index, &self.endpoints);
         let settings: Vec<_> = settings.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
         run(&self.node_dir(index), &settings, &["serve"]).await.unwrap_err()
     }
 
-    /// Starts a node that may not get ready, and waits for nothing.
+    /// Starts a node without waiting for it to become ready.
     pub fn spawn(&mut self, index: usize) {
         let settings = self.settings_for(index, &self.endpoints);
         let settings: Vec<_> = settings.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
         self.nodes[index] = Some(Process::spawn(&self.node_dir(index), &settings));
     }
 
-    /// Starts the copy of a node's folder, with the settings of that node and other ports.
+    /// Starts a process on the copy of a node's directory, with that node's settings but different
+    /// ports.
     pub fn spawn_copy(&self, index: usize) -> Process {
         let mut settings = self.settings_for(index, &self.endpoints);
         let ip = self.endpoints[index].address.ip();
@@ -171,12 +173,12 @@ impl Cluster {
         Process::spawn(&self.node_dir(index + NODES), &settings)
     }
 
-    /// The folder in which a node keeps everything.
+    /// Returns the directory of a node's store.
     pub fn store_dir(&self, index: usize) -> PathBuf {
         self.node_dir(index).join("data/store")
     }
 
-    /// Runs `tertulia cluster recover` over the folder of a node, with the stores of others.
+    /// Runs `tertulia cluster recover` on a node's directory, merging the stores in `merge_from`.
     pub async fn recover(&self, index: usize, merge_from: &[PathBuf]) -> Result<String, String> {
         let settings = self.settings_for(index, &self.endpoints);
         let settings: Vec<_> = settings.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
@@ -187,7 +189,8 @@ impl Cluster {
         run(&self.node_dir(index), &settings, &arguments).await
     }
 
-    /// Starts a node that is a cluster alone, and the others, which find it and are no members yet.
+    /// Starts the first node as a single-node cluster, and then the other nodes, which discover it
+    /// but are not members yet.
     pub async fn start_single_node(&mut self) {
         self.nodes[0] = Some(self.launch_with_seeds(0, &self.endpoints[..1]).await);
         for index in 1..NODES {
@@ -195,7 +198,7 @@ impl Cluster {
         }
     }
 
-    /// Starts all nodes at once, as each needs the others to get ready.
+    /// Starts all nodes concurrently, because each needs its peers to become ready.
     pub async fn start_all(&mut self) {
         let processes = join_all((0..self.endpoints.len()).map(|index| self.launch(index))).await;
         self.nodes = processes.into_iter().map(Some).collect();
@@ -209,24 +212,24 @@ impl Cluster {
         self.nodes.iter_mut().flatten().for_each(Process::kill);
     }
 
-    /// kill -9, and the disk is gone too.
+    /// Kills a node and deletes its data.
     pub fn wipe(&mut self, index: usize) {
         self.node(index).kill();
         std::fs::remove_dir_all(self.node_dir(index).join("data")).unwrap();
     }
 
-    /// Where each node serves clients.
+    /// Returns each node's base URL.
     pub fn urls(&self) -> Vec<String> {
         self.endpoints.iter().map(|endpoint| format!("https://{}", endpoint.address)).collect()
     }
 
-    /// A client that trusts all nodes.
+    /// Returns a client that trusts all nodes.
     pub fn client(&self) -> reqwest::Client {
         let has_disk = |node: &&Process| node.ca().exists();
         self.nodes.iter().flatten().find(has_disk).unwrap().client(None)
     }
 
-    /// Waits until a node's `/readyz` answers this.
+    /// Waits until a node's `/readyz` returns this status, and returns the response body.
     pub async fn wait_for_readyz(&self, index: usize, status: u16) -> serde_json::Value {
         let (client, url) = (self.client(), format!("{}/readyz", self.urls()[index]));
         let poll = async {

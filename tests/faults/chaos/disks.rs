@@ -1,4 +1,4 @@
-//! One disk of three changes some bytes by itself, or runs full, while clients work through all nodes.
+//! One of three disks is silently corrupted or fills up while clients use all nodes.
 
 use crate::cluster::{Cluster, NODES};
 use crate::common::eventually::eventually;
@@ -12,15 +12,15 @@ use std::fs::File;
 use std::path::Path;
 use tertulia_store::Table;
 
-/// The node whose disk is at fault.
+/// The node with the faulty disk.
 const FAULTY: usize = 1;
-/// Sends and settlements that have to be acknowledged during a fault.
+/// Number of sends and settlements that must be acknowledged during a fault.
 const ACKS_PER_FAULT: usize = 200;
-/// Messages that wait in the queue `still`, which only the test itself reads.
+/// Number of messages in the queue `still`, which only the test itself reads.
 const IDLE_MESSAGES: usize = 300;
 const GIB: u64 = 1 << 30;
 
-/// Flips a bit of the first rows of each table in the files of a node that has stopped.
+/// Flips a bit in the first rows of each table, in the files of a stopped node.
 fn corrupt(store: &Path, tables: &[Table], rows: usize) {
     let original = read_store(store);
     let mut image = original.clone();
@@ -37,7 +37,7 @@ fn corrupt(store: &Path, tables: &[Table], rows: usize) {
     write_store(store, &image);
 }
 
-/// Fills every table with rows that stay, whatever the clients do.
+/// Fills every table with rows that persist regardless of what the clients do.
 async fn fill_tables(load: &Load) {
     load.call_ok(0, Method::PUT, "queues/still", json!({})).await;
     for batch in 0..IDLE_MESSAGES / 100 {
@@ -56,7 +56,8 @@ async fn fill_tables(load: &Load) {
     load.call_ok(FAULTY, Method::PATCH, &lease, long_lease).await;
 }
 
-/// Waits until the sick node's `/readyz`, another node's status, the log and a metric tell of a problem.
+/// Waits until a problem appears in the faulty node's `/readyz`, log and metrics, and in another
+/// node's cluster status.
 async fn wait_for_problem(cluster: &mut Cluster, load: &Load, text: &str, metric: &str) {
     let mut is_reported = [false; 4];
     eventually(text, TIMEOUT, async || {
@@ -71,7 +72,8 @@ async fn wait_for_problem(cluster: &mut Cluster, load: &Load, text: &str, metric
     .await;
 }
 
-/// Stops the sick node in order, so that all of its rows are in the tables, and starts it with damaged ones.
+/// Stops the faulty node gracefully, so that all its rows are in the tables, corrupts some of them,
+/// and restarts it.
 async fn restart_corrupted(cluster: &mut Cluster, tables: &[Table], rows: usize) {
     cluster.node(FAULTY).terminate();
     assert!(cluster.node(FAULTY).wait_for_exit());
@@ -113,7 +115,7 @@ async fn r8_g18_g19_corrupt_rows_in_every_table_are_repaired_without_outage() {
     })
     .await;
 
-    // From here on every majority needs the node that was damaged.
+    // From here on, every majority includes the repaired node.
     cluster.node(0).kill();
     windows.push(
         Window::until_acknowledged(&load, "another node killed".to_owned(), ACKS_PER_FAULT).await,
@@ -135,7 +137,8 @@ async fn r8_g18_g19_corrupt_rows_in_every_table_are_repaired_without_outage() {
     drain_and_check(&load, clients, &windows).await;
 }
 
-/// The node's reserve is nearly all of the free disk, so a file of a GiB or two fills the disk for it alone.
+/// The node's reserve covers nearly all free space, so a file of one or two GiB makes the disk full
+/// for that node only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r9_g19_full_disk_causes_no_outage_and_node_catches_up() {
     let _guard = CLUSTER_LOCK.lock().await;

@@ -1,4 +1,5 @@
-//! A member that is away for long rests: the others need not remember what it has missed.
+//! A member that stays offline for long is excluded, so that the other members need not track what
+//! it has missed.
 
 use crate::CLUSTER_LOCK;
 use crate::cluster::{Cluster, NODES};
@@ -10,10 +11,10 @@ use serde_json::json;
 use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// For a whole change of the layout, or until keys are looked at.
+/// Long enough for a complete layout change or a run of the key garbage collector.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Whether no change of the layout is under way, and these members rest.
+/// Returns whether no layout change is in progress and exactly these members are excluded.
 async fn are_excluded(load: &Load, node: usize, expected_ids: &[&str]) -> bool {
     let options = (None, REQUEST_TIMEOUT);
     let reply = load.call(node, Method::GET, "cluster/layout", None, options).await;
@@ -23,7 +24,7 @@ async fn are_excluded(load: &Load, node: usize, expected_ids: &[&str]) -> bool {
     layout["change"].is_null() && excluded.eq(expected_ids)
 }
 
-/// Whether a member that rested is back, and still copies.
+/// Returns whether an excluded member has returned and is still copying data.
 async fn is_rejoining(load: &Load, node: usize, node_id: &str) -> bool {
     let options = (None, REQUEST_TIMEOUT);
     let reply = load.call(node, Method::GET, "cluster/layout", None, options).await;
@@ -31,8 +32,8 @@ async fn is_rejoining(load: &Load, node: usize, node_id: &str) -> bool {
     layout["change"]["kind"] == "join" && layout["change"]["node"] == node_id
 }
 
-/// The member that dies has a message that is settled and forgotten when it comes back. By then another
-/// member is gone: the two that are left have to do.
+/// The killed member stores a message that has been settled and garbage-collected by the time it
+/// returns. Another member is down by then, so the remaining two must form the majority.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f1_rejoining_member_does_not_resurrect_settled_messages() {
     let _guard = CLUSTER_LOCK.lock().await;
@@ -72,7 +73,8 @@ async fn f1_rejoining_member_does_not_resurrect_settled_messages() {
     }
     cluster.node(0).kill();
     cluster.start(offline).await;
-    // The member copies what it is to keep, and votes meanwhile: the other one that is left needs it.
+    // The member votes while it copies its data, because the only other running member needs it for
+    // a majority.
     eventually("the member starts rejoining", TIMEOUT, async || {
         is_rejoining(&load, offline, &node_id).await
     })

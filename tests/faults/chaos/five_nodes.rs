@@ -1,5 +1,5 @@
-//! Five processes of which two die: for a while, and at last for good.
-//! `CHAOS_PAIRS=10 cargo test --release --test chaos five` goes through every pair.
+//! Kills two of five processes, first temporarily and then permanently.
+//! `CHAOS_PAIRS=10 cargo test --release --test chaos five` covers every pair.
 
 use crate::cluster::Cluster;
 use crate::common::eventually::eventually;
@@ -13,15 +13,16 @@ use std::time::Instant;
 use tertulia_base::limits::RECORD_CACHE_TTL;
 
 const NODE_COUNT: usize = 5;
-/// All pairs. The first two have four different nodes.
+/// All pairs of nodes. The first two pairs are disjoint.
 const PAIRS: [[usize; 2]; 10] =
     [[0, 1], [2, 4], [0, 3], [1, 2], [3, 4], [0, 2], [1, 3], [0, 4], [2, 3], [1, 4]];
-/// How many pairs die, unless `CHAOS_PAIRS` says another number.
+/// Number of pairs to kill, unless `CHAOS_PAIRS` is set.
 const PAIRS_IN_CI: usize = 2;
-/// Queues with three copies: enough that some have two of them on any pair, and some have not.
+/// Number of queues with three replicas. It is large enough that, for any pair of nodes, some
+/// queues are on both and some are not.
 const QUEUES: usize = 40;
 
-/// A queue, and the nodes that keep its copies.
+/// A queue and the nodes that store its replicas.
 struct PlacedQueue {
     path: String,
     replicas: Vec<usize>,
@@ -43,7 +44,7 @@ impl PlacedQueue {
         !dead.iter().all(|node| self.replicas.contains(node))
     }
 
-    /// Sends through one node, and receives that message through another one.
+    /// Sends a message through one node and receives it through another.
     async fn assert_available(&self, load: &Load, [sender, consumer]: [usize; 2]) {
         let request = json!({ "messages": [{ "body": "hello" }] });
         load.call_ok(sender, Method::POST, &format!("{}/messages", self.path), request).await;
@@ -54,12 +55,13 @@ impl PlacedQueue {
     }
 }
 
-/// The user who signs in again and again. Beyond 100 sessions a user's oldest ends, so it is not the clients' user.
+/// Returns the credentials for repeated logins. The clients use a different user, because a user's
+/// oldest session is revoked beyond 100 sessions.
 fn login_user() -> Value {
     json!({ "username": "visitor", "password": PASSWORD })
 }
 
-/// Kills two nodes; returns the others once each of them has noticed.
+/// Kills two nodes, waits until all survivors have noticed, and returns the survivors.
 async fn kill(cluster: &mut Cluster, load: &Load, dead: [usize; 2]) -> Vec<usize> {
     dead.iter().for_each(|node| cluster.node(*node).kill());
     let survivors: Vec<usize> = (0..NODE_COUNT).filter(|node| !dead.contains(node)).collect();
@@ -74,8 +76,8 @@ async fn kill(cluster: &mut Cluster, load: &Load, dead: [usize; 2]) -> Vec<usize
     survivors
 }
 
-/// Every name, every sign-in and each queue with a majority works, without a single refusal, for longer than
-/// a node believes records whose homes it has not heard from.
+/// Asserts that metadata changes, logins and all queues with a majority work without a single
+/// error, for longer than a node trusts cached records without contacting their acceptors.
 async fn assert_rest_available(
     cluster: &Cluster,
     load: &Load,
@@ -130,7 +132,7 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
     }
     drain_and_check(&load, clients, &[]).await;
 
-    // Two that hold the majority of a queue are lost for good, and leave together.
+    // Permanently lose two nodes that form a queue's majority, and remove both.
     let dead = [queues[0].replicas[0], queues[0].replicas[1]];
     let survivors = kill(&mut cluster, &load, dead).await;
     let request = async |node: usize, accept_loss: bool| {

@@ -1,5 +1,5 @@
-//! How long the service is interrupted when nodes die, freeze and come back. Measured and printed; a test
-//! fails only where it takes far too long.
+//! Measures and prints how long service is interrupted when nodes are killed, frozen and restored.
+//! A test fails only if an interruption is far too long.
 
 use crate::CLUSTER_LOCK;
 use crate::cluster::{Cluster, NODES};
@@ -12,21 +12,22 @@ use serde_json::json;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Each queue has its replicas in another order: any node is the dispatcher of some.
+/// Queues differ in replica order, so every node is the dispatcher of some of them.
 const QUEUES: usize = 8;
 /// A longer interruption is a failure on any machine.
 const GAP_MAX: Duration = Duration::from_secs(10);
-/// An answer takes no longer, beside what was asked to wait, and what a loaded machine adds.
+/// The maximum response time, excluding the requested long poll time and allowing for a loaded
+/// machine.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(12);
 
-/// The median and the 99th percentile, in ms.
+/// Returns the median and the 99th percentile in milliseconds.
 fn percentiles(mut gaps: Vec<Duration>) -> (u128, u128) {
     gaps.sort_unstable();
     let percentile = |percent: usize| gaps[(gaps.len() * percent).div_ceil(100) - 1].as_millis();
     (percentile(50), percentile(99))
 }
 
-/// Sends one message, and repeats that under its key until it is stored.
+/// Sends one message, retrying with the same key until it is stored.
 async fn send(load: &Load, node: usize, queue: &str, key: &str) {
     let path = format!("queues/{queue}/messages");
     let request = json!({ "messages": [{ "body": key }] });
@@ -42,7 +43,7 @@ async fn send(load: &Load, node: usize, queue: &str, key: &str) {
     }
 }
 
-/// Receives and acknowledges one message, and repeats the request until there is one. Returns when it came.
+/// Polls until a message arrives, and acks it. Returns its arrival time and body.
 async fn receive(load: Arc<Load>, node: usize, queue: String) -> (Instant, String) {
     let path = format!("queues/{queue}/leases");
     loop {
@@ -62,7 +63,7 @@ async fn receive(load: Arc<Load>, node: usize, queue: String) -> (Instant, Strin
     }
 }
 
-/// Returns when a receiver waits at each queue.
+/// Waits until each queue has a waiting consumer.
 async fn wait_for_consumers(load: &Load, node: usize, queues: &[String]) {
     for queue in queues {
         let path = format!("queues/{queue}");

@@ -1,6 +1,6 @@
-//! A cluster of one node takes in two more while clients work, and one of the three is killed meanwhile.
-//! `CHAOS_GROWTHS=20 cargo test --release --test chaos growing` goes through every node and moment;
-//! `CHAOS_FIRST=14` begins with that growth.
+//! A single-node cluster grows to three nodes under load, and one of the three is killed during the
+//! change. `CHAOS_GROWTHS=20 cargo test --release --test chaos growth` covers every node and phase.
+//! `CHAOS_FIRST=14` starts at that scenario.
 
 use crate::cluster::{Cluster, NODES};
 use crate::common::eventually::eventually;
@@ -11,15 +11,17 @@ use reqwest::Method;
 use serde_json::json;
 use std::time::Duration;
 
-/// How many growths, unless `CHAOS_GROWTHS` says another number.
+/// Number of scenarios to run, unless `CHAOS_GROWTHS` is set.
 const DEFAULT_RUNS: usize = 1;
-/// How many queues are there before the cluster grows; as many others were deleted before.
+/// Number of queues that exist before the cluster grows. The same number are created and deleted
+/// beforehand.
 const QUEUES: usize = 10;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The phase of the change in which a node dies; the last one: the new nodes are members.
+/// The phases of the change in which a node is killed. In the last one, the new nodes are already
+/// members.
 const PHASES: [&str; 3] = ["joint", "copy", "done"];
 
-/// Which node dies in which phase, and whether both new nodes join in one change.
+/// Specifies which node is killed in which phase, and whether both new nodes join in one change.
 #[derive(Clone, Copy, Debug)]
 struct Scenario {
     victim: usize,
@@ -28,19 +30,20 @@ struct Scenario {
 }
 
 impl Scenario {
-    /// The first nine differ in node and moment; in the next nine the new nodes join one by one.
+    /// The first nine scenarios cover each node and phase. The next nine repeat them with the new
+    /// nodes joining one at a time.
     fn nth(n: usize) -> Self {
         let phase = PHASES[(n + n / NODES) % PHASES.len()];
         Self { victim: (n + 1) % NODES, phase, joins_together: (n / 9).is_multiple_of(2) }
     }
 
-    /// Whether the nodes that are left are enough.
+    /// Returns whether the surviving nodes can still make progress.
     fn keeps_majority(self) -> bool {
         self.victim > 0 && (self.joins_together || self.phase != "done" || self.victim > 1)
     }
 }
 
-/// The phase of the change under way, as the first node knows it.
+/// Returns the phase of the current layout change, as reported by the first node.
 async fn current_phase(load: &Load) -> String {
     let options = (None, Duration::from_secs(10));
     match load.call(0, Method::GET, "cluster/layout", None, options).await {

@@ -1,5 +1,5 @@
-//! Clients that send, receive and settle through all nodes at once. They record all that they do in the
-//! form that `common::check` reads.
+//! Clients that concurrently send, receive and settle through all nodes. They record every
+//! operation in the format that `common::check` reads.
 
 use crate::common::check::{Line, Op, Outcome};
 use crate::common::eventually::eventually;
@@ -14,32 +14,32 @@ use tokio::task::JoinSet;
 
 pub const QUEUES: [&str; 2] = ["jobs", "turns"];
 const CLIENTS: u64 = 10;
-/// The longest a client waits for an answer, beside what it asked to wait.
+/// How long a client waits for a response, in addition to the requested long poll time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// For how long queues may take to run empty after the last fault.
+/// How long the queues may take to drain after the last fault.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A workload: how often clients do what.
+/// A workload, defined by the relative frequency of each operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Mix {
     pub name: &'static str,
-    /// Of ten clients, how many do nothing but send now and then.
+    /// How many of the ten clients only send, at a low rate.
     senders: u64,
-    /// Of ten operations of the other clients, how many send.
+    /// How many of every ten operations of the other clients are sends.
     sends: u64,
-    /// How many of these send under keys.
+    /// How many of those sends have an idempotency key.
     keyed: u64,
-    /// How many of these publish on a topic that both queues read.
+    /// How many of those sends publish to a topic that feeds both queues.
     published: u64,
-    /// Messages in one send, and in one receive, at most.
+    /// Maximum number of messages per send and per receive.
     batch: u64,
-    /// Of ten receives, how many take a message without a lease.
+    /// How many of every ten receives use `auto_ack`.
     auto_acks: u64,
-    /// Of twenty leases, how many are left to lapse.
+    /// How many of every twenty leases are left to expire.
     expirations: u64,
-    /// Of three operations, how many are done at the queue that keeps the order of groups.
+    /// How many of every three operations use the queue with group ordering.
     ordered: u64,
-    /// For how many seconds a receiver waits at most.
+    /// Maximum long poll time in seconds.
     wait_s: u64,
 }
 
@@ -69,7 +69,7 @@ pub const MIXES: [Mix; 8] = [
     Mix { name: "waiting", senders: 3, sends: 0, keyed: 0, batch: 1, wait_s: 5, ..MIXED },
 ];
 
-/// What is sent under a key.
+/// A send with an idempotency key.
 #[derive(Clone)]
 struct KeyedSend {
     queue: &'static str,
@@ -77,7 +77,7 @@ struct KeyedSend {
     body: String,
 }
 
-/// What all clients share.
+/// State shared by all clients.
 pub struct Load {
     client: reqwest::Client,
     urls: Vec<String>,
@@ -88,7 +88,7 @@ pub struct Load {
     is_stopped: AtomicBool,
 }
 
-/// A message under a lease.
+/// A leased message.
 struct Leased {
     queue: &'static str,
     body: String,
@@ -97,11 +97,11 @@ struct Leased {
 }
 
 impl Load {
-    /// Registers a user, logs in and makes the queues, each at another node.
+    /// Registers a user, logs in and creates the queues, using a different node for each step.
     pub async fn new(cluster: &crate::cluster::Cluster) -> Arc<Self> {
         let mut load = Self::without_session(cluster.client(), cluster.urls());
         let credentials = json!({ "username": "alice", "password": PASSWORD });
-        // The token of the last node that has started is valid at the first.
+        // The setup token of the last node that started is valid on the first node.
         let token = (0..3).rev().map(|node| cluster.node_dir(node).join("data/setup-token"));
         let token = token.filter_map(|file| std::fs::read_to_string(file).ok()).next().unwrap();
         let registration =
@@ -110,7 +110,8 @@ impl Load {
         let (status, session) = load.call_ok(1, Method::POST, "sessions", credentials).await;
         assert_eq!(status, 201);
         load.token = session["token"].as_str().unwrap().to_owned();
-        // No message dies here: for a moment a dead one is in none of a queue's counts.
+        // Dead-lettering is disabled, because a message being dead-lettered is briefly missing from
+        // the queue's stats.
         let unordered_config =
             json!({ "max_failures": 0, "backoff_max_seconds": 1, "lease_seconds": 5 });
         let ordered_config = json!({ "max_failures": 0, "backoff_max_seconds": 1, "lease_seconds": 5, "ordering": "group" });
@@ -118,7 +119,7 @@ impl Load {
             let path = format!("queues/{queue}");
             assert_eq!(load.call_ok(2, Method::PUT, &path, config).await.0, 201);
         }
-        // A published message comes to both queues.
+        // A published message is delivered to both queues.
         assert_eq!(load.call_ok(0, Method::PUT, "topics/news", json!({})).await.0, 201);
         for queue in QUEUES {
             let path = format!("topics/news/subscriptions/to-{queue}");
@@ -140,7 +141,7 @@ impl Load {
         }
     }
 
-    /// Logs in once more at a node, where the sessions from before have ended.
+    /// Asserts that the previous session is no longer valid on a node, and logs in again.
     pub async fn log_in_again(&self, node: usize) -> Self {
         let options = (None, Duration::from_secs(40));
         let reply = self.call(node, Method::GET, "queues", None, options).await;
@@ -156,7 +157,7 @@ impl Load {
         u64::try_from(self.started_at.elapsed().as_nanos()).unwrap()
     }
 
-    /// Sends one request to a node, at a path below `/v1`.
+    /// Sends one request to a node. `path` is relative to `/v1`.
     pub async fn call(
         &self,
         node: usize,
@@ -190,7 +191,7 @@ impl Load {
         }
     }
 
-    /// Sends a request that has to succeed.
+    /// Sends a request, and panics unless it succeeds.
     pub async fn call_ok(
         &self,
         node: usize,
@@ -206,13 +207,12 @@ impl Load {
         }
     }
 
-    /// The id of a node.
     pub async fn node_id(&self, node: usize) -> String {
         let (_, cluster) = self.call_ok(node, Method::GET, "cluster", json!({})).await;
         cluster["node"].as_str().unwrap().to_owned()
     }
 
-    /// Orders that a new node takes the place of a lost one.
+    /// Requests that a new node replace a lost one.
     pub async fn replace(&self, old_id: &str, new_id: &str) {
         let change = json!({ "kind": "replace", "node": old_id, "new_node": new_id });
         let (status, change) =
@@ -220,8 +220,8 @@ impl Load {
         assert_eq!(status, 202, "{change}");
     }
 
-    /// Orders that a new node becomes a member. A member that was just started again may not be reached
-    /// yet: the order is repeated, as the answer says.
+    /// Requests that a new node join the cluster. Retries on 503, because a member that has just
+    /// restarted may not be reachable yet.
     pub async fn join(&self, node_id: &str) {
         let change = json!({ "kind": "join", "node": node_id });
         let is_accepted = async || {
@@ -252,7 +252,7 @@ impl Load {
         self.history.lock().unwrap().extend(completed);
     }
 
-    /// All that the clients have recorded.
+    /// Returns everything that the clients have recorded.
     pub fn history(&self) -> Vec<Line> {
         self.history.lock().unwrap().clone()
     }
@@ -262,7 +262,6 @@ impl Load {
         Client { load, process, rng, count: 0, avoided: None }
     }
 
-    /// Sets the clients to work.
     pub fn start_clients(self: &Arc<Self>, mix: Mix) -> JoinSet<()> {
         let mut clients = JoinSet::new();
         for process in 0..CLIENTS {
@@ -271,8 +270,8 @@ impl Load {
         clients
     }
 
-    /// Ends the clients, then takes all that is left out of the queues. `healed_ns`: when the last fault
-    /// was over.
+    /// Stops the clients and drains the queues. `healed_ns` is the time at which the last fault
+    /// ended.
     pub async fn drain(self: &Arc<Self>, mut clients: JoinSet<()>, healed_ns: u64) {
         self.is_stopped.store(true, Ordering::SeqCst);
         while let Some(result) = clients.join_next().await {
@@ -285,13 +284,14 @@ impl Load {
     }
 }
 
-/// A client that does one thing at a time, each at any node.
+/// A client that runs one operation at a time, each on a random node.
 struct Client {
     load: Arc<Load>,
     process: u64,
     rng: SeededRng,
     count: u64,
-    /// A node that did not answer, and until when it is avoided: as a load balancer does.
+    /// A node that did not respond, and the time until which the client avoids it, as a load
+    /// balancer would.
     avoided: Option<(usize, Instant)>,
 }
 
@@ -341,7 +341,7 @@ impl Client {
         self.load.record(lines, &outcomes);
     }
 
-    /// One message for both queues.
+    /// Publishes one message, which goes to both queues.
     async fn publish(&mut self) {
         self.count += 1;
         let body = format!("p{}-{}", self.process, self.count);
@@ -352,7 +352,7 @@ impl Client {
         self.load.record(lines, &[outcome; QUEUES.len()]);
     }
 
-    /// Takes one message without a lease.
+    /// Receives one message with `auto_ack`.
     async fn receive_auto_ack(&mut self, queue: &'static str, wait_s: u64) {
         let request = json!({ "max_messages": 1, "auto_ack": true, "wait_seconds": wait_s });
         let mut line = self.line(Op::Take, queue, "");
@@ -373,7 +373,7 @@ impl Client {
         }
     }
 
-    /// Sends under a new key, or repeats one of the last keyed sends, which may still be under way.
+    /// Sends with a new key, or repeats a recent keyed send, which may still be in flight.
     async fn send_keyed(&mut self, queue: &'static str) {
         let send = {
             let mut keyed = self.load.keyed.lock().unwrap();
@@ -446,7 +446,7 @@ impl Client {
         }
         for leased in self.receive(queue, max, (lease_s, wait_s)).await {
             match self.rng.below(20) {
-                // A consumer that is gone, or outlives its lease.
+                // The consumer crashes, or acks after its lease has expired.
                 n if n < mix.expirations => {
                     if n % 2 == 1 {
                         tokio::time::sleep(Duration::from_secs(lease_s)).await;
@@ -486,7 +486,7 @@ impl Client {
         matches!(reply, Reply::Response(200, view) if is_empty(&view["stats"]))
     }
 
-    /// Takes all messages, until the queue says that it has none.
+    /// Receives and acks messages until the queue's stats show that it is empty.
     async fn drain(mut self, queue: &'static str, healed_ns: u64) {
         let mut line = self.line(Op::Drain, queue, "");
         line.invoked_ns = healed_ns;
@@ -500,7 +500,7 @@ impl Client {
             if !leased.is_empty() {
                 continue;
             }
-            // No message is on its way from the topic any more, and then the queue itself is empty.
+            // Check the subscription first, because it may still deliver messages to the queue.
             let link = format!("topics/news/subscriptions/to-{queue}");
             if self.is_empty(&link).await && self.is_empty(&format!("queues/{queue}")).await {
                 outcome = Outcome::Done;

@@ -1,6 +1,7 @@
-//! Three real processes over real TLS and real disks, while clients work through all of them: they are
-//! killed one by one and all at once, frozen, and one loses its disk. The laws of `common::check::invariants`
-//! judge what clients saw; while a majority lives, some requests have to succeed.
+//! Chaos tests with three real processes, real TLS and real disks. While clients use all nodes, the
+//! nodes are killed one at a time and all together, frozen, and one loses its disk.
+//! `common::check::invariants` checks the clients' history, and some requests must succeed whenever
+//! a majority is up.
 #![allow(clippy::unwrap_used)]
 
 mod cells;
@@ -27,15 +28,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// One cluster at a time: each has the machine for itself.
+/// Runs one cluster at a time, so that each has the whole machine.
 static CLUSTER_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 const KILL_TIME: Duration = Duration::from_secs(2);
-/// Time for a whole change of the layout.
+/// Long enough for a complete layout change.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const FREEZE_TIME: Duration = Duration::from_secs(5);
 
-/// A time in which something was wrong and a majority lived.
+/// A period during which a fault was active and a majority was up.
 struct Window {
     description: String,
     from_ns: u64,
@@ -43,14 +44,15 @@ struct Window {
 }
 
 impl Window {
-    /// A window of this length, from now on.
+    /// Sleeps for `duration`, and returns that period as a window.
     async fn for_duration(load: &Load, description: String, duration: Duration) -> Self {
         let from_ns = load.now_ns();
         tokio::time::sleep(duration).await;
         Self { description, from_ns, to_ns: load.now_ns() }
     }
 
-    /// A window that lasts until clients have had so many sends and settlements acknowledged in it.
+    /// Returns a window that lasts until `count` sends and settlements have been acknowledged in
+    /// it.
     async fn until_acknowledged(load: &Load, description: String, count: usize) -> Self {
         let from_ns = load.now_ns();
         let current = || Self { description: description.clone(), from_ns, to_ns: load.now_ns() };
@@ -61,7 +63,8 @@ impl Window {
         current()
     }
 
-    /// How many sends and settlements began and were acknowledged in this window.
+    /// Returns the number of sends and settlements that started and were acknowledged in this
+    /// window.
     fn acknowledged(&self, history: &[Line]) -> usize {
         let is_in_window = |line: &&Line| {
             matches!(line.outcome, Outcome::Stored | Outcome::Done)
@@ -72,7 +75,8 @@ impl Window {
     }
 }
 
-/// Ends the clients, empties the queues, and checks that no law was broken and work went on in every window.
+/// Stops the clients, drains the queues, and asserts that no invariant was violated and that every
+/// window made progress.
 async fn drain_and_check(
     load: &Arc<Load>,
     clients: JoinSet<()>,
@@ -93,7 +97,8 @@ async fn drain_and_check(
     findings.counts
 }
 
-/// Checks a history against the laws, and prints all lines about messages that break one.
+/// Checks a history against the invariants, and prints all lines about the messages that violate
+/// one.
 fn check_history(history: &[Line]) -> Findings {
     let drain_ns = u64::try_from(DRAIN_TIMEOUT.as_nanos()).unwrap();
     let findings = invariants::check(history, Bounds { early_per_mille: 0, drain_ns });
@@ -119,7 +124,7 @@ async fn g1_g3_g4_g5_g8_g16_g17_g19_guarantees_hold_under_faults() {
     run_faults(cluster, load, clients).await;
 }
 
-/// A cluster that has grown from one node keeps the same promises as one that three nodes formed.
+/// A cluster that grew from one node gives the same guarantees as one bootstrapped with three.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g16_guarantees_hold_after_growing_from_one_node() {
     let _guard = CLUSTER_LOCK.lock().await;
@@ -130,7 +135,7 @@ async fn g16_guarantees_hold_after_growing_from_one_node() {
     run_faults(cluster, load, clients).await;
 }
 
-/// Makes the other nodes members, one by one.
+/// Joins the other nodes to the cluster, one at a time.
 async fn grow(cluster: &Cluster, load: &Load) {
     for node in 1..NODES {
         let problem = cluster.wait_for_readyz(node, 503).await;
@@ -139,7 +144,7 @@ async fn grow(cluster: &Cluster, load: &Load) {
     }
 }
 
-/// Lets one fault after another befall three processes while clients work.
+/// Injects a series of faults into three processes while the clients run.
 async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>) {
     let mut windows = Vec::new();
     for node in 0..NODES {
@@ -156,14 +161,15 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
     cluster.start_all().await;
     windows
         .push(Window::for_duration(&load, "after killing all nodes".to_owned(), KILL_TIME).await);
-    // A node with an emptied disk is harmless: it has no vote, says so, and serves clients by the others.
+    // A node with a wiped disk is harmless: it does not vote, reports that it is not a member, and
+    // forwards client requests.
     let old_id = load.node_id(NODES - 1).await;
     cluster.wipe(NODES - 1);
     cluster.start(NODES - 1).await;
     let problem = cluster.wait_for_readyz(NODES - 1, 503).await;
     assert_eq!(problem["code"], "not-a-member");
     windows.push(Window::for_duration(&load, "one node wiped".to_owned(), KILL_TIME).await);
-    // The new node takes the place of the lost one, and one of the others may die again [G16].
+    // Once the new node has replaced the lost one, the cluster tolerates another failure [G16].
     load.replace(&old_id, problem["node"].as_str().unwrap()).await;
     cluster.wait_for_readyz(NODES - 1, 200).await;
     cluster.node(0).kill();
@@ -176,8 +182,8 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
     );
 }
 
-/// H4: a node's folder is restored from an older copy. The node finds out before it votes on anything,
-/// keeps its data, and begins anew only once it was removed from the layout.
+/// H4: a node's data directory is restored from an older backup. The node detects this before it
+/// votes, keeps its data, and starts over only after it has been removed from the layout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
     let _guard = CLUSTER_LOCK.lock().await;
@@ -194,7 +200,7 @@ async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
     cluster.wait_for_readyz(node, 200).await;
     cluster.node(node).kill();
     common::rows::write_store(&store, &backup);
-    // With the file `member`, the node would replace itself.
+    // With the `member` file present, the node would replace itself.
     drop(std::fs::remove_file(data.join("member")));
     let stderr = cluster.start_expecting_failure(node).await;
     assert!(stderr.contains("an older copy"), "{stderr}");
@@ -219,7 +225,7 @@ async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
     cluster.start(node).await;
     assert_eq!(cluster.wait_for_readyz(node, 503).await["code"], "not-a-member");
     assert_eq!(count_obsolete(), 1, "the old store must be preserved");
-    // The node stays a new one after a restart.
+    // The node is still a non-member after a restart.
     cluster.node(node).kill();
     cluster.start(node).await;
     assert_eq!(cluster.wait_for_readyz(node, 503).await["code"], "not-a-member");

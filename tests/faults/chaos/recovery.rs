@@ -1,4 +1,4 @@
-//! Most disks of a cluster are lost; the data of one member becomes a cluster of its own.
+//! Recovery after a majority of the disks is lost: one member's data becomes a single-node cluster.
 
 use crate::cluster::{Cluster, NODES};
 use crate::common::eventually::eventually;
@@ -11,7 +11,7 @@ use reqwest::Method;
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-/// Takes all messages that are there, for good.
+/// Receives all available messages with `auto_ack`, and returns their bodies.
 async fn receive_all(load: &Load, node: usize) -> Vec<String> {
     let request = json!({ "max_messages": 10, "auto_ack": true, "wait_seconds": 1 });
     let (_, response) = load.call_ok(node, Method::POST, "queues/kept/leases", request).await;
@@ -36,7 +36,8 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
     let old_token = next_fencing_token(&load, 1).await;
     let (_, old_status) = load.call_ok(0, Method::GET, "cluster", json!({})).await;
 
-    // The member that is left says which are away, and how to go on, though no user can log in any more.
+    // The surviving member reports which members are offline and how to recover, even though users
+    // can no longer log in.
     let last = NODES - 1;
     let offline_ids = [load.node_id(0).await, load.node_id(1).await];
     (0..last).for_each(|node| cluster.node(node).kill());
@@ -51,7 +52,7 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
         cluster.wait_for_readyz(node, 200).await;
     }
 
-    // As long as the others can go on, a recovery is refused.
+    // Recovery is rejected while the cluster can still form a majority.
     cluster.node(last).kill();
     let stderr = cluster.recover(last, &[]).await.unwrap_err();
     assert!(stderr.contains("2 of the other members responded"), "{stderr}");
@@ -87,7 +88,7 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
     .await;
     assert!(next_fencing_token(&load, last).await > old_token, "fencing tokens must increase");
 
-    // New nodes join as they join any cluster.
+    // New nodes join the recovered cluster in the usual way.
     for node in 0..last {
         cluster.start(node).await;
         let node_id = cluster.wait_for_readyz(node, 503).await["node"].as_str().unwrap().to_owned();
@@ -119,8 +120,8 @@ async fn send(load: &Load, node: usize, body: &str, durability: &str) {
     load.call_ok(node, Method::POST, &path, request).await;
 }
 
-/// Two members have acknowledged what the third never heard of. Then only the third one's disk can go on,
-/// and the stores of the others can still be read.
+/// Two members acknowledge writes that the third never receives. Only the third can then be
+/// recovered, but the other two stores are still readable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g17_recovery_merges_data_from_other_stores() {
     let _guard = CLUSTER_LOCK.lock().await;
@@ -162,9 +163,9 @@ async fn g17_recovery_merges_data_from_other_stores() {
     assert_eq!(bodies, ["one", "two"]);
 }
 
-/// Three disks are restored, each from another moment. In whatever order the nodes start, the two older
-/// ones find out, and none answers with less than it had acknowledged. The latest one goes on when the
-/// operator decides that.
+/// Three disks are restored from backups taken at different times. In any start order, the two
+/// older nodes detect this, and no node serves less data than it had acknowledged. The most recent
+/// one resumes only when the operator recovers it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r4_g17_three_stale_backups_need_manual_recovery_in_any_start_order() {
     let _guard = CLUSTER_LOCK.lock().await;
@@ -185,7 +186,8 @@ async fn r4_g17_three_stale_backups_need_manual_recovery_in_any_start_order() {
         cluster.kill_all();
         for (node, backup) in backups.iter().enumerate() {
             write_store(&cluster.store_dir(node), backup);
-            // With this file, the older ones would set their stores aside and wait instead of exiting.
+            // With this file present, the older nodes would move their stores aside and wait
+            // instead of exiting.
             drop(std::fs::remove_file(cluster.node_dir(node).join("data/member")));
         }
         for node in start_order {
@@ -213,7 +215,7 @@ async fn r4_g17_three_stale_backups_need_manual_recovery_in_any_start_order() {
     assert_eq!(bodies, ["0", "1"], "the third message was sent after the last backup");
 }
 
-/// A machine was copied with its disk, and the copy is started beside it.
+/// A machine is cloned with its disk, and the clone is started while the original is running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r4_g17_clone_of_running_node_fails_to_start() {
     let _guard = CLUSTER_LOCK.lock().await;

@@ -1,4 +1,5 @@
-//! Damage anywhere in the file of the tables: flipped bits, zeroed, swapped and unreadable pages, truncation.
+//! Corruption anywhere in the tables file: flipped bits, truncation, and zeroed, swapped or
+//! unreadable pages.
 
 use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, files_of, image_of};
 use crate::{Model, TABLES, apply, contents, open, put, start, submit};
@@ -15,13 +16,15 @@ fn key(n: u32) -> Vec<u8> {
     format!("key {n:05}").into_bytes()
 }
 
-/// Every `step`th row of all tables. Versions have the same size, so old copies of a page have the same keys.
+/// Returns writes for every `step`th row of all tables. All versions have the same size, so old
+/// copies of a page contain the same keys.
 fn rows(version: u8, step: usize) -> Vec<RowOp> {
     let row = |n| TABLES.map(|table| put(table, &key(n), &[version; 60]));
     (0..ROWS).step_by(step).flat_map(row).collect()
 }
 
-/// Runs a store until it has made a checkpoint of `ops`. Returns whether the commit was acknowledged.
+/// Commits `ops` and closes the store, which checkpoints them. Returns whether the commit was
+/// acknowledged.
 async fn write(store: OpenStore, ops: Vec<RowOp>) -> bool {
     let store = start(store, 0, 0);
     let is_durable = submit(&store, WriteClass::Growth, ops).unwrap().await.is_ok();
@@ -29,7 +32,7 @@ async fn write(store: OpenStore, ops: Vec<RowOp>) -> bool {
     is_durable
 }
 
-/// The image of a closed store that has had several checkpoints, and its rows.
+/// Returns the image and the rows of a closed store that has had several checkpoints.
 async fn closed_store() -> (Vec<u8>, Model) {
     let (disk, mut model) = (FaultDisk::new(), Model::new());
     for ops in [rows(1, 1), rows(2, 1), rows(3, 7)] {
@@ -39,7 +42,7 @@ async fn closed_store() -> (Vec<u8>, Model) {
     (disk.image(), model)
 }
 
-/// The pages of the tables' file that contain some bytes.
+/// Returns the offsets of the pages in the tables file that contain `bytes`.
 fn pages_with(image: &[u8], bytes: &[u8]) -> Vec<usize> {
     let pages = files_of(image)[0].chunks(PAGE).enumerate();
     let matching = pages.filter(|(_, page)| page.windows(bytes.len()).any(|it| it == bytes));
@@ -53,7 +56,7 @@ fn with_changed_tables(image: &[u8], change: impl FnOnce(&mut Vec<u8>)) -> Fault
     FaultDisk::with_image(image_of([&tables, journal]))
 }
 
-/// Zeroes the leaves that have the row in the middle of each table.
+/// Zeroes the leaf pages that contain the middle row of each table.
 fn without_middle_leaves(image: &[u8]) -> FaultDisk {
     let pages = pages_with(image, &key(ROWS / 2));
     with_changed_tables(image, |file| {
@@ -66,8 +69,8 @@ fn without_middle_leaves(image: &[u8]) -> FaultDisk {
     })
 }
 
-/// Checks that each row is intact, reported as damaged, or in a lost range. Returns how many are in lost ranges, or
-/// `None` if a scan has failed.
+/// Checks that each row is intact, reported as corrupt, or in a lost range. Returns the number of
+/// rows in lost ranges, or `None` if a scan failed.
 fn check(store: &OpenStore, model: &Model, case: &str) -> Option<usize> {
     let ranges = store.lost_ranges().unwrap().expect("no journal write should be lost");
     let mut lost = Some(0);
@@ -130,7 +133,8 @@ async fn r8_corruption_never_causes_silently_missing_or_stale_rows() {
     }
 }
 
-/// Reads and writes a damaged store, and checks that the second start at the latest leaves one that works.
+/// Reads from and writes to a corrupt store, and checks that it works after at most two starts.
+/// Returns the outcome.
 async fn exercise(disk: &FaultDisk, mut model: Model, case: &str) -> &'static str {
     let mut lost = None;
     for version in [4, 5] {
@@ -149,7 +153,7 @@ async fn exercise(disk: &FaultDisk, mut model: Model, case: &str) -> &'static st
     }
 }
 
-/// One bit selects the commit that redb opens, and redb has no checksum over it.
+/// A single bit, which no redb checksum covers, selects the commit that redb opens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_corrupt_header_or_checksum_block_loses_nothing() {
     let (image, model) = closed_store().await;
@@ -186,7 +190,8 @@ async fn r8_corrupt_page_affects_only_its_own_rows() {
     assert!(check(&open(&disk).unwrap(), &model, "not compacted").is_some());
 }
 
-/// The journal has a write into the damaged page, and a `complete` that is older than the rebuild.
+/// The journal contains a write to the corrupt page, and a `clear_data_loss` that predates the
+/// rebuild.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_replay_into_corrupt_page_rebuilds_and_reports_loss() {
     let (image, mut model) = closed_store().await;

@@ -1,4 +1,5 @@
-//! A disk that others fill to the last byte, and one that goes on showing what its fsync has lost.
+//! Tests a disk that other processes fill completely, and a disk whose cache still serves writes
+//! that a failed fsync has lost.
 
 use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift};
 use crate::{Model, apply, contents, open, put, random_ops, start, submit};
@@ -10,7 +11,7 @@ use tertulia_store::{NoSpace, OpenError, OpenStore, RowOp, Store, Table, WriteCl
 
 const RESERVE_BYTES: u64 = 8 << 20;
 
-/// Commits until the store fails or so many are done; keeps the model up with those that were acknowledged.
+/// Submits `count` random commits, and applies the acknowledged ones to the model.
 async fn commit_some(store: &Store, model: &mut Model, rng: &mut Xorshift, count: u64) {
     for _ in 0..count {
         let ops = random_ops(rng);
@@ -20,8 +21,8 @@ async fn commit_some(store: &Store, model: &mut Model, rng: &mut Xorshift, count
     }
 }
 
-/// An fsync fails, the store is opened again on the same machine, and later the power goes. Returns whether all is
-/// there that the second process has read or was acknowledged.
+/// Fails an fsync, reopens the store without a reboot, and later cuts the power. Returns whether
+/// everything that the second process read or had acknowledged survives.
 async fn survives_failed_fsync(
     seed: u64,
     reopen: fn(&FaultDisk) -> Result<OpenStore, OpenError>,
@@ -30,7 +31,8 @@ async fn survives_failed_fsync(
     let store = start(open(&disk).unwrap(), 0, 0);
     commit_some(&store, &mut model, &mut rng, seed % 40).await;
     disk.fail_sync(true);
-    // The fsync of a commit fails, or that of the last checkpoint. So many payloads stay in the journal.
+    // Fail the fsync of either a commit or the final checkpoint. This many payloads are enough to
+    // stay in the journal.
     if !seed.is_multiple_of(4) {
         let ops = (100..190_u8).map(|key| put(Table::Messages, &[key], &[key; 1_000])).collect();
         assert!(submit(&store, WriteClass::Growth, ops).unwrap().await.is_err());

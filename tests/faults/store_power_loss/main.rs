@@ -1,5 +1,5 @@
-//! The store on a disk that fails: power cuts at any moment, fsyncs that fail or never return, flipped bits,
-//! no space left.
+//! Tests the store on a faulty disk: power cuts at any moment, failing or blocked fsyncs, flipped
+//! bits and a full disk.
 #![allow(clippy::unwrap_used)]
 
 mod corrupt_pages;
@@ -24,7 +24,7 @@ use tertulia_store::{
 
 const TABLES: [Table; 3] = [Table::Streams, Table::Messages, Table::Grants];
 const STAMP: &[u8] = b"stamp";
-/// Each submission writes its place in the order to this row.
+/// Each submission writes its position in the submission order to this row.
 const POSITION_KEY: &[u8] = b"hot";
 
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
@@ -35,7 +35,7 @@ fn open(disk: &FaultDisk) -> Result<OpenStore, OpenError> {
     open_with(disk, SMALL_STORE.segment_bytes)
 }
 
-/// `segment_bytes` counts only if the store is new.
+/// Opens the store. `segment_bytes` applies only if the store is new.
 fn open_with(disk: &FaultDisk, segment_bytes: u64) -> Result<OpenStore, OpenError> {
     Store::open(Arc::new(disk.clone()), &StoreSettings { segment_bytes, ..SMALL_STORE })
 }
@@ -93,11 +93,11 @@ fn random_ops(rng: &mut Xorshift) -> Vec<RowOp> {
     (0..rows).map(row).collect()
 }
 
-/// The submissions, in order, and how far they are known to be durable.
+/// The submissions in order, and which of them are known to be durable.
 #[derive(Default)]
 struct History {
     submitted: Vec<Vec<RowOp>>,
-    /// Place in the order (from 1) and commit number of every resolved ticket.
+    /// The position (starting at 1) and commit number of every resolved ticket.
     resolved: Vec<(u64, u64)>,
     unresolved: u64,
 }
@@ -105,7 +105,7 @@ struct History {
 async fn run_submitter(store: Store, history: Arc<Mutex<History>>, seed: u64) {
     let mut rng = Xorshift::new(seed);
     loop {
-        // At times it waits for each ticket, at times it submits several before it waits.
+        // Submit one to three batches before waiting for their tickets.
         let mut tickets = Vec::new();
         for _ in 0..=rng.below(3) {
             let mut ops = random_ops(&mut rng);
@@ -133,11 +133,12 @@ async fn run_submitter(store: Store, history: Arc<Mutex<History>>, seed: u64) {
     }
 }
 
-/// Runs the store on a disk up to a power cut. Returns the disk as the next start finds it.
+/// Runs the store until a power cut. Returns the disk as it would be after a restart, and the
+/// history.
 async fn run_until_power_cut(disk: &FaultDisk, seed: u64) -> (FaultDisk, History) {
     let mut rng = Xorshift::new(seed ^ 0xabcd);
     let history = Arc::new(Mutex::new(History::default()));
-    // Segments that some commits do not fit into, that are soon full, and that are not.
+    // Segment sizes: too small for some commits, quick to fill, and large.
     let segment_bytes = [24 << 10, 64 << 10, 1 << 20][(seed / 3 % 3) as usize];
     let store = start(open_with(disk, segment_bytes).unwrap(), 0, 0);
     let mode = seed % 3;
@@ -156,7 +157,7 @@ async fn run_until_power_cut(disk: &FaultDisk, seed: u64) -> (FaultDisk, History
         }
         1 => tokio::time::sleep(Duration::from_micros(rng.below(20_000))).await,
         _ => {
-            // The power fails while a sync is under way.
+            // The power fails while a sync is in progress.
             tokio::time::sleep(Duration::from_micros(rng.below(10_000))).await;
             disk.hold_sync();
             let blocked_disk = disk.clone();
@@ -192,7 +193,7 @@ fn check(restarted: &FaultDisk, history: &History, seed: u64) -> OpenStore {
         "seed {seed}: commits are out of order"
     );
     assert!(!store.has_data_loss().unwrap(), "seed {seed}: a power cut was reported as data loss");
-    // The first submissions are there, each of them whole, and nothing of later ones.
+    // The store must contain a prefix of the submissions, each of them complete, and nothing else.
     let mut model = Model::new();
     history.submitted[..stored as usize].iter().for_each(|ops| apply(&mut model, ops));
     model.retain(|(table, _), _| *table != Table::Node);
@@ -210,7 +211,7 @@ async fn resolved_tickets_survive_power_cut() {
     for seed in 0..SEEDS {
         let (mut restarted, history) = run_until_power_cut(&FaultDisk::new(), seed).await;
         if seed % 2 == 0 {
-            // The power fails once more while the journal is taken up.
+            // The power fails again during journal replay.
             restarted.cut_power_after(1 + seed / 2 % 40);
             drop(open(&restarted));
             restarted = restarted.power_loss(seed);
@@ -223,7 +224,7 @@ async fn resolved_tickets_survive_power_cut() {
         unresolved += history.unresolved;
         stored_unresolved +=
             stored - history.resolved.iter().map(|(position, _)| *position).max().unwrap_or(0);
-        // The store can be written to again, and the new row is durable too.
+        // The store is writable again, and the new row is durable too.
         let store = start(reopened, commit, 0);
         let ticket = submit(&store, WriteClass::Growth, vec![put(Table::Grants, b"new", b"row")]);
         assert_eq!(ticket.unwrap().await, Ok(commit + 1));
@@ -290,7 +291,7 @@ async fn r7_failed_write_or_sync_stops_the_store() {
             assert_eq!(ticket.await, Err(StoreClosed));
             assert!(*store.failed().borrow());
         }
-        // Nothing is tried again, even when the disk works again.
+        // The store does not retry, even after the disk has recovered.
         fail(&disk, false);
         let operations = disk.operations();
         assert_eq!(submit(50).unwrap().await, Err(StoreClosed));
@@ -307,10 +308,10 @@ async fn r7_failed_write_or_sync_stops_the_store() {
 async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
     let disk = FaultDisk::new();
     let opened = open(&disk).unwrap();
-    // Set before the store starts, as it does not check the free space at every write.
+    // Set the size before the store starts, because it does not check free space on every write.
     disk.set_cap(Some(disk.allocated_bytes() + (180 << 20)));
     let store = start(opened, 0, 16 << 20);
-    // Half of them are too large for a segment.
+    // Half of the bodies are too large for a segment.
     let body = |n: u32| vec![5; [100 << 10, 400 << 10][n as usize % 2]];
     let mut rows = 0u32;
     let error = loop {
@@ -342,7 +343,7 @@ async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
     store.close().await;
 }
 
-/// A key of eight bytes that is easy to find in a file.
+/// Returns an eight-byte key that is easy to find in a file.
 fn known_key(n: u64) -> [u8; 8] {
     (u64::from_be_bytes(*b"key\0\0\0\0\0") + n).to_be_bytes()
 }
@@ -364,7 +365,8 @@ struct FlipOutcomes {
     write_failed: u32,
 }
 
-/// Reads everything in every way. Panics when a value is wrong, or when a row is wrongly absent.
+/// Reads all rows with both gets and scans, and panics if a value is wrong or a row is silently
+/// missing. Returns the numbers of corrupt row errors and corrupt page errors.
 fn read_all(store: &OpenStore, model: &Model, flip: u64) -> (u32, u32) {
     let (mut corrupt_rows, mut corrupt_pages) = (0, 0);
     let mut count = |error: ReadError| match error {
@@ -422,15 +424,16 @@ fn read_all(store: &OpenStore, model: &Model, flip: u64) -> (u32, u32) {
 async fn flipped_bit_never_yields_wrong_data() {
     const FLIPS: u64 = 200;
     let disk = FaultDisk::new();
-    // Large enough for the commit, small enough for its payloads to stay.
+    // The segment is large enough for the commit, and small enough for its payloads to stay in the
+    // journal.
     let store = start(open_with(&disk, 448 << 10).unwrap(), 0, 0);
     let model = known_rows();
     let ops = model.iter().map(|((table, key), value)| put(*table, key, value)).collect();
     submit(&store, WriteClass::Growth, ops).unwrap().await.unwrap();
     store.close().await;
     let image = disk.image();
-    // Only bytes other than zero, so that flips are not wasted on free pages; and every other flip in a key,
-    // where it misleads searches.
+    // Flip only nonzero bytes, so that no flip is wasted on a free page. Every second flip hits a
+    // key, where it can mislead lookups.
     let nonzero: Vec<usize> = (8..image.len()).filter(|offset| image[*offset] != 0).collect();
     let keys: Vec<usize> =
         (0..image.len()).filter(|offset| image[*offset..].starts_with(b"key")).collect();
@@ -463,7 +466,8 @@ async fn flipped_bit_never_yields_wrong_data() {
     assert!(outcomes.corrupt_rows > 20 && outcomes.corrupt_pages > 20, "{outcomes:?}");
 }
 
-/// The damaged row is of the last commit or of an earlier one, and the store was not closed.
+/// The store was not closed, and the corrupt row belongs to either the last commit or an earlier
+/// one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_corrupt_row_after_kill_loses_only_that_row() {
     let disk = FaultDisk::new();

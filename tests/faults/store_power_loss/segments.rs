@@ -1,4 +1,5 @@
-//! What the journal's segments cost and give back, and reads while rows move from them into the tables.
+//! Tests how journal segments use and release disk space, and reads while rows move from segments
+//! into the tables.
 
 use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, files_of};
 use crate::{
@@ -10,7 +11,7 @@ use tertulia_store::{RowOp, Store, Table, WriteClass};
 
 const SEGMENT: u64 = SMALL_STORE.segment_bytes;
 
-/// Whether bytes are in a file.
+/// Returns whether a file contains `bytes`.
 fn contains(file: &[u8], bytes: &[u8]) -> bool {
     file.windows(bytes.len()).any(|it| it == bytes)
 }
@@ -66,7 +67,7 @@ async fn short_lived_messages_use_two_segments_and_skip_the_tables() {
     }
     store.close().await;
     let image = disk.image();
-    // Only the one that waited when its segment ended.
+    // Only a message that is still present when its segment is closed reaches the tables.
     let in_tables = (0..1_000).filter(|n| contains(files_of(&image)[0], &body(*n)[..15])).count();
     assert!((1..=20).contains(&in_tables), "{in_tables}");
 }
@@ -81,7 +82,7 @@ async fn few_long_lived_messages_do_not_pin_segments() {
     }
     assert!(disk.journal_bytes() > 18 * SEGMENT);
     commit(&store, (0..COUNT).filter(|n| n % 100 != 0).map(removal)).await;
-    // Other work, so that checkpoints come.
+    // Unrelated writes trigger checkpoints.
     for _ in 0..100 {
         commit(&store, [put(Table::Grants, b"other", &[0; 60_000])]).await;
     }
@@ -99,7 +100,7 @@ async fn r8_unreadable_segments_keep_payloads_and_do_not_block_checkpoints() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     disk.fail_journal_reads(true);
-    // Each segment is sparse: its payloads would move into the tables.
+    // Each segment is sparse, so its payloads would normally move into the tables.
     for n in 0..40 {
         commit(&store, [message(n), put(Table::Grants, b"other", &[0; 60_000])]).await;
     }
@@ -127,7 +128,7 @@ async fn r9_free_segments_are_released_despite_power_loss() {
     }
 }
 
-/// The file of the tables keeps its length as long as anything lies near its end.
+/// The tables file cannot shrink while any data remains near its end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r9_full_disk_reuses_space_freed_in_the_tables() {
     let disk = FaultDisk::new();
@@ -154,7 +155,7 @@ async fn r9_full_disk_reuses_space_freed_in_the_tables() {
     }
 }
 
-/// A record's index names its rows. The last record is known to be durable by its seal.
+/// A record's index lists its rows. The seal proves that the last record was durable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_corrupt_index_loses_its_commit_and_is_detected() {
     let disk = FaultDisk::new();
@@ -188,7 +189,7 @@ async fn r8_scan_continues_past_corrupt_payloads_before_checkpoint() {
     assert_eq!(sizes, [None, None, None, Some(990), Some(990)]);
 }
 
-/// The process is killed between the write and the fsync of a record, and the next one loses its power.
+/// The process is killed between a record's write and its fsync, and the next process loses power.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r6_replayed_record_is_durable() {
     for seed in 0..10 {
@@ -204,7 +205,7 @@ async fn r6_replayed_record_is_durable() {
     }
 }
 
-/// Rows are in the active segment, in the one of a running checkpoint, and in the tables.
+/// Rows may be in the active segment, in the segment being checkpointed, or in the tables.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_find_committed_rows_in_journal_and_tables() {
     const COMMITS: u64 = 3_000;
@@ -212,7 +213,7 @@ async fn reads_find_committed_rows_in_journal_and_tables() {
     let store = start(open_with(&disk, 64 << 10).unwrap(), 0, 0);
     let reader = std::thread::spawn({
         let store = store.clone();
-        // No segment is used again under a read.
+        // A segment must not be reused during a read.
         move || {
             while let Ok(rows) = store.keys(Table::Messages, Bound::Unbounded, Bound::Unbounded, 99)
             {
@@ -259,7 +260,7 @@ async fn zeros_are_written_ahead_only_after_consecutive_small_commits() {
     assert!(zeros() > 100_000);
 }
 
-/// The file system lets no commit through while it takes blocks back.
+/// The file system blocks commits while it frees blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn free_segments_are_released_one_mebibyte_at_a_time() {
     let disk = FaultDisk::new();
@@ -272,7 +273,8 @@ async fn free_segments_are_released_one_mebibyte_at_a_time() {
     assert_eq!(disk.largest_release_bytes(), 1 << 20);
 }
 
-/// A store whose tables have so many messages under the prefix 1, and 300 each under 0 and 2 in the same segments.
+/// Creates a store with `count` messages under prefix 1, and up to 300 each under prefixes 0 and 2
+/// in the same segments.
 async fn with_three_ranges(count: u32) -> FaultDisk {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
@@ -306,7 +308,7 @@ async fn sweep_removes_range_without_commits_or_payload_reads() {
     assert!(restarted.journal_bytes() < bytes_before / 2, "free segments must be released");
 }
 
-/// The clock is paused, so only the sweep's own timers move it.
+/// The clock is paused, so only the sweep's own timers advance it.
 #[tokio::test(start_paused = true)]
 async fn sweep_pauses_between_steps_unless_disk_is_nearly_full() {
     const PAUSE: Duration = Duration::from_secs(3);
@@ -329,7 +331,7 @@ async fn r6_power_cut_during_sweep_loses_no_other_rows() {
         let mut expected = outside_swept_range(contents(&opened));
         let store = start(opened, 0, 0);
         disk.cut_power_after(1 + seed * seed);
-        // Segments end meanwhile, and those that the sweep frees are used again.
+        // Segments fill up during the sweep, and the ones that it frees are reused.
         let write = async {
             for n in 0..200 {
                 let ops = vec![put(Table::Messages, &[3, n], &[n; 20_000])];

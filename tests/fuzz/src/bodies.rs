@@ -1,5 +1,5 @@
-//! Request bodies: JSON of the REST routes, and the forms and JSON of the MOM routes. No body may take more
-//! memory than a few times its size, however often a part of it is repeated.
+//! Request bodies: JSON for the REST routes, and forms and JSON for the MOM routes. Parsing a body
+//! must not allocate more than a few times its size, however repetitive the body is.
 
 use super::with_alloc_limit;
 use std::io::Write as _;
@@ -11,14 +11,16 @@ use tertulia_api::dto::users::UserPatch;
 use tertulia_api::legacy::{find_row, read_form, read_json};
 use tertulia_base::limits::PARAMETERS_MAX;
 
-/// How often the middle of an input is repeated, if the input's length is a multiple of [`LONG_EVERY`].
+/// Number of times the middle of an input is repeated if the input's length is a multiple of
+/// [`LONG_EVERY`].
 const REPEATS: usize = 5_000;
 const LONG_EVERY: usize = 32;
-/// What the longest lists that a request may have take, in bytes, and the faults that it is told.
+/// Allowance in bytes for the longest lists that a request may contain, and for its validation
+/// errors.
 const LISTS_BYTES: usize = 256 << 10;
 
-/// The input is a body in three lines: its beginning, a middle that is repeated, and its end. In the middle,
-/// `$` stands for the number of the repeat.
+/// Interprets the input as a body in three lines: a prefix, a repeated middle and a suffix. In the
+/// middle, `$` is replaced by the repetition number.
 pub fn check(input: &[u8]) {
     let mut lines = input.splitn(3, |byte| *byte == b'\n');
     let [mut body, middle, end] = [(); 3].map(|()| lines.next().unwrap_or_default().to_vec());
@@ -37,7 +39,7 @@ pub fn check(input: &[u8]) {
     with_alloc_limit(bytes_max, || drop(decode::<SubscriptionConfig>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<UserPatch>(&body)));
     let publish = find_row("POST", "/publishMessage").unwrap();
-    // A byte that is no text becomes three, in a buffer that doubles.
+    // An invalid UTF-8 byte expands to three bytes, in a buffer that grows by doubling.
     let form = with_alloc_limit(2 * bytes_max, || read_form(&body));
     for pairs in
         [form, with_alloc_limit(bytes_max, || read_json(publish, &body))].into_iter().flatten()

@@ -1,4 +1,4 @@
-//! Settings, from a file and from variables.
+//! Settings from a config file and from environment variables.
 
 use super::with_alloc_limit;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -9,7 +9,8 @@ use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 use tertulia_node::config::{Overrides, SettingsError, known_keys, load};
 
-/// The input is a file; its lines like `TERTULIA_…=…` are variables instead.
+/// Interprets the input as a config file. Lines of the form `TERTULIA_…=…` become environment
+/// variables instead.
 pub fn check(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let (variables, file): (Vec<&str>, Vec<&str>) =
@@ -19,7 +20,7 @@ pub fn check(input: &[u8]) {
         .filter_map(|line| line.split_once('='))
         .map(|(name, value)| (name.into(), value.into()))
         .collect();
-    // A file without a disk.
+    // An in-memory file avoids disk I/O.
     let mut memfd = File::from(memfd_create("settings", MemfdFlags::CLOEXEC).unwrap());
     memfd.write_all(file.join("\n").as_bytes()).unwrap();
     let path = PathBuf::from(format!("/proc/self/fd/{}", memfd.as_raw_fd()));
@@ -38,7 +39,7 @@ pub fn check(input: &[u8]) {
         }
         Err(SettingsError::Invalid { key, problem, fix, .. }) => {
             assert!(!problem.is_empty() && !fix.is_empty());
-            // A table may stand where a setting is expected, and the other way round.
+            // The input may have a table where a setting is expected, or vice versa.
             let is_related = |name: &&str| name.starts_with(&key) || key.starts_with(name);
             assert!(known_keys().iter().any(is_related), "error names unknown setting {key}");
         }

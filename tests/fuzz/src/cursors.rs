@@ -1,13 +1,14 @@
-//! Cursors of lists.
+//! Pagination cursors.
 
 use super::{CLUSTER_KEYS, FOREIGN_KEYS, mutate};
 use tertulia_broker::cursors::Paginator;
 
-/// Bytes of a name that a list can be continued behind.
+/// Maximum length in bytes of the name that a cursor can encode.
 const NAME_BYTES_MAX: usize = 257;
 
-/// The input is what a client sends; or the parts of a list and the last name of its page, with
-/// zeros between them, and behind the last zero changes to the cursor.
+/// Interprets the input in two ways: as a cursor sent by a client, and as zero-separated fields.
+/// The fields are the parts that identify a list, the last name on a page, and mutations to apply
+/// to the cursor.
 pub fn check(input: &[u8]) {
     if let Ok(text) = str::from_utf8(input) {
         assert!(
@@ -31,7 +32,7 @@ pub fn check(input: &[u8]) {
         paginator.decode_cursor(&FOREIGN_KEYS, Some(&cursor)).is_err(),
         "accepted another cluster's cursor"
     );
-    // The same bytes, cut into parts elsewhere, are another list.
+    // The same bytes, split into different parts, identify a different list.
     let joined = parts.concat();
     let (merged, extended) = ([&joined[..]], [&parts[..], &[b""]].concat());
     for other in [&merged[..], &extended[..]].into_iter().filter(|other| *other != parts) {

@@ -1,12 +1,13 @@
-//! Filters of subscriptions: as they lie in records, and as people write them.
+//! Subscription filters, both as encoded in records and as written by users.
 
 use super::with_alloc_limit;
 use std::collections::BTreeMap;
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::record::Filter;
 
-/// The input is a record's bytes; or lines: a pattern, a routing key, then attributes like `k=v`,
-/// of which those with `?` before them are the message's alone.
+/// Interprets the input in two ways: as an encoded filter, and as lines holding a pattern, a
+/// routing key and `k=v` attributes. An attribute prefixed with `?` is set only on the message, not
+/// on the filter.
 pub fn check(input: &[u8]) {
     let decoded =
         with_alloc_limit(64 * input.len() + 1_024, || postcard::from_bytes::<Filter>(input).ok());
@@ -34,13 +35,13 @@ pub fn check(input: &[u8]) {
     }
     let has_all = filter.attributes.iter().all(|(name, value)| attributes.get(name) == Some(value));
     let expected = has_all && reference_match(pattern, key.unwrap_or_default());
-    // Each distinct word and attribute takes a node of a tree.
+    // Each distinct segment and attribute allocates a tree node.
     let matcher = with_alloc_limit(256 * input.len() + 4_096, || Matcher::new([&filter]));
     assert_eq!(matcher.matches(key, &attributes, &mut KeyCache::new()) == [0], expected);
 }
 
-/// What patterns mean, by a table: whether the pattern so far stands for the first words of the
-/// key, for each number of them.
+/// Matches `key` against `pattern` by dynamic programming, as a reference for the real matcher.
+/// `matched[n]` is true if the pattern so far matches the first `n` segments of the key.
 fn reference_match(pattern: &str, key: &str) -> bool {
     let segments: Vec<&str> = if key.is_empty() { Vec::new() } else { key.split('.').collect() };
     let mut matched = vec![false; segments.len() + 1];

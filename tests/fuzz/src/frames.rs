@@ -1,4 +1,4 @@
-//! Frames between nodes, and the end that answers them.
+//! RPC frames between nodes, and the server that handles them.
 
 use super::with_alloc_limit;
 use bytes::{Bytes, BytesMut};
@@ -10,10 +10,10 @@ use tertulia_base::env::SystemSpawn;
 use tertulia_net::rpc::{Class, Frame, Handler, serve};
 use tokio::io::AsyncWriteExt as _;
 
-/// The class with the fewest calls at once.
+/// The class with the lowest limit on concurrent calls.
 const CLASS: Class = Class::Repair;
 
-/// The input is a frame, and it is all that comes over a connection.
+/// Interprets the input both as a single frame and as the entire byte stream of a connection.
 pub fn check(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     let frame = with_alloc_limit(4 * input.len() + 1_024, || Frame::decode(&bytes));
@@ -26,7 +26,7 @@ pub fn check(input: &[u8]) {
     check_connection(input);
 }
 
-/// The calls that an honest reader finds, up to the first thing that is none.
+/// Returns the calls in `input`, stopping at the first frame that is malformed or is a response.
 fn parse_calls(mut input: &[u8]) -> Vec<(u16, Bytes)> {
     let mut calls = Vec::new();
     while let Some((len, rest)) = input.split_first_chunk::<4>() {
@@ -43,7 +43,7 @@ fn parse_calls(mut input: &[u8]) -> Vec<(u16, Bytes)> {
     calls
 }
 
-/// A call that is being answered.
+/// Decrements the count of in-flight calls when dropped.
 struct InFlightGuard(Arc<AtomicUsize>);
 
 impl Drop for InFlightGuard {
@@ -52,8 +52,8 @@ impl Drop for InFlightGuard {
     }
 }
 
-/// No call is answered that was not made, and never more than may be at once; none is left when
-/// the connection has ended.
+/// Checks that the server handles only calls that were sent, stays within the concurrency limit,
+/// and leaves no call running after the connection closes.
 fn check_connection(input: &[u8]) {
     let handled = Arc::new(Mutex::new(Vec::new()));
     let in_flight = Arc::new(AtomicUsize::new(0));

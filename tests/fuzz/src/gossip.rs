@@ -1,4 +1,4 @@
-//! Datagrams of gossip: from strangers, and from members that send anything.
+//! Gossip datagrams from non-members, and from members that send arbitrary bytes.
 
 use super::{CLUSTER_KEYS, ConstantRng, FOREIGN_KEYS, mutate, with_alloc_limit};
 use chitchat::transport::Transport as _;
@@ -46,8 +46,8 @@ pub fn check(input: &[u8]) {
     check_faulty_member(input);
 }
 
-/// The input is datagrams of a member, each with its length before it. Whatever they are, what
-/// another member says afterwards is heard.
+/// Interprets the input as length-prefixed datagrams from one member. Checks that, whatever they
+/// contain, a later message from another member is still received.
 fn check_faulty_member(input: &[u8]) {
     let (mut faulty, mut healthy) = (cipher(&CLUSTER_KEYS, 2), cipher(&CLUSTER_KEYS, 3));
     let mut datagrams = VecDeque::new();
@@ -59,7 +59,7 @@ fn check_faulty_member(input: &[u8]) {
         datagrams.push_back(faulty.encrypt(plaintext));
         rest = tail;
     }
-    // The number of the message, the number of the piece, and how many there are.
+    // The fragment header holds the message number, the fragment index and the fragment count.
     let valid = [&[0, 0, 0, 9, 0, 1][..], &ChitchatMessage::BadCluster.serialize_to_vec()].concat();
     datagrams.push_back(healthy.encrypt(&valid));
     let transport = EncryptedTransport::new(
@@ -74,7 +74,7 @@ fn check_faulty_member(input: &[u8]) {
     assert_eq!(last, Some(ChitchatMessage::BadCluster));
 }
 
-/// Datagrams that are there already; then nothing comes any more.
+/// A socket that yields the queued datagrams and then blocks forever.
 struct MockSocket(Mutex<VecDeque<Vec<u8>>>);
 
 impl DatagramSocket for MockSocket {

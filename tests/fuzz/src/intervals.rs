@@ -1,4 +1,4 @@
-//! Interval sets, of which contexts are made: nodes send them to each other.
+//! Interval sets, which make up the causal contexts that nodes exchange.
 
 use super::with_alloc_limit;
 use std::collections::BTreeSet;
@@ -20,7 +20,8 @@ pub fn check(input: &[u8]) {
     check_against_model(input);
 }
 
-/// Does the same to two interval sets and to two plain ones.
+/// Applies the same operations to two interval sets and to two `BTreeSet` models, and compares the
+/// results.
 fn check_against_model(input: &[u8]) {
     let mut sets = [IntervalSet::new(), IntervalSet::new()];
     let mut models = [BTreeSet::new(), BTreeSet::new()];
@@ -32,12 +33,12 @@ fn check_against_model(input: &[u8]) {
         match (step[0] >> 1) % 6 {
             0 => assert_eq!(set.insert(first), model.insert(first)),
             1 => assert_eq!(set.remove(first), model.remove(&first)),
-            // Only neighbours: the plain set has to hold them one by one.
+            // Only short ranges are inserted, because the model stores each number separately.
             2 if last.wrapping_sub(first) < 256 => {
                 set.insert_range(first, last);
                 model.extend(first..=last);
             }
-            // Backwards: nothing.
+            // A reversed range inserts nothing.
             2 => set.insert_range(first.max(last), first.min(last)),
             3 => {
                 set.merge(&operand.0);
@@ -61,7 +62,7 @@ fn check_against_model(input: &[u8]) {
     }
 }
 
-/// Numbers at both ends of what there is.
+/// Maps a byte to a number near 0 or near `u64::MAX`.
 fn to_boundary_value(byte: u8) -> u64 {
     if byte < 128 { u64::from(byte) } else { u64::MAX - u64::from(255 - byte) }
 }

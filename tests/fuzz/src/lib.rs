@@ -1,8 +1,8 @@
-//! Laws of everything that reads what comes from outside: a function for each reader, which takes
-//! any bytes at all and panics when a law is broken.
+//! Fuzz invariants for all code that parses untrusted input. Each target has a function that
+//! accepts arbitrary bytes and panics if an invariant is violated.
 //!
-//! `cargo fuzz` looks for such bytes by itself (`fuzz_targets/`); `tests/fuzz/replay.rs` tries the same
-//! ones at every run.
+//! `cargo fuzz` searches for failing inputs (`fuzz_targets/`). `tests/fuzz/replay.rs` runs a fixed
+//! set of inputs.
 #![allow(clippy::unwrap_used)]
 
 mod bodies;
@@ -19,10 +19,10 @@ use std::sync::LazyLock;
 use tertulia_base::rng::Rng;
 use tertulia_security::{ClusterSecret, Keys};
 
-/// Holds bytes against the laws of a reader.
+/// Checks the invariants of one target on an input.
 type CheckFn = fn(&[u8]);
 
-/// What reads, and its laws.
+/// The name and the check function of each fuzz target.
 pub const TARGETS: [(&str, CheckFn); 9] = [
     ("bodies", bodies::check),
     ("config", config::check),
@@ -35,13 +35,13 @@ pub const TARGETS: [(&str, CheckFn); 9] = [
     ("receipts", receipts::check),
 ];
 
-/// Holds the bytes against the laws of a reader.
+/// Checks the invariants of the named target on `input`.
 pub fn check(target: &str, input: &[u8]) {
     let (_, check_input) = TARGETS.iter().find(|(name, _)| *name == target).unwrap();
     check_input(input);
 }
 
-/// The keys of a cluster, and those of a stranger.
+/// The keys of the cluster under test. `FOREIGN_KEYS` belong to another cluster.
 static CLUSTER_KEYS: LazyLock<Keys> = LazyLock::new(|| derive_keys('A'));
 static FOREIGN_KEYS: LazyLock<Keys> = LazyLock::new(|| derive_keys('Q'));
 
@@ -50,7 +50,7 @@ fn derive_keys(secret: char) -> Keys {
     Keys::derive(&secret, "fuzz")
 }
 
-/// No entropy: what fails once fails again.
+/// An RNG without entropy, so that failures are reproducible.
 struct ConstantRng;
 
 impl Rng for ConstantRng {
@@ -59,7 +59,7 @@ impl Rng for ConstantRng {
     }
 }
 
-/// Runs it, and demands that it never held more memory than that.
+/// Calls `run` and asserts that its peak allocation does not exceed `bytes_max`.
 fn with_alloc_limit<T>(bytes_max: usize, run: impl FnOnce() -> T) -> T {
     let mut result = None;
     let peak = allocation_counter::measure(|| result = Some(run())).bytes_max;
@@ -70,7 +70,7 @@ fn with_alloc_limit<T>(bytes_max: usize, run: impl FnOnce() -> T) -> T {
     result.unwrap()
 }
 
-/// The bytes with changes made to them: three bytes say where, what kind, and which.
+/// Returns a mutated copy of `bytes`. Each mutation is three bytes: offset, kind and value.
 fn mutate(bytes: &[u8], mutations: &[u8]) -> Vec<u8> {
     let mut mutated = bytes.to_vec();
     for mutation in mutations.chunks_exact(3) {

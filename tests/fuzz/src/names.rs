@@ -7,7 +7,7 @@ use tertulia_base::names::{
 };
 use url::Url;
 
-/// As clients know it from the document.
+/// The name pattern published in the OpenAPI document.
 static PATTERN: LazyLock<Regex> = LazyLock::new(|| Regex::new(NAME_PATTERN).unwrap());
 
 pub fn check(input: &[u8]) {
@@ -25,7 +25,7 @@ pub fn check(input: &[u8]) {
     assert_eq!(UserName::parse(text).err(), error);
     let Ok(name) = name else { return };
     assert_eq!((name.as_str(), name.to_string().as_str()), (text, text));
-    // It stands in a path as it is, whatever browsers and proxies make of paths.
+    // A valid name is unchanged by the URL normalization that browsers and proxies apply.
     let path = format!("/v1/queues/{name}/messages");
     assert_eq!(Url::parse(&format!("https://localhost{path}")).unwrap().path(), path);
 }

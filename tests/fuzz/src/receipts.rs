@@ -1,4 +1,4 @@
-//! Receipts, which clients bring back.
+//! Receipts sent back by clients.
 
 use super::{CLUSTER_KEYS, ConstantRng, FOREIGN_KEYS, mutate, with_alloc_limit};
 use base64::Engine as _;
@@ -17,8 +17,8 @@ fn cipher(keys: &Keys, node: u64) -> ReceiptCipher {
     ReceiptCipher::new(keys, NodeId(node), Incarnation(1), &ConstantRng)
 }
 
-/// The input is what a client sends, as it is or decoded; or what is in a receipt, and behind it
-/// changes to the receipt.
+/// Interprets the input in two ways: as a receipt sent by a client, before or after base64
+/// decoding, and as the plaintext of a receipt followed by mutations to apply after encryption.
 pub fn check(input: &[u8]) {
     let forged = [String::from_utf8_lossy(input).into_owned(), URL_SAFE_NO_PAD.encode(input)];
     for text in &forged {

@@ -1,5 +1,5 @@
-//! One run through everything that the audit log notes, over HTTPS on the real binary: its lines are those of
-//! `tests/integration/binary/audit.tsv`, written by hand, and nothing else; and no secret is among them.
+//! Triggers every kind of audit event on the real binary over HTTPS. The log must match the
+//! handwritten `tests/integration/binary/audit.tsv` exactly, and must not contain any secret.
 #![allow(clippy::unwrap_used)]
 
 use super::common::eventually::eventually;
@@ -12,11 +12,11 @@ const ROOT: &str = "root's own password";
 const BOB: &str = "bob's first password";
 const BOB_NEW: &str = "bob's second password";
 const WRONG: &str = "an incorrect password";
-/// The fields of a line, as the table's columns have them.
+/// The fields of an audit line, in the order of the table's columns.
 const FIELDS: [&str; 7] =
     ["request_id", "address", "event", "actor", "object", "outcome", "detail"];
 
-/// A node, and a client that makes the calls.
+/// A running node and an HTTP client for it.
 struct Scenario {
     server: TestServer,
     client: reqwest::Client,
@@ -28,7 +28,7 @@ impl Scenario {
         self.server.call_with(&self.client, id, route.0, route.1, auth, body).await
     }
 
-    /// A call that must get this status.
+    /// Makes a call, asserts its status and returns the response body.
     async fn expect_status(
         &self,
         id: &str,
@@ -51,7 +51,7 @@ fn bearer(response: &Value, field: &str) -> Auth {
     Auth::Bearer(response[field].as_str().unwrap().to_owned())
 }
 
-/// The calls of the user Bob. Returns all secrets that he got.
+/// Runs Bob's requests. Returns all secrets that were issued to him.
 async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
     let (login, anonymous) = (("POST", "/v1/sessions"), Auth::Anonymous);
     scenario.expect_status("login-wrong", login, &anonymous, credentials("bob", WRONG), 401).await;
@@ -125,7 +125,7 @@ async fn run_topic_requests(scenario: &Scenario, bob: &Auth) {
     scenario.expect_status("topic-delete", ("DELETE", path), bob, Value::Null, 204).await;
 }
 
-/// Operations that people do on single messages and queues.
+/// Runs the manual operations on individual messages and queues.
 async fn run_manual_operations(scenario: &Scenario, bob: &Auth, queue: &str) {
     let messages = format!("{queue}/messages");
     let body = json!({ "messages": [{ "body": "a" }, { "body": "b", "delay_seconds": 600 }] });
@@ -194,7 +194,7 @@ async fn run_root_requests(scenario: &Scenario) {
         .await;
 }
 
-/// Requests until the rate limits refuse them.
+/// Sends requests until they are rate-limited.
 async fn hit_rate_limits(scenario: &Scenario) {
     let auth = Auth::Basic("unknown".to_owned(), WRONG.to_owned());
     let mut status = 401;
@@ -211,7 +211,8 @@ async fn hit_rate_limits(scenario: &Scenario) {
     assert_eq!(status, 429);
 }
 
-/// The lines of the audit log in the format of the table: ids become `*`, and equal lines are listed once.
+/// Converts the audit log to the table's format. Ids become `*`, and consecutive duplicate lines
+/// are collapsed.
 fn audit_lines(log: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for line in log.lines() {
@@ -256,7 +257,7 @@ async fn audit_log_matches_expected_lines() {
     hit_rate_limits(&scenario).await;
     let expected = include_str!("audit.tsv").lines().filter(|line| !line.starts_with('#'));
     let expected: Vec<_> = expected.collect();
-    // A thread of its own writes the log, so the last line may come after the last answer.
+    // The log is written by a separate thread, so the last line may appear after the last response.
     let is_written = async || {
         let log = scenario.server.log();
         log.ends_with('\n')

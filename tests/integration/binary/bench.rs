@@ -1,5 +1,5 @@
-//! `tertulia bench` against the real binary over HTTPS: it reports no loss where nothing is lost, and reports
-//! one when another client takes messages away.
+//! Runs `tertulia bench` against the real binary over HTTPS. It must report no loss when nothing is
+//! lost, and report loss when another client consumes its messages.
 #![allow(clippy::unwrap_used)]
 
 use super::common::check;
@@ -10,7 +10,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 const PASSWORD: &str = "correct horse battery";
 
-/// A broker in a folder of its own, ended with the test.
+/// A broker in a temporary directory, stopped when dropped.
 struct Broker {
     process: Process,
     dir: tempfile::TempDir,
@@ -25,7 +25,7 @@ impl Broker {
         Self { url: process.url(), client: process.client(None), process, dir }
     }
 
-    /// A request as Alice.
+    /// Sends a request as Alice.
     async fn request(
         &self,
         method: reqwest::Method,
@@ -61,7 +61,7 @@ impl Broker {
     }
 }
 
-/// The exit code and the figures.
+/// Returns the exit code and the JSON report.
 fn parse_report(output: &Output) -> (Option<i32>, Value) {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let report = serde_json::from_slice(&output.stdout);

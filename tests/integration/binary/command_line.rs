@@ -1,5 +1,5 @@
-//! The commands that people and scripts use, by the real binary over HTTPS: from the first user to the last
-//! message, with the errors on the way, and that no secret is ever shown.
+//! Tests the CLI commands against the real binary over HTTPS, from registering the first user to
+//! consuming messages. Also checks error output and that no secret is ever printed.
 #![allow(clippy::unwrap_used)]
 
 use super::common::process::Process;
@@ -14,10 +14,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 const PASSWORD: &str = "correct horse battery";
-/// An address where no node listens.
+/// An endpoint where no node listens.
 const UNREACHABLE: &str = "https://localhost:1";
 
-/// A user at a shell, in the folder of a running broker.
+/// A user's shell, in the directory of a running broker.
 struct Shell {
     broker: Process,
     dir: tempfile::TempDir,
@@ -25,7 +25,7 @@ struct Shell {
     transcript: RefCell<String>,
 }
 
-/// How a command ended.
+/// The exit code and output of a command.
 #[derive(Debug)]
 struct CommandOutput {
     code: Option<i32>,
@@ -46,10 +46,10 @@ impl CommandOutput {
 impl Shell {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        // Variables for client commands do not keep a broker from starting.
+        // Environment variables meant for client commands must not prevent a broker from starting.
         let client_env = [("TERTULIA_TOKEN", "x"), ("TERTULIA_BENCH_PASSWORD", "x")];
         let broker = Process::start(dir.path(), &client_env).await;
-        // As if the broker had been started here without settings.
+        // Make it look as if the broker had been started in this directory with default settings.
         symlink("data", dir.path().join("tertulia-data")).unwrap();
         Self { broker, dir, transcript: RefCell::default() }
     }
@@ -66,10 +66,10 @@ impl Shell {
         command
     }
 
-    /// Runs it with this standard input.
+    /// Runs `command` with `input` as its standard input.
     fn run(&self, command: &mut Command, input: &[u8]) -> CommandOutput {
         let mut child = command.spawn().unwrap();
-        // A command that reads nothing may be gone already.
+        // A command that does not read its input may already have exited.
         let _ = child.stdin.take().unwrap().write_all(input);
         let output = child.wait_with_output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
@@ -83,7 +83,7 @@ impl Shell {
         self.run(&mut self.command(args), b"")
     }
 
-    /// Runs a command that must succeed, given as a line of words without spaces. Returns what it prints.
+    /// Runs a space-separated command line that must succeed, and returns its standard output.
     fn run_ok(&self, line: &str) -> String {
         let result = self.run_args(&line.split(' ').collect::<Vec<_>>());
         assert_eq!(result.code, Some(0), "{line}: {result:?}");
@@ -96,7 +96,7 @@ impl Shell {
         result.json()
     }
 
-    /// Runs a command that must fail with this code. Returns its error output.
+    /// Runs a command line that must exit with `code`, and returns its standard error.
     fn run_failing(&self, code: i32, line: &str) -> String {
         let result = self.run_args(&line.split(' ').collect::<Vec<_>>());
         assert_eq!(result.code, Some(code), "{line}: {result:?}");
@@ -114,7 +114,8 @@ impl Shell {
         }
     }
 
-    /// Checks that no command showed a password or a token, except for the secrets of `allowed` new API keys.
+    /// Asserts that no command printed a password or a token, except the secrets of `allowed` new
+    /// API keys.
     fn assert_no_secrets(&self, allowed: usize) {
         let transcript = self.transcript.borrow();
         assert!(!transcript.contains(PASSWORD) && !transcript.contains("tts_"), "{transcript}");
@@ -141,7 +142,7 @@ async fn getting_started_workflow() {
     let correct = with_password(&login, PASSWORD);
     assert!(correct.code == Some(0) && correct.text().contains(&url), "{correct:?}");
 
-    // From here on the profile has the addresses, and its first node still does not answer.
+    // From here on the endpoints come from the profile, and the first one is still unreachable.
     let mode = fs::metadata(alice.profile()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     assert_eq!(alice.run_json("user show")["username"], "alice");
@@ -204,7 +205,8 @@ async fn bodies_round_trip_byte_for_byte() {
     assert_eq!(alice.run_args(&wait).stdout, bytes);
     alice.run_failing(1, "send orders --file nowhere");
 
-    // This queue remembers no keys: the command then sends without its own key, but fails with a given one.
+    // This queue has deduplication disabled. The command omits its generated key, but fails if the
+    // user provides one.
     alice.run_ok("queue create forgetful --dedup-window 0s");
     alice.run_ok("send forgetful hello");
     let stderr = alice.run_failing(1, "send forgetful hello --idempotency-key mine");
@@ -297,7 +299,7 @@ async fn errors_explain_their_cause() {
     let distrusted = alice.run_failing(1, &format!("user show --ca {}", foreign.display()));
     assert!(distrusted.contains("not trusted"), "{distrusted}");
     assert!(alice.run_failing(1, "user show --ca nowhere").contains("nowhere"));
-    // With the same certificate in a file the session is accepted as before.
+    // The session still works when the correct CA certificate is given as a file.
     alice.run_ok(&format!("user show --ca {}", ca.display()));
     for line in
         ["queue create a/b", "receive orders --lease soon", "send orders", "ack orders", "que list"]
@@ -312,7 +314,7 @@ async fn errors_explain_their_cause() {
     alice.assert_no_secrets(0);
 }
 
-/// A message as `--follow` prints it.
+/// Parses the next message printed by `--follow`.
 fn next_message(lines: &mut impl Iterator<Item = std::io::Result<String>>) -> Value {
     serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap()
 }
@@ -336,7 +338,8 @@ async fn receive_with_follow_releases_unacknowledged_messages() {
     let second = next_message(&mut lines);
     assert_eq!((&first["body"], &second["body"]), (&json!("one"), &json!("two")));
     alice.run_ok(&format!("ack orders {}", first["receipt"].as_str().unwrap()));
-    // This waits longer than the lease, which is extended: no other client gets the second message.
+    // This waits longer than the lease. The lease is extended, so no other consumer gets the second
+    // message.
     assert_eq!(alice.run_args(&["receive", "orders", "--wait", "5s"]).code, Some(5));
     interrupt(&child);
     assert_eq!(child.wait().unwrap().code(), Some(0));
@@ -351,7 +354,7 @@ async fn receive_with_follow_releases_unacknowledged_messages() {
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     alice.run_ok("send orders three");
     assert_eq!(lines.next().unwrap().unwrap(), "three");
-    // The command also ends when its output is closed.
+    // The command also exits when its output is closed.
     drop(lines);
     assert_eq!(child.wait().unwrap().code(), Some(0));
     alice.run_failing(5, "receive orders");
@@ -362,7 +365,7 @@ async fn slow_consumer_gets_each_message_once() {
     let alice = Shell::start().await;
     alice.register_and_log_in();
     alice.run_ok("queue create orders");
-    // More than a pipe holds.
+    // The bodies add up to more than a pipe buffer holds.
     let bodies: Vec<String> = (0..10).map(|n| n.to_string().repeat(20_000)).collect();
     for body in &bodies {
         alice.run_ok(&format!("send orders {body}"));
@@ -371,7 +374,7 @@ async fn slow_consumer_gets_each_message_once() {
     let mut child = alice.command(&follow).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), bodies[0]);
-    // This waits longer than the leases, which are extended: no other client gets the messages.
+    // This waits longer than the leases. They are extended, so no other consumer gets the messages.
     assert_eq!(alice.run_args(&["receive", "orders", "--wait", "8s"]).code, Some(5));
     for body in &bodies[1..] {
         assert_eq!(&lines.next().unwrap().unwrap(), body);
@@ -393,7 +396,7 @@ async fn typed_password_is_not_echoed() {
     let alice = Shell::start().await;
     alice.register_and_log_in();
     alice.run_ok("logout");
-    // `script` gives it a terminal.
+    // `script` runs the command in a pseudo-terminal.
     let login =
         format!("{} login alice --endpoint {}", env!("CARGO_BIN_EXE_tertulia"), alice.broker.url());
     let mut child = Command::new("script")

@@ -1,4 +1,4 @@
-//! The real binary, as people and programs use it: over HTTPS and on the command line.
+//! Tests the real binary over HTTPS and from the command line.
 #![allow(clippy::unwrap_used)]
 
 mod audit;

@@ -1,6 +1,7 @@
-//! Which caller may do what: every operation of the document, called by every kind of caller, over HTTPS on
-//! the real binary. The expected answers are in `tests/integration/binary/permissions.tsv`. A new operation needs a row there, and,
-//! where its path has a new parameter, a line in [`Fixture::prepare_call`].
+//! Tests authorization by calling every operation in the OpenAPI document as every kind of caller,
+//! on the real binary over HTTPS. The expected statuses are in
+//! `tests/integration/binary/permissions.tsv`. A new operation needs a row there, and a new path
+//! parameter needs a line in [`Fixture::prepare_call`].
 #![allow(clippy::unwrap_used)]
 
 use super::common::eventually::eventually;
@@ -14,14 +15,14 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 const PASSWORD: &str = "correct horse battery";
-/// Users without any right, or with exactly one right on the owner's queues and topics.
+/// Users with no permission, or with exactly one permission, on the owner's queues and topics.
 const OTHER_USERS: [&str; 7] =
     ["unrelated", "send", "receive", "browse", "publish", "subscribe", "manage"];
 const QUEUE_PERMISSIONS: [&str; 4] = ["send", "receive", "browse", "manage"];
 const TOPIC_PERMISSIONS: [&str; 3] = ["publish", "subscribe", "manage"];
 const ALL_SCOPES: [&str; 6] = ["send", "receive", "browse", "publish", "subscribe", "manage"];
 
-/// An operation of the document.
+/// An operation in the OpenAPI document.
 struct Operation {
     id: String,
     method: String,
@@ -49,7 +50,8 @@ fn operations() -> Vec<Operation> {
     operations
 }
 
-/// The table: the kinds of callers, and for each operation the answer that each kind gets.
+/// Parses the table. Returns the kinds of callers and, for each operation, the expected status per
+/// caller.
 fn parse_table() -> (Vec<String>, BTreeMap<String, Vec<String>>) {
     let text = include_str!("permissions.tsv");
     let mut lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -91,7 +93,7 @@ impl Fixture {
         fixture
     }
 
-    /// Makes credentials of the administrator that are no longer valid.
+    /// Creates administrator credentials that are logged out, revoked or expired.
     async fn add_invalid_credentials(&mut self) {
         let (token, _) = self.log_in("admin").await;
         let logged_out = Auth::Bearer(token);
@@ -117,7 +119,7 @@ impl Fixture {
         }
     }
 
-    /// A call that prepares the test: it has to succeed.
+    /// Makes a setup call that must succeed, and returns the response body.
     async fn call_ok(&self, method: &str, path: &str, auth: &Auth, body: Value) -> Value {
         let body = (!body.is_null()).then_some(&body);
         let response = self.server.call(method, path, auth, body).await;
@@ -137,7 +139,7 @@ impl Fixture {
         self.call_ok("POST", "/v1/users", &auth, body).await;
     }
 
-    /// A new session's token and id.
+    /// Creates a session and returns its token and id.
     async fn log_in(&self, name: &str) -> (String, String) {
         let body = json!({ "username": name, "password": PASSWORD });
         let created = self.call_ok("POST", "/v1/sessions", &Auth::Anonymous, body).await;
@@ -145,15 +147,15 @@ impl Fixture {
         (text("token"), text("session_id"))
     }
 
-    /// A new API key's secret and id.
+    /// Creates an API key and returns its secret and id.
     async fn create_key(&self, owner: &str, body: Value) -> (String, String) {
         let created = self.call_ok("POST", "/v1/api-keys", &self.callers[owner], body).await;
         let text = |field: &str| created[field].as_str().unwrap().to_owned();
         (text("secret"), text("api_key_id"))
     }
 
-    /// Makes a queue of the owner's, with a message. Each of the other users has the right on it that the
-    /// user is named after.
+    /// Creates a queue that belongs to the owner and holds one message. Each other user gets the
+    /// permission that they are named after.
     async fn create_queue(&mut self) -> String {
         let (queue, owner) = (self.unique_name("queue"), self.callers["owner"].clone());
         let path = format!("/v1/queues/{queue}");
@@ -167,8 +169,8 @@ impl Fixture {
         queue
     }
 
-    /// Makes a topic of the owner's with the owner's subscription `subscription`. Each of the other users has the
-    /// right on it that the user is named after.
+    /// Creates a topic that belongs to the owner, with the owner's subscription `existing`. Each
+    /// other user gets the permission that they are named after.
     async fn create_topic(&mut self) -> String {
         let (topic, owner) = (self.unique_name("topic"), self.callers["owner"].clone());
         let path = format!("/v1/topics/{topic}");
@@ -206,7 +208,8 @@ impl Fixture {
         leased["messages"][0]["receipt"].as_str().unwrap().to_owned()
     }
 
-    /// The id of a message that the owner holds, of a queue or of a reader of a topic.
+    /// Sends a message to a queue or topic and leases it as the owner. Returns the message id.
+    /// `reader` is the subscription's path suffix, or empty for a queue.
     async fn send_and_lease(&self, stream: &str, reader: &str) -> String {
         let (owner, message) = (&self.callers["owner"], json!({ "messages": [{ "body": "a" }] }));
         self.call_ok("POST", &format!("{stream}/messages"), owner, message).await;
@@ -215,8 +218,8 @@ impl Fixture {
         leased["messages"][0]["id"].as_str().unwrap().to_owned()
     }
 
-    /// Makes anew what one call of the operation needs to succeed for a caller with the right: its path, its
-    /// body and its credentials.
+    /// Creates fresh resources so that one call of the operation would succeed for an authorized
+    /// caller. Returns the path, body and credentials.
     async fn prepare_call(&mut self, operation: &Operation, caller: &str) -> (String, Value, Auth) {
         let (mut path, mut body) = (operation.path.clone(), json!(operation.example));
         let mut auth = self.callers[caller].clone();
@@ -295,7 +298,7 @@ impl Fixture {
         (path.replace("{username}", "owner"), body, auth)
     }
 
-    /// Whether a caller authenticates by a session of its own.
+    /// Returns whether the caller authenticates with its own session.
     fn is_user(&self, caller: &str) -> bool {
         ["admin", "owner"].contains(&caller) || OTHER_USERS.contains(&caller)
     }
@@ -337,8 +340,8 @@ async fn every_operation_matches_permission_table() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// All texts that differ from a genuine one by one bit of the data behind its prefix, or by one character of
-/// the prefix; each of its beginnings; and the text with more behind it.
+/// Returns forged variants of `genuine`: every single-bit flip of the data after its prefix,
+/// single-character changes to the prefix, every truncation, and one extension.
 fn forgeries(genuine: &str, prefix_len: usize) -> Vec<String> {
     let (prefix_text, text) = genuine.split_at(prefix_len);
     let bytes = URL_SAFE_NO_PAD.decode(text).unwrap();
@@ -365,7 +368,7 @@ async fn forged_credentials_are_rejected() {
     let (secret, _) = fixture.create_key("owner", json!({ "name": "k" })).await;
     let mut forged = forgeries(&token, "tts_".len());
     forged.extend(forgeries(&secret, "ttk_".len()));
-    // A token with the prefix of an API key, and the other way round.
+    // A session token with the prefix of an API key, and vice versa.
     forged.push(token.replacen("tts_", "ttk_", 1));
     forged.push(secret.replacen("ttk_", "tts_", 1));
     // Credentials of the same user in another cluster.
@@ -389,7 +392,7 @@ async fn forged_credentials_are_rejected() {
 }
 
 impl Fixture {
-    /// Settles by a receipt, in one of four ways.
+    /// Settles a message by receipt. `variant` selects one of four endpoints.
     async fn settle(&self, variant: usize, source: &str, receipt: &str) -> TestResponse {
         let (lease, body) = (format!("{source}/leases/{receipt}"), json!({ "lease_seconds": 60 }));
         let (method, path, body) = match variant % 4 {
@@ -401,7 +404,7 @@ impl Fixture {
         self.server.call(method, &path, &self.callers["owner"], body.as_ref()).await
     }
 
-    /// Checks that a receipt is refused in every way.
+    /// Asserts that all four endpoints reject a receipt.
     async fn assert_rejected(&self, source: &str, receipt: &str, expected: (u16, &str)) {
         for variant in 0..4 {
             self.assert_rejected_by(variant, source, receipt, expected).await;
@@ -416,7 +419,7 @@ impl Fixture {
         expected: (u16, &str),
     ) {
         let response = self.settle(variant, source, receipt).await;
-        // A request with several receipts has a result for each.
+        // A batch settlement has one result per receipt.
         let (status, result) = match response.body["results"].get(0) {
             Some(result) => (expected.0, result),
             None => (response.status, &response.body),
@@ -437,7 +440,8 @@ async fn forged_receipts_are_rejected() {
     for (variant, text) in forged.iter().enumerate() {
         fixture.assert_rejected_by(variant, &source, text, INVALID).await;
     }
-    // Receipts of the queue of that name in another cluster, of another queue, and of a subscription.
+    // Receipts from a queue with the same name in another cluster, from another queue, and from a
+    // subscription.
     let remote_queue = other_cluster.create_queue().await;
     assert_eq!(remote_queue, queue);
     let other_queue = fixture.create_queue().await;
@@ -460,7 +464,7 @@ async fn forged_receipts_are_rejected() {
     for (source, receipt) in [(&source, &genuine), (&subscription, &subscription_receipt)] {
         assert_eq!(fixture.settle(1, source, receipt).await.status, 200);
     }
-    // A receipt of an earlier creation of the same name.
+    // A receipt from an earlier generation of the queue.
     let owner = &fixture.callers["owner"];
     fixture.call_ok("DELETE", &source, owner, Value::Null).await;
     fixture.call_ok("PUT", &source, owner, json!({})).await;

@@ -1,4 +1,4 @@
-//! A cluster of real processes, as `tertulia dev` makes it.
+//! Tests a cluster of real processes started by `tertulia dev`.
 #![allow(clippy::unwrap_used)]
 
 use super::common::process::{Ports, Process};
@@ -9,10 +9,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Long enough for a loaded machine; a test that succeeds does not wait for so long.
+/// Generous enough for a loaded machine. A passing test never waits this long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// `tertulia dev` over a folder; gets a signal to end when dropped.
+/// A running `tertulia dev` process, killed when dropped.
 struct Dev {
     child: Child,
     lines: mpsc::UnboundedReceiver<String>,
@@ -27,7 +27,7 @@ impl Drop for Dev {
     }
 }
 
-/// Passes on the output of a process line by line, to the end.
+/// Forwards a process's output to a channel, line by line.
 fn read_lines(reader: impl Read + Send + 'static) -> mpsc::UnboundedReceiver<String> {
     let (sender, lines) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
@@ -82,7 +82,7 @@ impl Dev {
         self.ports.first() + (node - 1) * 10
     }
 
-    /// The status and code of `/readyz`.
+    /// Returns the status and the problem code of `/readyz`.
     async fn readyz(&self, node: u16) -> (u16, String) {
         let pem = std::fs::read(self.dir.join("ca.pem")).unwrap();
         let client = reqwest::Client::builder()
@@ -97,7 +97,8 @@ impl Dev {
         (status, body["code"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// Starts a node from its folder by itself, and waits until it says where it serves.
+    /// Starts a node from its directory, outside `tertulia dev`, and waits until it prints its API
+    /// URL.
     async fn serve(&self, node: u16) -> (Child, Vec<String>) {
         let mut child = Command::new(env!("CARGO_BIN_EXE_tertulia"))
             .arg("serve")
@@ -117,7 +118,7 @@ fn kill(pid: rustix::process::Pid, signal: rustix::process::Signal) {
     rustix::process::kill_process(pid, signal).unwrap();
 }
 
-/// The answer of a port to plain HTTP.
+/// Sends a plain HTTP request to a port and returns the raw response.
 fn plain_http_response(port: u16) -> Vec<u8> {
     let mut tcp = TcpStream::connect(("127.0.0.1", port)).unwrap();
     tcp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -133,7 +134,8 @@ async fn dev_cluster_survives_killed_node_and_wiped_node() {
     let mut dev = Dev::start(dir.path()).await;
     for node in 1..=3 {
         assert_eq!(dev.readyz(node).await, (200, String::new()));
-        // Without TLS a client is only told to use it, and the port of the nodes sends an alert at most.
+        // Without TLS, the HTTP port only returns an error, and the peer port sends at most a TLS
+        // alert.
         assert!(plain_http_response(dev.http_port(node)).starts_with(b"HTTP/1.1 400 "));
         let response = plain_http_response(dev.http_port(node) + 1);
         assert!(response.len() < 16 && !response.starts_with(b"HTTP"), "{response:?}");
@@ -146,7 +148,8 @@ async fn dev_cluster_survives_killed_node_and_wiped_node() {
     assert!(banner[0].contains("is ready"), "{banner:?}");
     assert_eq!(dev.readyz(2).await, (200, String::new()));
 
-    // Node 3 loses its data, but not its settings: it comes back as a new node, which is no member.
+    // Node 3 loses its data but keeps its settings, so it returns as a new node that is not a
+    // member.
     kill(dev.pid(3), rustix::process::Signal::KILL);
     wait_for_line(&mut dev.lines, "node-3 exited").await;
     std::fs::remove_dir_all(dev.node_dir(3).join("store")).unwrap();
@@ -159,7 +162,7 @@ async fn dev_cluster_survives_killed_node_and_wiped_node() {
         child.wait().unwrap();
     }
 
-    // On SIGTERM it also ends the node that still runs.
+    // On SIGTERM, `tertulia dev` also stops the remaining node.
     let dev_pid = rustix::process::Pid::from_raw(i32::try_from(dev.child.id()).unwrap()).unwrap();
     kill(dev_pid, rustix::process::Signal::TERM);
     assert!(dev.child.wait().unwrap().success());
@@ -183,13 +186,13 @@ async fn killing_dev_stops_its_nodes() {
     tokio::time::timeout(WAIT_TIMEOUT, all_exited).await.expect("the nodes should exit");
 }
 
-/// Whether the process has ended, but its new parent has not collected it yet.
+/// Returns whether the process has exited but has not been reaped by its new parent.
 fn is_zombie(pid: rustix::process::Pid) -> bool {
     let path = format!("/proc/{}/stat", pid.as_raw_nonzero());
     std::fs::read_to_string(path).is_ok_and(|stat| stat.contains(") Z "))
 }
 
-/// A cluster often begins with one node, and others find it later.
+/// A cluster often starts as a single node that other nodes join later.
 #[tokio::test]
 async fn single_node_listens_for_peers_on_next_port() {
     let dir = tempfile::tempdir().unwrap();
@@ -200,13 +203,13 @@ async fn single_node_listens_for_peers_on_next_port() {
     drop(process);
 }
 
-/// A store that was not closed is repaired at the next start, which reads all of it.
+/// A store that was not closed cleanly is repaired at the next start, which requires a full scan.
 #[tokio::test]
 async fn sigterm_during_startup_closes_store() {
     let dir = tempfile::tempdir().unwrap();
     let ports = Ports::reserve();
     let own_addr = format!("127.0.0.1:{}", ports.first());
-    // No node runs at the other address, so this one waits for the cluster to be founded.
+    // No node runs at the other address, so this one waits for the cluster to bootstrap.
     let seeds = format!("{own_addr},127.0.0.1:{}", ports.first() + 1);
     let mut node = Command::new(env!("CARGO_BIN_EXE_tertulia"))
         .arg("serve")

@@ -1,4 +1,4 @@
-//! Push, over TLS with the real binary: event streams and WebSockets.
+//! Tests event streams and WebSockets on the real binary over TLS.
 #![allow(clippy::unwrap_used)]
 
 use super::common::process::Process;
@@ -15,7 +15,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 const PASSWORD: &str = "correct horse battery";
 
-/// A node of one test: alice is registered, logged in, and owns the queue `q`.
+/// A node for one test, on which Alice is registered, is logged in and owns the queue `q`.
 struct Node {
     process: Process,
     dir: tempfile::TempDir,
@@ -125,7 +125,8 @@ struct Events {
 }
 
 impl Events {
-    /// The next event's name and data; `None` at the stream's end. Comments are skipped.
+    /// Returns the next event's name and data, or `None` at the end of the stream. Comments are
+    /// skipped.
     async fn next(&mut self) -> Option<(String, Value)> {
         loop {
             while let Some((block, rest)) = self.text.split_once("\n\n") {
@@ -160,7 +161,7 @@ impl Events {
 struct Socket {
     socket: WebSocketStream<TlsStream<TcpStream>>,
     last_ref: i64,
-    /// Messages that came while an answer was waited for.
+    /// Messages that were pushed while waiting for a response.
     pushed: Vec<Value>,
 }
 
@@ -190,7 +191,7 @@ impl Socket {
         self.socket.send(Message::text(frame.to_string())).await.unwrap();
     }
 
-    /// Asks, and answers the status and the body.
+    /// Sends a request frame and returns the response's status and body.
     async fn request(&mut self, mut frame: Value) -> (u64, Value) {
         self.last_ref += 1;
         frame["ref"] = self.last_ref.into();
@@ -234,7 +235,7 @@ async fn event_stream_respects_max_in_flight() {
     assert!(events.is_silent().await, "two messages are unsettled");
     node.ack(&first).await;
     assert_eq!(events.next_message().await["body"], "2");
-    // An open stream takes no slot from requests.
+    // An open stream does not count as an in-flight request.
     let metrics = node.client.get(format!("https://localhost:{}/metrics", node.port));
     let metrics = metrics.send().await.unwrap().text().await.unwrap();
     assert!(metrics.contains("tertulia_push_connections{kind=\"event_stream\"} 1"), "{metrics}");
@@ -345,7 +346,7 @@ async fn websocket_supports_publish_and_idempotency_keys() {
         "{repeated}"
     );
     assert_eq!(repeated["results"][0]["id"], first["results"][0]["id"]);
-    // The HTTP route shares the keys with the WebSocket: both are the same request.
+    // The HTTP route and the WebSocket share idempotency keys, so this is the same request.
     let via_http = node.client.post(node.url("topics/t/messages")).bearer_auth(&node.token);
     let messages = json!({ "messages": [{ "body": "a" }, { "body": "second" }] });
     let via_http = via_http.header("Idempotency-Key", "k").json(&messages).send().await.unwrap();
@@ -368,7 +369,7 @@ async fn websocket_supports_publish_and_idempotency_keys() {
     );
     assert_eq!(repeated["results"][0]["id"], sent["results"][0]["id"]);
     assert!(socket.pushed.is_empty(), "each message should be stored once");
-    // The problem names the field of the frame, where the HTTP route would name the header.
+    // The error names the frame's field, whereas the HTTP route would name the header.
     let patch = node.client.patch(node.url("queues/q")).bearer_auth(&node.token);
     let patch = patch.json(&json!({ "dedup_window_seconds": 0 })).send().await.unwrap();
     assert_eq!(patch.status(), 200);
@@ -461,7 +462,7 @@ async fn only_abnormal_websocket_close_counts_as_failure() {
     let mut socket = node.connect().await;
     socket.subscribe(1).await;
     socket.next_message().await;
-    // The connection is cut without a closing frame.
+    // Drop the connection without a close frame.
     drop(socket);
     assert_eq!(node.receive().await["failure_count"], 1);
 }
@@ -490,7 +491,7 @@ async fn websocket_requires_credentials_and_allowed_origin() {
     let own = ("origin", format!("https://localhost:{}", node.port));
     assert_eq!(status(node.open(&[own]).await), 101);
     assert_eq!(status(node.open(&[("sec-websocket-protocol", "other".into())]).await), 422);
-    // The session ends, and with it the connections that it opened.
+    // Logging out closes the connections that the session opened.
     let logout = node.client.delete(node.url("sessions/current")).bearer_auth(&node.token);
     assert_eq!(logout.send().await.unwrap().status(), 204);
     assert_eq!(socket.wait_for_close().await, 4401);
@@ -504,7 +505,7 @@ async fn websocket_requires_credentials_and_allowed_origin() {
     assert!(node.process.wait_for_exit());
 }
 
-/// The client of the first receive is gone, so that receive must not take the message.
+/// The first long poll's client has disconnected, so that long poll must not consume the message.
 #[tokio::test]
 async fn subscription_long_poll_is_canceled_on_disconnect() {
     let node = Node::start().await;
@@ -543,7 +544,7 @@ async fn ack_sent_just_before_close_is_applied() {
     assert_eq!(body["messages"], json!([]));
 }
 
-/// Otherwise the client would see a broken connection instead of the answer that it has to log in.
+/// Otherwise the client would see a broken connection instead of the 401 response.
 #[tokio::test]
 async fn unauthenticated_client_gets_401_despite_large_body() {
     let node = Node::start().await;

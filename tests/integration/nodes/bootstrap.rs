@@ -1,4 +1,4 @@
-//! Whole nodes that form a cluster over mTLS and TCP, by their settings alone.
+//! Tests full nodes that bootstrap a cluster over TCP and mTLS, using only their settings.
 #![allow(clippy::unwrap_used)]
 
 use super::common::fault_disk::{FaultDisk, SMALL_STORE};
@@ -18,10 +18,10 @@ use tertulia_security::ClusterSecret;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinHandle;
 
-/// Long enough for a loaded machine; a test that succeeds does not wait for it.
+/// Generous enough for a loaded machine. A passing test never waits this long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Three places for nodes, each with its addresses and its disk.
+/// The addresses and disks of three nodes.
 struct Hosts {
     secret: String,
     http: Vec<SocketAddr>,
@@ -61,8 +61,8 @@ impl Hosts {
         self.start_with(index, &self.secret, self.settings(index))
     }
 
-    /// Starts a node once its place is vacant. A start that failed or was aborted closes its sockets a moment
-    /// later, and here no end of a process marks that moment.
+    /// Starts a node once its ports are free. A failed or aborted start closes its sockets slightly
+    /// later, and there is no process exit to wait for.
     fn start_with(
         &self,
         addr: usize,
@@ -86,7 +86,7 @@ impl Hosts {
         join_start(self.start(index)).await.unwrap()
     }
 
-    /// Starts all three, which form a cluster.
+    /// Starts all three nodes and waits for the cluster to bootstrap.
     async fn bootstrap(&self) -> Vec<Node> {
         let starts: Vec<_> = (0..3).map(|index| self.start(index)).collect();
         let mut nodes = Vec::new();
@@ -96,7 +96,7 @@ impl Hosts {
         nodes
     }
 
-    /// Asks `/readyz` until the answer contains these words.
+    /// Polls `/readyz` until the response contains `expected`, and returns that response.
     async fn wait_for_readyz(&self, index: usize, expected: &str) -> Value {
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         let client = reqwest::Client::new();
@@ -131,7 +131,7 @@ async fn f13_three_nodes_bootstrap_and_keep_ids_across_restarts() {
     for (index, node) in nodes.iter().enumerate() {
         hosts.wait_for_readyz(index, "\"ready\":true").await;
         assert_eq!(node.replication().coordinator.layouts().peers().len(), 2);
-        // Gossip finds all members.
+        // Gossip discovers all members.
         let mut members = node.members();
         let members = members.wait_for(|members| {
             ids.iter().all(|id| members.get(id).is_some_and(|member| member.is_alive))
@@ -144,7 +144,8 @@ async fn f13_three_nodes_bootstrap_and_keep_ids_across_restarts() {
     for node in nodes {
         node.stop().await;
     }
-    // Each is the member it was; but first others have to confirm that its folder is no older copy [R4].
+    // Each node keeps its identity, but its peers must first confirm that its data directory is not
+    // an outdated copy [R4].
     let two = hosts.start(1);
     hosts.wait_for_readyz(1, "verifying this node's last start").await;
     let (one, three) = (hosts.start(0), hosts.start(2));
@@ -160,7 +161,7 @@ async fn f13_node_rejects_requests_and_reports_missing_seeds_before_bootstrap() 
     let third = hosts.peers[2].to_string();
     let body = hosts.wait_for_readyz(0, &format!("{third} does not respond")).await;
     assert_eq!((body["status"].as_i64(), body["code"].as_str()), (Some(503), Some("starting")));
-    // The second node may not listen yet.
+    // The second node may not be listening yet.
     hosts.wait_for_readyz(1, "starting").await;
     let url = format!("http://{}/v1/queues", hosts.http[1]);
     let response = reqwest::Client::new().get(url).send().await.unwrap();
@@ -170,7 +171,8 @@ async fn f13_node_rejects_requests_and_reports_missing_seeds_before_bootstrap() 
     for start in [one, two, three] {
         nodes.push(join_start(start).await.unwrap());
     }
-    // Only when all have started: a node that still lacks the vote of one that ends would wait for it.
+    // Stop the nodes only after all have started. Otherwise a node could wait forever for the vote
+    // of a stopped node.
     for node in nodes {
         node.stop().await;
     }
@@ -210,7 +212,7 @@ async fn r1_node_with_wiped_disk_is_a_new_non_member() {
     assert!(matches!(non_member.readiness(), Readiness::NotAMember(_)));
     assert_eq!(hosts.wait_for_readyz(2, "not-a-member").await["status"], 503);
     non_member.stop().await;
-    // It stays no member, and can tell that alone.
+    // The node remains a non-member, and knows that without contacting any peer.
     for node in nodes {
         node.stop().await;
     }
@@ -219,7 +221,7 @@ async fn r1_node_with_wiped_disk_is_a_new_non_member() {
     restarted.stop().await;
 }
 
-/// A member starts again whatever its seeds say by now: it remembers where the others are.
+/// A member remembers its peers' addresses, so it restarts regardless of its current seeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f13_member_restarts_with_any_seed_list() {
     let hosts = Hosts::new();
@@ -243,7 +245,7 @@ async fn f13_member_restarts_with_any_seed_list() {
     }
 }
 
-/// A node that was started before its cluster was formed, alone or with others, gets ready all the same.
+/// Nodes that were started and stopped before the cluster bootstrapped still become ready.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f13_node_restarted_before_bootstrap_becomes_ready() {
     for early_nodes in [&[0][..], &[2, 1], &[0, 1, 2]] {
@@ -262,8 +264,8 @@ async fn f13_node_restarted_before_bootstrap_becomes_ready() {
     }
 }
 
-/// A node that was a cluster alone, and that was never used, joins the others like a new one; a node with
-/// users or queues never does.
+/// An unused single-node cluster joins another cluster like a new node. A node that has users or
+/// queues never does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f13_single_node_joins_as_new_only_if_unused() {
     let hosts = Hosts::new();
@@ -279,14 +281,14 @@ async fn f13_single_node_joins_as_new_only_if_unused() {
     unused.stop().await;
     let error = join_start(hosts.start(1)).await.err().unwrap();
     assert!(matches!(error, StartError::Unused { .. }), "{error}");
-    // The used node stays what it is, whatever its seeds.
+    // The used node keeps its identity regardless of its seeds.
     let id = used.id();
     used.stop().await;
     let other = join_start(start_single(1)).await.unwrap();
     let restarted = hosts.start_and_wait(0).await;
     assert_eq!(restarted.id(), id);
     hosts.wait_for_readyz(0, "\"ready\":true").await;
-    // What the other node holds by now would be lost.
+    // Joining the other single-node cluster is rejected, because its data would be lost.
     let caller =
         restarted.broker().access.authenticate_basic("ana", PASSWORD, LOCALHOST).await.unwrap();
     let command = LayoutCommand::Join { node: other.id(), weight: 1, zone: None };
@@ -295,7 +297,7 @@ async fn f13_single_node_joins_as_new_only_if_unused() {
     let error = format!("{error:?}");
     assert!(error.contains("belongs to another cluster"), "{error}");
     other.stop().await;
-    // An unused node with another secret has nothing to lose either.
+    // An unused node with a different secret also has no data to lose.
     let secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
     let error = join_start(hosts.start_with(1, &secret, hosts.settings(1))).await.err().unwrap();
     assert!(matches!(error, StartError::Unused { .. }), "{error}");
@@ -304,7 +306,7 @@ async fn f13_single_node_joins_as_new_only_if_unused() {
     assert!(matches!(error, StartError::WrongSecret { .. }), "{error}");
 }
 
-/// A node alone does not need its port for other nodes, which may be taken.
+/// A single node does not need its peer port, so the port may be in use.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_node_starts_when_peer_port_is_in_use() {
     let hosts = Hosts::new();
@@ -326,7 +328,7 @@ async fn peer_port_reveals_nothing_to_anonymous_clients() {
     let mut tcp = tokio::net::TcpStream::connect(hosts.peers[0]).await.unwrap();
     tcp.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
     let mut response = Vec::new();
-    // A TLS alert at most, then the end.
+    // The node sends at most a TLS alert, then closes the connection.
     let read = tokio::time::timeout(WAIT_TIMEOUT, tcp.read_to_end(&mut response)).await.unwrap();
     assert!(read.is_err() || !response.starts_with(b"HTTP"), "{response:?}");
     assert!(response.len() < 16, "{response:?}");

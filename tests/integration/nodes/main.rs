@@ -1,4 +1,4 @@
-//! Whole nodes and replicas in one process, over real stores and real connections.
+//! Tests full nodes and replicas in one process, with real stores and real connections.
 #![allow(clippy::unwrap_used)]
 
 mod bootstrap;

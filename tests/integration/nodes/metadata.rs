@@ -1,5 +1,6 @@
-//! Names, rights and credentials of three whole nodes: what is made through one node is there through any
-//! other, one of many clients makes a name, and a right that was revoked can be used nowhere.
+//! Tests metadata, permissions and credentials on three full nodes. A resource created through one
+//! node is visible through every other, only one of several concurrent creations succeeds, and a
+//! revoked permission is rejected everywhere.
 #![allow(clippy::unwrap_used)]
 
 mod gate;
@@ -39,7 +40,7 @@ impl Cluster {
         self.broker(node).access.register(None, LOCALHOST, name, PASSWORD).await.unwrap();
     }
 
-    /// Logs in through one node.
+    /// Logs in through a node and returns the session token.
     async fn log_in(&self, node: usize, name: &str) -> String {
         let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
         let session =
@@ -47,12 +48,12 @@ impl Cluster {
         session.token.as_str().to_owned()
     }
 
-    /// Authenticates a token at a node, as a request does.
+    /// Authenticates a token on a node, as a request would.
     async fn authenticate(&self, node: usize, token: &str) -> Result<Caller, BrokerError> {
         self.broker(node).access.authenticate_bearer(token, LOCALHOST).await
     }
 
-    /// Makes so many queues that a node which was away hears of the last ones late.
+    /// Creates enough queues that a node that was offline takes a while to sync them all.
     async fn create_many_queues(&self, caller: &Caller) {
         for n in 0..60 {
             let queue = format!("q{n}");
@@ -60,13 +61,13 @@ impl Cluster {
         }
     }
 
-    /// Sends one message through a node, as a request does.
+    /// Authenticates and sends one message through a node.
     async fn send(&self, node: usize, token: &str, queue: &str) -> Result<(), BrokerError> {
         let caller = self.authenticate(node, token).await?;
         self.send_as(node, &caller, queue).await
     }
 
-    /// Sends one message for a caller that is authenticated already.
+    /// Sends one message as an already authenticated caller.
     async fn send_as(&self, node: usize, caller: &Caller, queue: &str) -> Result<(), BrokerError> {
         let broker = self.broker(node);
         let message = vec![OutgoingMessage::from_body(Body::Text("hello".into()))];
@@ -83,13 +84,14 @@ impl Cluster {
 }
 
 impl Cluster {
-    /// Waits until something can be seen at a node.
+    /// Waits until `condition` holds on a node.
     async fn eventually(&self, node: usize, mut condition: impl AsyncFnMut(&Broker) -> bool) {
         let condition = async || condition(self.broker(node)).await;
         eventually("the condition holds on the node", Duration::from_secs(30), condition).await;
     }
 
-    /// The first statistics in which just `expected_unreachable` replicas are unreachable: a slow one counts as such, too.
+    /// Polls the stats of the queue `jobs` until exactly `expected_unreachable` replicas are
+    /// unreachable. A slow replica also counts as unreachable.
     async fn stats(&self, node: usize, caller: &Caller, expected_unreachable: usize) -> QueueStats {
         let mut last = None;
         let has_expected_count = async |broker: &Broker| {
@@ -129,8 +131,8 @@ async fn g10_created_resources_are_visible_through_every_node() {
         let other = (node + 1) % 3;
         let mut received = 0;
         while received < 3 {
-            // One receive may bring fewer: the dispatcher may still lack what a majority has. But it is
-            // never empty while a message is there.
+            // A receive may return fewer messages, because the dispatcher can lag behind the
+            // majority. It is never empty while a message is available.
             let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
             let source = Source::Queue(&queue);
             let deliveries = cluster
@@ -146,8 +148,9 @@ async fn g10_created_resources_are_visible_through_every_node() {
     }
 }
 
-/// Found by the simulation: a session that was made at a node whose clock was 17 hours behind had ended for
-/// all others, and users logged in again until they were refused.
+/// Regression test for a bug found by the simulation. A session created on a node whose clock was
+/// 17 hours behind had already expired on all other nodes, so users kept logging in until they were
+/// rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f24_large_clock_skew_does_not_affect_sessions_or_sends() {
     const DAY_MS: i64 = 86_400_000;
@@ -176,7 +179,7 @@ async fn f24_large_clock_skew_does_not_affect_sessions_or_sends() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g9_only_one_concurrent_creation_succeeds() {
     let cluster = Cluster::start().await;
-    // The first user administers the cluster, and may do what owners may.
+    // The first user becomes the administrator and has the permissions of every owner.
     cluster.register(0, "root").await;
     let mut tokens = Vec::new();
     for node in 0..3 {
@@ -258,7 +261,7 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
             Some(BrokerError::Unauthenticated)
         );
     }
-    // Disabling a user ends the user's sessions, through every node at once.
+    // Disabling a user immediately revokes their sessions on every node.
     let second = cluster.log_in(1, "eva").await;
     let admin = cluster.authenticate(0, &ana).await.unwrap();
     let patch = UserPatch { disabled: Some(true), ..UserPatch::default() };
@@ -272,7 +275,8 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
     assert_eq!(permission_name(Permission::Send), "send");
 }
 
-/// [F3] A revocation waits for a member that is away, as long as that one might still believe its copy.
+/// [F3] A revocation waits for an offline member for as long as that member could still trust its
+/// cached record.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f3_revocation_waits_for_offline_member() {
     let mut cluster = Cluster::start().await;
@@ -286,11 +290,13 @@ async fn f3_revocation_waits_for_offline_member() {
     assert!(started.elapsed() >= min_wait, "{:?}", started.elapsed());
     assert_eq!(cluster.authenticate(1, &token).await.err(), Some(BrokerError::Unauthenticated));
     cluster.start_node(2).await;
-    // Node 2 knows the session, and has not heard of its end: it asks before it believes its copy.
+    // Node 2 has the session cached and missed the logout, so it must query the acceptors before
+    // trusting its cache.
     assert_eq!(cluster.authenticate(2, &token).await.err(), Some(BrokerError::Unauthenticated));
 }
 
-/// [F3] A request that finds the right revoked already waits as long: the first one may still be waiting.
+/// [F3] A request that finds the permission already revoked waits just as long, because the first
+/// request may still be waiting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f3_repeated_revocation_waits_as_long_as_the_first() {
     let mut cluster = Cluster::start().await;
@@ -325,7 +331,7 @@ async fn f3_repeated_revocation_waits_as_long_as_the_first() {
     );
 }
 
-/// [G11] A new password waits for a member that is away once, and not again for each session that it ends.
+/// [G11] A password change waits for an offline member only once, not once per revoked session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g11_password_change_completes_in_time_with_offline_member() {
     const CHANGED: &str = "another horse battery";
@@ -340,7 +346,7 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
     cluster.broker(0).access.update_user(&caller, "ana", patch, None).await.unwrap();
     assert!(started.elapsed() < OPERATION_TIMEOUT, "{:?}", started.elapsed());
     cluster.start_node(2).await;
-    // Node 2 knows the old password, and asks before it believes its copy.
+    // Node 2 has the old password cached, so it must query the acceptors before trusting its cache.
     for node in [2, 1, 0] {
         assert_eq!(
             cluster.authenticate(node, &other_token).await.err(),
@@ -360,7 +366,7 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
     }
 }
 
-/// [R42] A node that hears from no other one stops believing what it knows.
+/// [R42] A node that has no contact with any peer stops trusting its cached records.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r42_partitioned_node_fails_closed() {
     let mut cluster = Cluster::start().await;
@@ -368,8 +374,8 @@ async fn r42_partitioned_node_fails_closed() {
     let token = cluster.log_in(0, "ana").await;
     let caller = cluster.authenticate(2, &token).await.unwrap();
     cluster.broker(2).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
-    // The node has heard nothing of late, but the others are there: it is catching up, not cut off.
-    // It may hear from them between the step of its clock and the look.
+    // The node has had no recent contact but its peers are up, so it is catching up rather than cut
+    // off. A peer may contact it between the clock step and the check, hence the retry.
     let is_catching_up = async || {
         cluster.clocks[2].advance_ms(6_000);
         cluster.node(2).registers().is_catching_up()
@@ -383,25 +389,27 @@ async fn r42_partitioned_node_fails_closed() {
         .await;
     assert_no_quorum(cluster.authenticate(2, &token).await);
     assert_no_quorum(cluster.broker(2).objects.get_queue(&caller, "q").await);
-    // A name that it does not know is not said to be absent either.
+    // The node does not report an unknown name as not found either.
     assert_no_quorum(cluster.broker(2).objects.get_queue(&caller, "other").await);
     let put = cluster.broker(2).objects.put_queue(&caller, "r", QueueChange::default()).await;
     assert_eq!(put.err(), Some(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }));
     cluster.start_node(0).await;
-    // Its connection to the other node is back within the pause between two attempts.
+    // The connection to the other node is restored within one reconnect backoff.
     let is_serving = async || cluster.authenticate(2, &token).await.is_ok();
     eventually("the node serves requests again", Duration::from_secs(10), is_serving).await;
     cluster.broker(2).objects.put_queue(&caller, "r", QueueChange::default()).await.unwrap();
 }
 
-/// [R41] A node that was away is told what it missed, and asks the homes until then.
+/// [R41] A node that was offline syncs the records it missed, and queries the acceptors until it
+/// has them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_queries_acceptors_before_rejecting() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(1, "ana").await;
     let caller = cluster.authenticate(0, &token).await.unwrap();
-    // The node is asked at once. It may have been told everything before that once, but not three times.
+    // The node is queried right after it starts. It might finish syncing first in one round, but
+    // not in all three.
     for round in 0..3 {
         cluster.stop_node(2).await;
         for n in 0..20 {
@@ -428,15 +436,16 @@ async fn r41_returning_node_queries_acceptors_before_rejecting() {
         .expect("the node should sync the remaining records");
 }
 
-/// [R41] A node that was away does not call an API key or a session absent either: a user who revokes one
-/// through it would believe that it cannot be used any more.
+/// [R41] A node that was offline does not report an API key or a session as not found. A user who
+/// revokes one through that node would wrongly assume that it is no longer valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_revocation_by_id_queries_other_nodes() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let caller = cluster.authenticate(0, &cluster.log_in(1, "ana").await).await.unwrap();
     let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
-    // The node is asked at once. It may have been told everything before that once, but not three times.
+    // The node is queried right after it starts. It might finish syncing first in one round, but
+    // not in all three.
     for _ in 0..3 {
         cluster.stop_node(2).await;
         let mut keys = Vec::new();
@@ -465,10 +474,11 @@ async fn r41_revocation_by_id_queries_other_nodes() {
     assert_eq!(result, Err(BrokerError::SessionNotFound));
 }
 
-/// [R41] A node that was away does not take a receipt or an id for one of an earlier queue of that name.
+/// [R41] A node that was offline does not attribute a receipt or a message id to an earlier queue
+/// with the same name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
-    // A node hears of names in the order of their hashes: of this one last.
+    // Records sync in the order of their name hashes, and this name comes last.
     let jobs = "jobs228";
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
@@ -502,11 +512,11 @@ async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
     assert_eq!(message.unwrap().id, deliveries[1].id);
 }
 
-/// [R41] A node that was away refuses nothing because of what was there before: a name that came free, a
-/// version that was replaced, a queue that a user owned.
+/// [R41] A node that was offline does not reject a request based on stale records, such as a name
+/// that has been freed, a superseded version, or a queue that a user no longer owns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_does_not_reject_based_on_stale_records() {
-    // A node hears of names in the order of their hashes: of these last.
+    // Records sync in the order of their name hashes, and these names come last.
     let (eva, leo, jobs, old) = ("eva211", "leo52", "jobs228", "old21");
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
@@ -543,11 +553,12 @@ async fn r41_returning_node_does_not_reject_based_on_stale_records() {
     assert!(results.2.is_ok(), "{:?}", results.2.err());
 }
 
-/// [R40] A user that a node has not heard of yet is not gone: what this user made stays.
+/// [R40] A node does not treat a user that it has not synced yet as deleted, so that user's
+/// resources are preserved.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r40_returning_node_keeps_resources_of_unsynced_users() {
-    // A node hears of names in the order of their hashes: of the topic and what reads it first, then of
-    // the queue that is gone, which wakes its worker, and last of the user.
+    // Records sync in the order of their name hashes: first the topic and its subscription, then
+    // the deleted queue, which wakes the deletion task, and finally the user.
     let (topic, deleted_queue, eva) = ("news8", "old", "eva211");
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
@@ -595,11 +606,11 @@ async fn r40_returning_node_keeps_resources_of_unsynced_users() {
     cluster.broker(0).objects.get_subscription(&eva_caller, topic, "s").await.unwrap();
 }
 
-/// [F5] A queue was to be deleted if it was empty, and the deletion was taken back as it was not. It is
-/// over also for a node that was away in between, and finds the queue empty now.
+/// [F5] A delete-if-empty was aborted because the queue was not empty. A node that was offline at
+/// the time must not complete the deletion, even if it now finds the queue empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f5_returning_node_does_not_complete_aborted_deletion() {
-    // A node hears of names in the order of their hashes: of this one last.
+    // Records sync in the order of their name hashes, and this name comes last.
     let jobs = "jobs228";
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
@@ -625,17 +636,17 @@ async fn f5_returning_node_does_not_complete_aborted_deletion() {
     cluster.broker(0).objects.get_subscription(&caller, "news", "s").await.unwrap();
 }
 
-/// [R41] A node that was away knows of no administrator at first. A user who registers there must not be
-/// taken for the first user of the cluster.
+/// [R41] A node that was offline does not know of any administrator at first. A user who registers
+/// there must not be treated as the cluster's first user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_registering_at_returning_node_does_not_grant_admin() {
-    // A node hears of names in the order of their hashes: of this one last.
+    // Records sync in the order of their name hashes, and this name comes last.
     let root = "root786";
     let mut cluster = Cluster::start().await;
     cluster.stop_node(2).await;
     cluster.register(0, root).await;
     let caller = cluster.authenticate(0, &cluster.log_in(0, root).await).await.unwrap();
-    // Node 2 will have much to catch up on.
+    // Give node 2 many records to catch up on.
     cluster.create_many_queues(&caller).await;
     cluster.start_node(2).await;
     for n in 0..4 {
@@ -650,7 +661,7 @@ async fn r41_registering_at_returning_node_does_not_grant_admin() {
     assert!(cluster.broker(2).access.get_user(&caller, root).await.unwrap().value.admin);
 }
 
-/// [G12] [H48] A name that is made anew starts empty at once, through every node.
+/// [G12] [H48] A re-created queue is immediately empty through every node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g12_recreated_queue_is_empty_on_every_node() {
     let cluster = Cluster::start().await;
@@ -686,8 +697,8 @@ async fn g12_recreated_queue_is_empty_on_every_node() {
     }
 }
 
-/// [R36] [H42] There is one set of readers per version, through whatever node a client subscribes: a
-/// publish that begins after the answer to a subscribe sees the subscription.
+/// [R36] [H42] Each version has a single set of readers, whichever node a client subscribes
+/// through. A publish that starts after a subscribe has returned sees the subscription.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r36_publish_sees_subscriptions_created_through_any_node() {
     let cluster = Cluster::start().await;
@@ -703,7 +714,7 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
         broker.objects.put_subscription(&caller, topic, &name, &change).await.unwrap();
     };
     let subscribe = async |n: usize, change| subscribe_to("news", n, change).await;
-    // Nine subscribe at once, through all nodes.
+    // Nine clients subscribe concurrently through all nodes.
     join_all((0..9).map(|n| subscribe(n, SubscriptionChange::default()))).await;
     let publish_to = async |topic: &str, node: usize, text: &str| {
         let message = vec![OutgoingMessage::from_body(Body::Text(text.into()))];
@@ -722,11 +733,12 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
     for node in 0..3 {
         assert_eq!(publish(node, &format!("m{node}")).await, 9);
     }
-    // A later subscription gets what is still kept, also through another node than it was made at.
+    // A later subscription is backfilled with the stored messages, even when it is read through
+    // another node than the one that created it.
     let earliest = SubscriptionChange { start: Some(Start::Earliest), ..Default::default() };
     subscribe(9, earliest.clone()).await;
     subscribe(10, earliest.clone()).await;
-    // Also through nodes that are no replicas of the topic.
+    // This also works through nodes that are not replicas of the topic.
     let single = TopicChange { replicas: Some(1), ..TopicChange::default() };
     cluster.broker(0).objects.put_topic(&caller, "single", single).await.unwrap();
     subscribe_to("single", 0, SubscriptionChange::default()).await;
@@ -745,7 +757,7 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
         let (name, broker) = (format!("s{n}"), cluster.broker((n + 1) % 3));
         let source = Source::Subscription { topic: "news", name: &name };
         let (mut texts, mut batch) = (Vec::new(), 1);
-        // One receive may bring fewer: the dispatcher may still lack what a majority has.
+        // A receive may return fewer messages, because the dispatcher can lag behind the majority.
         while texts.len() < 4 && batch > 0 {
             let request = ReceiveRequest {
                 max_messages: 10,
@@ -778,7 +790,7 @@ fn text(body: &Body) -> String {
     }
 }
 
-/// What was decided survives any restart: promises and acceptances are durable [R6].
+/// Decided records survive any restart, because promises and accepted values are durable [R6].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g9_metadata_survives_power_loss_on_all_nodes() {
     let mut cluster = Cluster::start().await;
@@ -798,7 +810,7 @@ async fn g9_metadata_survives_power_loss_on_all_nodes() {
     assert!(!result.0, "the queue should already exist");
 }
 
-/// A node's statistics include the messages that it missed, and say which member is gone.
+/// A node's stats include the messages that it missed, and report which member is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_every_node_reports_majority_stats_and_offline_members() {
     let mut cluster = Cluster::start().await;
@@ -823,14 +835,14 @@ async fn g19_every_node_reports_majority_stats_and_offline_members() {
         cluster.broker(1).messages.receive(&alice, source, request, || {}).await.unwrap();
     assert_eq!(deliveries.len(), 1);
 
-    // The worker that repairs with the lost member is reported as failing.
+    // The repair task for the stopped member is reported as failing.
     let is_repair_failing = async |broker: &Broker| {
         let tasks = broker.cluster.list_tasks(&alice).await.unwrap().items;
         tasks.iter().any(|(name, it)| name.starts_with("repair:") && it.is_failing)
     };
     cluster.eventually(0, async |broker| is_repair_failing(broker).await).await;
-    // The state that shows the member as dead is kept: gossip may pass on its last heartbeat later, and it is then
-    // suspect again for some seconds.
+    // Capture the state that shows the member as dead. Gossip may relay its last heartbeat later,
+    // which makes it suspect again for a few seconds.
     let mut last_state = None;
     let is_member_dead = async |broker: &Broker| {
         let members = &last_state.insert(broker.cluster.state().await).members;
@@ -851,7 +863,7 @@ async fn g19_every_node_reports_majority_stats_and_offline_members() {
     let stats = cluster.stats(0, &alice, 1).await;
     assert_eq!((stats.ready, stats.leased, stats.approximate), (0, 1, true));
 
-    // When node 2 is back, it reports what the others know, leases included.
+    // Once node 2 is back, it reports the same stats as its peers, including leases.
     cluster.start_node(2).await;
     let is_healthy = async |broker: &Broker| broker.cluster.state().await.problems.is_empty();
     for node in 0..3 {
@@ -867,8 +879,8 @@ fn queue_key(queue: &str) -> RecordKey {
     RecordKey::new(Kind::Queue, queue)
 }
 
-/// [F28] Queues that were made for an hour leave nothing behind; and a node that was away, or was started
-/// again, takes no old record for a new one.
+/// [F28] Short-lived queues leave nothing behind, and a node that was offline or restarted does not
+/// mistake an old record for a new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
     let mut cluster = Cluster::start().await;
@@ -933,7 +945,8 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
     }
 }
 
-/// Each name asks its own homes, and each queue its own replicas: no request needs all nodes.
+/// Each record has its own acceptors and each queue its own replicas, so no request needs all
+/// nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_five_nodes_tolerate_two_failures() {
     const NAMES: usize = 24;
@@ -951,7 +964,7 @@ async fn g19_five_nodes_tolerate_two_failures() {
     for node in [1, 3] {
         cluster.stop_node(node).await;
     }
-    // What was only heard from the nodes that are gone is not believed any more.
+    // Expire the cached records that only the stopped nodes had confirmed.
     for node in live_nodes {
         cluster.clocks[node].advance_ms(6_000);
     }
@@ -971,7 +984,7 @@ async fn g19_five_nodes_tolerate_two_failures() {
             .await
             .unwrap();
     }
-    // A queue can be used as long as two of its three replicas are there.
+    // A queue is available as long as two of its three replicas are up.
     let stopped_ids = [1, 3].map(|node| cluster.ids[node]);
     for n in 0..NAMES {
         let queue = format!("q{n}");

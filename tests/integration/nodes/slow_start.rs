@@ -1,4 +1,4 @@
-//! A node whose store takes long to open.
+//! Tests a node whose store is slow to open.
 
 use super::common::fault_disk::FaultDisk;
 use super::common::process::Ports;

@@ -1,6 +1,6 @@
-//! The real coordinator with three replicas, each on a real store, joined by the real RPC over an
-//! in-memory network: one dead → stored; two dead → the outcome is unknown and says so; a replica
-//! that answers late is not counted twice.
+//! Tests the real coordinator with three replicas, each on a real store, connected by the real RPC
+//! layer over an in-memory network. With one replica down a send is stored, with two down it is
+//! reported as unknown, and a late response is not counted twice.
 #![allow(clippy::unwrap_used)]
 
 mod catch_up;
@@ -51,7 +51,8 @@ async fn r6_spare_replica_responds_only_after_fsync() {
     assert_eq!((response, on_disk), (Response::Stored(vec![StoreVote::Stored]), 1));
 }
 
-/// The second copy is confirmed after the five seconds that `durability=all` waits for the third.
+/// The second replica confirms only after the five seconds that `durability=all` waits for the
+/// third.
 #[tokio::test]
 async fn g1_send_with_durability_all_waits_for_slow_majority() {
     let cluster = ReplicaCluster::start().await;
@@ -59,7 +60,7 @@ async fn g1_send_with_durability_all_waits_for_slow_majority() {
     cluster.hold(2);
     let respond_late = async {
         cluster.wait_for_response(1).await;
-        // The clock is paused, so it jumps from timer to timer.
+        // The clock is paused, so it advances directly to the next timer.
         tokio::time::pause();
         tokio::time::sleep(Duration::from_millis(5_010)).await;
         tokio::time::resume();
@@ -69,7 +70,7 @@ async fn g1_send_with_durability_all_waits_for_slow_majority() {
     assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
 }
 
-/// The acknowledgement reached no majority: another client may still get the message.
+/// The ack did not reach a majority, so another consumer may still receive the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f12_auto_ack_with_unknown_outcome_delivers_nothing() {
     let cluster = ReplicaCluster::start().await;
@@ -98,7 +99,7 @@ async fn r30_send_outcome_is_unknown_with_two_replicas_down() {
     cluster.kill(1);
     cluster.kill(2);
     assert_eq!(cluster.send("one", false).await, StoreOutcome::Unknown);
-    // One replica has the message, but no client gets it: a lease needs a majority.
+    // One replica has the message, but it cannot be delivered because a lease requires a majority.
     assert_eq!(cluster.receive(10, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
 }
 
@@ -119,7 +120,7 @@ async fn r30_ack_is_unknown_with_two_replicas_down_and_succeeds_on_retry() {
 async fn r18_late_or_duplicate_response_is_not_counted_twice() {
     let cluster = ReplicaCluster::start().await;
     cluster.kill(2);
-    // Node 1's one answer comes late and twice, as if two nodes had answered.
+    // Node 1's response is delayed and duplicated, as if two nodes had responded.
     cluster.duplicate_requests(1);
     cluster.hold(1);
     let handle = cluster.clone();
@@ -154,7 +155,8 @@ async fn g3_minority_lease_is_withdrawn() {
     cluster.kill(2);
     assert_eq!(cluster.receive(1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
     cluster.revive(1).await;
-    // The partial grant was given back: the next client need not wait until it ends [R25].
+    // The partial grant was withdrawn, so the next consumer does not have to wait for it to
+    // expire [R25].
     let deliveries = cluster.receive_within(Duration::from_secs(20), 1, LEASE_MS).await;
     assert_eq!(deliveries[0].lease.receive_count, 1, "the message was never delivered before");
 }
@@ -183,7 +185,7 @@ fn keyed(key: &str, text: &str) -> NewMessage {
     NewMessage { dedup: dedup_key(1, key), ..NewMessage::new(content(text)) }
 }
 
-/// The id of a send that was acknowledged.
+/// Returns the message id of a successful send.
 fn id_of(outcome: &StoreOutcome) -> MessageId {
     let StoreOutcome::Done { id, .. } = outcome else { panic!("not stored: {outcome:?}") };
     *id
@@ -204,7 +206,7 @@ async fn r12_returning_replica_syncs_messages_and_settlements() {
     assert_eq!(cluster.count(2).await, 0);
     cluster.catch_up(2, 0).await;
     assert_eq!(cluster.count(2).await, 3, "three messages are pending and one is settled");
-    // The vote of node 2 counts at once, and what was acknowledged never comes back.
+    // Node 2's vote counts immediately, and the acknowledged message is never redelivered.
     cluster.kill(0);
     let remaining = cluster.receive_at(2, 10, LEASE_MS).await.unwrap();
     let texts: Vec<_> = remaining.iter().map(|delivery| delivery.content.clone()).collect();
@@ -277,7 +279,7 @@ async fn send_receive_extend_and_ack_work_through_any_node() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     assert_eq!((replicas.len(), others.len()), (3, 2));
-    // The two nodes that are no replicas take requests as well as any.
+    // The two nodes that are not replicas handle requests like any other node.
     let (a, b) = (others[0], others[1]);
     let StoreOutcome::Done { id, copies, .. } =
         cluster.send_at(a, NewMessage::new(content("one")), true).await
@@ -317,7 +319,8 @@ async fn non_replica_is_notified_of_message_and_can_remove_it() {
     assert!(cluster.receive_at(others[0], 1, LEASE_MS).await.unwrap().is_empty());
 }
 
-/// [G18] The replica that is asked first has the message, and cannot read it: it is not absent.
+/// [G18] The first replica queried has the message but cannot read it. The message must not be
+/// reported as missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g18_non_replica_finds_message_that_is_corrupt_on_one_replica() {
     let cluster = ReplicaCluster::with_nodes(5).await;
@@ -350,8 +353,9 @@ fn position_of(outcome: &StoreOutcome) -> Position {
     }
 }
 
-/// Only the dispatcher grants the lease. The client leaves while the dispatcher asks the refusing replica
-/// for its leases. On one thread that question cannot be answered before the client has left.
+/// Only the dispatcher grants the lease. The client disconnects while the dispatcher queries the
+/// rejecting replica for its leases. On a single thread, that query cannot complete before the
+/// client has disconnected.
 #[tokio::test]
 async fn r25_minority_grant_is_withdrawn_when_client_disconnects() {
     let cluster = ReplicaCluster::start().await;
@@ -372,18 +376,18 @@ async fn r25_minority_grant_is_withdrawn_when_client_disconnects() {
 async fn f5_replica_that_counted_zero_rejects_late_send() {
     let cluster = ReplicaCluster::start().await;
     let send = || keyed("k", "one");
-    // The send reaches one replica alone.
+    // The send reaches only one replica.
     cluster.kill(0);
     assert_eq!(cluster.send_at(0, send(), false).await, StoreOutcome::Unknown);
-    // The others close the queue, and count no message.
+    // The other two replicas seal the queue and count zero messages.
     assert_eq!(cluster.seal_and_count_at(1).await, Some(0));
-    // The send is repeated late: no majority may take it now.
+    // A late retry of the send must not be accepted by a majority.
     cluster.revive(0).await;
     let late = cluster.send_at(0, send(), false).await;
     assert!(!matches!(late, StoreOutcome::Done { .. }), "{late:?}");
 }
 
-/// Otherwise the deletion of a queue that was just emptied would be refused.
+/// Otherwise deleting a queue that was just emptied would be rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f5_replica_syncs_settlements_before_counting() {
     let cluster = ReplicaCluster::start().await;
@@ -406,14 +410,14 @@ async fn f10_orphan_grant_is_dropped_after_peers_reject_its_ballot() {
     let position = position_of(&cluster.send("one", true).await);
     let granted = cluster.lease_only_at(first, position, 12 * 3_600_000).await;
     assert!(matches!(granted, LeaseVote::Granted { .. }));
-    // The dispatcher itself takes the message for leased, for twelve hours.
+    // The dispatcher considers the message leased for twelve hours.
     assert!(cluster.receive_at(first, 1, LEASE_MS).await.unwrap().is_empty());
     cluster.check_grants(first).await;
-    // The dead requester's ballot comes late, and wins nothing any more.
+    // The crashed requester's ballot arrives late and is rejected.
     let late = cluster.lease_only_at(replicas[1], position, LEASE_MS).await;
     assert!(matches!(late, LeaseVote::LowBallot { .. }), "{late:?}");
     assert_eq!(cluster.receive_at(first, 1, LEASE_MS).await.unwrap().len(), 1);
-    // A lease that a majority granted is not dropped, at whichever replica it is checked.
+    // A lease granted by a majority is not dropped, whichever replica checks it.
     for node in &replicas {
         cluster.check_grants(*node).await;
     }
@@ -428,7 +432,7 @@ async fn f10_grant_stays_if_too_few_peers_respond() {
     cluster.lease_only_at(replicas[0], position, LEASE_MS).await;
     cluster.kill(replicas[2]);
     cluster.check_grants(replicas[0]).await;
-    // The replica that does not answer may have granted it, too.
+    // The unreachable replica may also have granted the lease.
     assert!(cluster.receive_at(replicas[0], 1, LEASE_MS).await.unwrap().is_empty());
 }
 
@@ -439,10 +443,11 @@ async fn r13_corrupt_message_is_refetched_and_never_treated_as_settled() {
     let position = position_of(&cluster.send("one", true).await);
     let (a, b, c) = (replicas[0], replicas[1], replicas[2]);
     assert!(cluster.mark_message_corrupt(c, position).await);
-    // A replica with a hole gives no evidence: the others keep the message that it cannot show.
+    // A replica with a corrupt message does not report it as settled, so the other replicas keep
+    // it.
     cluster.catch_up(a, c as u64).await;
     assert_eq!((cluster.count(a).await, cluster.corrupt_count(c).await), (1, 1));
-    // It grants a lease only with the payload in hand [R27].
+    // The replica grants a lease only once it has the payload [R27].
     cluster.kill(b);
     assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.unwrap().len(), 1);
     assert_eq!(cluster.corrupt_count(c).await, 0, "the lease request should restore the payload");
@@ -479,7 +484,7 @@ async fn r1_node_responding_in_place_of_member_has_no_vote() {
     );
 }
 
-/// Otherwise a queue that gets many keyed messages refuses them before long.
+/// Otherwise a queue that receives many keyed messages would soon start rejecting them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f1_all_expired_keys_are_collected() {
     let cluster = ReplicaCluster::with_dedup_window(3, 0).await;
@@ -519,7 +524,7 @@ async fn f1_key_is_collected_only_once_settled_on_all_replicas() {
     cluster.revive(2).await;
     cluster.collect_keys(0).await;
     assert!(cluster.is_known(0, dot).await, "node 2 missed the ack");
-    // The copy at node 2 does not come back to replicas that are done with the message.
+    // Node 2's stale copy does not return to the replicas that have settled the message.
     cluster.catch_up(0, 2).await;
     assert_eq!(cluster.count(0).await, 0);
     cluster.catch_up(2, 0).await;
@@ -529,7 +534,7 @@ async fn f1_key_is_collected_only_once_settled_on_all_replicas() {
     }
 }
 
-/// Otherwise the message would count as ready, and no client would get it until the node starts again.
+/// Otherwise the message would count as ready, but would not be delivered until the node restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r25_message_selected_for_canceled_receive_stays_available() {
     let cluster = ReplicaCluster::start().await;
@@ -551,10 +556,10 @@ async fn r25_leases_are_withdrawn_if_response_is_lost() {
     let (dispatcher, entry_node) = (replicas[0], others[0]);
     cluster.send_at(replicas[1], NewMessage::new(content("one")), true).await;
     cluster.drop_next_response(entry_node, dispatcher);
-    // A lease of twelve hours, in which no other client would get the message.
+    // No other consumer could receive the message during this twelve-hour lease.
     let mut deliveries = cluster.receive_at(entry_node, 1, 12 * 3_600_000).await.unwrap();
     cluster.wait_for_response_between(entry_node, dispatcher).await;
-    // The node that asked may have found the message free itself, at the next dispatcher.
+    // The entry node may already have retried at the next dispatcher and received the message.
     eventually("the message is available again", Duration::from_secs(20), async || {
         if deliveries.is_empty() {
             deliveries = cluster.receive_at(others[1], 1, LEASE_MS).await.unwrap();
@@ -574,7 +579,7 @@ async fn f26_keyed_receive_returns_same_lease_after_failover() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let (a, b, c) = (replicas[0], replicas[1], replicas[2]);
-    // Replica B knows neither the first message nor its lease.
+    // Replica B misses both the first message and its lease.
     cluster.cut(a, b);
     cluster.cut(c, b);
     cluster.send_at(a, NewMessage::new(content("one")), false).await;

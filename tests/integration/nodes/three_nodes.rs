@@ -1,4 +1,4 @@
-//! Three whole nodes, started as production starts them, joined by mTLS over TCP.
+//! Tests three full nodes, started as in production and connected by mTLS over TCP.
 #![allow(clippy::unwrap_used)]
 
 mod corrupt_disks;
@@ -27,7 +27,7 @@ use tokio::net::TcpStream;
 
 const STREAM: Generation = Generation([3; 16]);
 
-/// Three nodes that all know one queue.
+/// Three nodes with one queue.
 struct Cluster {
     inner: BaseCluster,
     wrapped_key: Vec<u8>,
@@ -133,19 +133,21 @@ async fn g19_cluster_tolerates_stopped_node_and_reconnects() {
     assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
     cluster.start_node(2).await;
     assert!(cluster.node(2).incarnation() > before);
-    // No other node was restarted: only a send to all copies can tell that the third is back.
+    // No other node was restarted, so only a send to all replicas shows that the third node is
+    // back.
     let outcome = cluster.send(0, "two", true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
-    // A node counts as alive when each class of calls has its connection again.
+    // A node counts as alive once the connections of all call classes are restored.
     let is_alive = async || cluster.node(0).replication().coordinator.peers().is_up(cluster.ids[2]);
     eventually("node 0 considers node 2 alive", Duration::from_secs(30), is_alive).await;
-    // And the node that came back reaches the others.
+    // The restarted node can also reach its peers.
     cluster.wait_for_peers(cluster.node(2)).await;
     let outcome = cluster.send(2, "three", true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
 }
 
-/// H4, H12: an older copy has forgotten what the node has answered, and would draw its numbers again.
+/// H4, H12: an older copy of the data directory lacks the node's later votes and would reuse its
+/// sequence numbers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r4_f14_node_restored_from_old_copy_does_not_vote() {
     let mut cluster = Cluster::start().await;
@@ -156,14 +158,15 @@ async fn r4_f14_node_restored_from_old_copy_does_not_vote() {
     let clock = cluster.clocks[2].clone();
     let result = cluster.try_start_node(Some(2), &FaultDisk::with_image(copy), clock).await;
     assert!(matches!(result, Err(StartError::StaleData { node }) if node == cluster.ids[2]));
-    // The folder as it was before still works.
+    // The up-to-date data directory still works.
     cluster.start_node(2).await;
     cluster.wait_for_peers(cluster.node(2)).await;
     let outcome = cluster.send(2, "one", true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
 }
 
-/// Otherwise it would wait for ever: it cannot store what others tell it, and is not restarted.
+/// Otherwise the node would wait forever, because it cannot persist what its peers report and is
+/// never restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r7_start_fails_if_store_fails_while_waiting_for_peers() {
     let mut cluster = Cluster::start().await;
@@ -180,7 +183,7 @@ async fn r7_start_fails_if_store_fails_while_waiting_for_peers() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         cluster.disks[2].fail_writes(true);
-        // Node 0 tells node 2 of its start.
+        // Node 0 reports its start to node 2.
         start(0).await.map(drop)
     };
     let result = async {
@@ -207,7 +210,7 @@ async fn g19_send_fails_fast_with_two_nodes_stopped() {
     assert!(!cluster.node(0).replication().coordinator.peers().is_up(cluster.ids[1]));
 }
 
-/// A node whose disk was lost is a new one: it has no vote, and serves clients through the members.
+/// A node that lost its disk is a new node. It has no vote and serves clients through the members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f15_non_member_sends_receives_and_settles_through_members() {
     let cluster = Cluster::start().await;
@@ -237,7 +240,7 @@ async fn f15_non_member_sends_receives_and_settles_through_members() {
     non_member.stop().await;
 }
 
-/// The value of a counter over all of its labels, without the classes of calls that run in the background.
+/// Returns the sum of a counter over all labels, excluding the background call classes.
 fn counter_total(metrics: &PrometheusHandle, name: &str) -> f64 {
     let text = metrics.render();
     let is_background = |line: &&str| line.contains("repair") || line.contains("control");
@@ -245,8 +248,8 @@ fn counter_total(metrics: &PrometheusHandle, name: &str) -> f64 {
     lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
 }
 
-/// Calls, bytes and fsyncs of one operation, which is done `times` times in a row. Calls that hurry a spare replica
-/// are left out: their number depends on how busy the machine is.
+/// Runs an operation `times` times and returns its average calls, bytes and fsyncs. Calls that
+/// flush a spare replica are excluded, because their number depends on machine load.
 async fn measure_cost(
     (cluster, metrics): (&Cluster, &PrometheusHandle),
     label: &str,
@@ -269,9 +272,9 @@ async fn measure_cost(
     [calls, bytes, syncs]
 }
 
-/// On one thread, so that a recorder of its own sees what these nodes do and nothing else. A replica that
-/// is behind gets several requests in one call, and takes them with one fsync: on a busy machine an
-/// operation costs less, and never more. Sends wait for all copies, else they would be batched, too.
+/// Runs on one thread, so that a local recorder sees only these nodes. A lagging replica gets
+/// several requests in one call and persists them with one fsync, so an operation can cost less on
+/// a busy machine but never more. Sends wait for all replicas to keep them from being batched too.
 #[tokio::test]
 async fn send_lease_and_ack_cost_one_call_and_fsync_per_replica() {
     const TIMES: u32 = 100;
@@ -294,11 +297,11 @@ async fn send_lease_and_ack_cost_one_call_and_fsync_per_replica() {
         leases.extend(deliveries.into_iter().map(|delivery| delivery.lease));
     })
     .await;
-    // One more call where another node dispatches.
+    // There is one more call if another node is the dispatcher.
     assert!((1.0..=3.2).contains(&calls) && (1.0..=3.3).contains(&syncs));
     assert_eq!(leases.len(), TIMES as usize);
-    // A call is counted when it returns, and calls for the leases may still be in flight from any node to its spare
-    // replica. A send that waits for all replicas flushes those of the node that it goes through.
+    // A call is counted when it returns, and lease calls from any node to its spare replica may
+    // still be in flight. A send that waits for all replicas flushes those of its coordinator.
     for node in 0..NODE_COUNT {
         cluster.send(node, "synced by all", true).await;
     }
@@ -311,8 +314,9 @@ async fn send_lease_and_ack_cost_one_call_and_fsync_per_replica() {
     assert!((1.0..=2.1).contains(&calls) && (1.0..=3.3).contains(&syncs));
 }
 
-/// The request that asks whether a queue is empty also closes it: to close it first would be another round.
-/// Only one deletion, as the worker that finishes deletions would take part in the next.
+/// The request that checks whether a queue is empty also seals it, which saves a round trip. The
+/// test deletes only one queue, because the background deletion task would take part in the next
+/// deletion.
 #[tokio::test]
 async fn deleting_empty_queue_costs_three_calls_per_replica() {
     let recorder = PrometheusBuilder::new().build_recorder();
@@ -333,6 +337,7 @@ async fn deleting_empty_queue_costs_three_calls_per_replica() {
             assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
         })
         .await;
-    // Counted, closed and counted again, closed for good: by two other replicas, and one may be late.
+    // Each of the two other replicas counts, then seals and recounts, then seals permanently. One
+    // of them may be late.
     assert!((3.0..=6.0).contains(&calls), "{calls}");
 }

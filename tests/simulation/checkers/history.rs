@@ -76,7 +76,7 @@ proptest! {
                 *invoked = index.saturating_sub(*invoked);
             }
         }
-        // Drops answers without an invocation: only the file would give them one.
+        // Drop responses that have no invocation, because only the file format would add one.
         let mut started = BTreeSet::new();
         let events: Vec<Event> = events
             .into_iter()

@@ -84,7 +84,7 @@ fn keyed_send_creates_one_message() {
     let mut other = received(5, 6, 1);
     other.id = Some("2".into());
     let (first, second) = (acked(7, 8, 1), acked(9, 10, 1));
-    // Both leases are of fence 1; only the ids tell the messages apart.
+    // Both leases have fencing token 1, so only the ids distinguish the messages.
     let mut lines = vec![keyed.clone(), keyed, received(5, 6, 1), other, first, second, drained()];
     assert!(violations(&lines).contains(&"doubled"));
     lines[0].key = None;

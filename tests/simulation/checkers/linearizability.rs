@@ -27,7 +27,7 @@ fn linearizable_histories_are_accepted() {
         (11, 20, NameOp::Deleted),
         (21, 30, created("4"))
     ]));
-    // Overlapping operations can be ordered in any way.
+    // Overlapping operations may take effect in any order.
     assert!(is_linearizable(&[
         (0, 30, created("1")),
         (1, 10, found("1")),
@@ -66,26 +66,27 @@ fn linearizable_histories_are_accepted() {
 
 #[test]
 fn non_linearizable_histories_are_rejected() {
-    // Created twice, without a deletion between.
+    // The name is created twice without a deletion in between.
     assert!(!is_linearizable(&[(0, 10, created("1")), (5, 20, created("2"))]));
     assert!(!is_linearizable(&[(0, 10, created("1")), (11, 20, created("1"))]));
-    // Deleted twice.
+    // The name is deleted twice.
     let deleted_twice =
         [(0, 10, created("1")), (11, 20, NameOp::Deleted), (21, 30, NameOp::Deleted)];
     assert!(!is_linearizable(&deleted_twice));
-    // The first deletion is too old to be still worked on.
+    // The first deletion is too old to still be in progress.
     let late_delete = (DELETE_OVERLAP_NS + 11, DELETE_OVERLAP_NS + 20, NameOp::Deleted);
     let absent = (12, 13, NameOp::Absent);
     let unknown_delete = (11, NEVER, NameOp::Deleting);
     assert!(!is_linearizable(&[(0, 10, created("1")), unknown_delete, absent, late_delete]));
-    // Found after its deletion; absent although it exists.
+    // The name is found after its deletion, or is absent although it exists.
     assert!(!is_linearizable(&[
         (0, 10, created("1")),
         (11, 20, NameOp::Deleted),
         (21, 30, found("1"))
     ]));
     assert!(!is_linearizable(&[(0, 10, created("1")), (11, 20, NameOp::Absent)]));
-    // A creation of unknown outcome takes effect once at most, and is not found again after its deletion.
+    // A creation with an unknown outcome takes effect at most once, and cannot be found again after
+    // its deletion.
     let unknown = (0, NEVER, NameOp::Creating);
     let mut calls = vec![unknown.clone(), (5, 9, NameOp::Deleted), (10, 19, found("1"))];
     calls.push((20, 29, NameOp::Deleted));
@@ -94,11 +95,11 @@ fn non_linearizable_histories_are_rejected() {
     let found_after_delete =
         [(10, 19, found("1")), (20, 29, NameOp::Deleted), (30, 39, found("1"))];
     assert!(!is_linearizable(&[&[unknown.clone(), unknown][..], &found_after_delete].concat()));
-    // A deletion of unknown outcome takes effect once at most.
+    // A deletion with an unknown outcome takes effect at most once.
     let late_delete = (12, NEVER, NameOp::Deleting);
     let recreations = [(13, 20, created("4")), (21, 30, created("7"))];
     assert!(!is_linearizable(&[&[(0, 10, created("1")), late_delete][..], &recreations].concat()));
-    // An operation cannot take effect before it begins.
+    // An operation cannot take effect before it starts.
     let absent_too_early =
         [(0, 10, created("1")), (11, 20, NameOp::Absent), (21, NEVER, NameOp::Deleting)];
     assert!(!is_linearizable(&absent_too_early));

@@ -1,4 +1,5 @@
-//! The checkers of `common::check` find what they are for. Several programs use them; only this one tests them.
+//! Tests that the checkers in `common::check` detect violations. Several test binaries use the
+//! checkers, but only this one tests them.
 
 mod history;
 mod invariants;

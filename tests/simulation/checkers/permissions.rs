@@ -14,7 +14,8 @@ fn use_after_revocation_is_detected() {
     assert_eq!(check(&ops), Vec::<String>::new(), "the use started before the revocation returned");
     ops.push(op(31, 40, PermissionAction::Used));
     assert_eq!(check(&ops).len(), 1);
-    // A grant that began after the use excuses nothing; one that may have come before it does.
+    // A grant that started after the use does not excuse it, but one that may have preceded it
+    // does.
     ops.push(op(41, 50, PermissionAction::Granted));
     assert_eq!(check(&ops).len(), 1);
     ops.push(op(39, u64::MAX, PermissionAction::Granted));

@@ -1,4 +1,5 @@
-//! Damaged rows and failed reads. In a run they all strike the same machine, so two copies of everything stay intact.
+//! Row corruption and read failures. Within a run they all hit the same machine, so two replicas of
+//! everything stay intact.
 
 use super::Cluster;
 use crate::common::fault_disk::READ_ERROR;
@@ -6,8 +7,8 @@ use crate::disk::{Corruption, METADATA_TABLES, select_table};
 use crate::sometimes;
 
 impl Cluster {
-    /// Damages a row on a machine's disk. A single node has each piece of metadata twice and messages once: it
-    /// loses nothing as long as the damage of a run keeps to one table of metadata.
+    /// Corrupts a row on a machine's disk. A single node stores metadata twice but messages only
+    /// once, so it loses nothing as long as a run corrupts just one metadata table.
     pub(super) fn corrupt_row(&self, index: usize, selector: u64, corruption: Corruption) {
         let table = match self.machines.len() {
             1 => METADATA_TABLES[(self.seed / 4) as usize % METADATA_TABLES.len()],
@@ -22,7 +23,8 @@ impl Cluster {
         }
     }
 
-    /// Fails the next reads of a node that is up. Errors during a start come from bad sectors.
+    /// Fails the next `count` reads of a node that is up. Read errors during startup come only from
+    /// bad sectors.
     pub(super) fn fail_reads(&self, index: usize, count: u64) {
         if self.machines[index].up_since_ms.get().is_some() {
             self.machines[index].disk.borrow().current().fail_next_reads(count);
@@ -41,9 +43,10 @@ impl Cluster {
         }
     }
 
-    /// A bad sector in an open segment of the journal keeps a node from starting, so the operator replaces the node.
-    /// When the run can no longer afford that, the sector becomes readable instead. A single node gets no such
-    /// help, because only rows that it has twice are damaged.
+    /// Handles a node that cannot start because of a bad sector in an open journal segment. The
+    /// operator replaces the node or, if the run cannot afford to lose it, the sector becomes
+    /// readable again. A single node needs neither, because only rows that it stores twice are
+    /// corrupted.
     pub(super) fn handle_unreadable_store(&self, index: usize, reason: &str) {
         let has_failed_to_start = self.machines[index].up_since_ms.get().is_none();
         if !has_failed_to_start || !reason.contains(READ_ERROR) || self.machines.len() == 1 {

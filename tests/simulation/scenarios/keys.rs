@@ -1,4 +1,5 @@
-//! Deduplication keys that are reused after their window, and different bodies that race under one key.
+//! Deduplication keys that are reused after their window, and different bodies that race for one
+//! key.
 
 use super::{Delivery, Session, TOLERANCE_MS, now_ms, send_result};
 use crate::common::reply::Reply;
@@ -17,8 +18,9 @@ const RACE_QUEUE: &str = "queues/race";
 const WINDOW_S: u64 = 3;
 const JOBS: u64 = 4;
 
-/// Periodic jobs send the same body under the same key, directly or through a link, while `dedup_window_seconds` changes.
-/// Each acknowledged run must become a message of its own, even if the previous one is still queued or dead.
+/// Simulates periodic jobs that send the same body under the same key, directly or through a link,
+/// while `dedup_window_seconds` changes. Each acknowledged run must become a separate message, even
+/// if the previous one is still queued or dead.
 pub(super) async fn reuse([mut sender, mut consumer]: [Session; 2]) {
     sender.0.put(DEAD_LETTER_QUEUE, &json!({ "max_failures": 0 })).await;
     let config =
@@ -65,7 +67,7 @@ async fn send_runs(session: &mut Session) -> BTreeMap<String, usize> {
     runs
 }
 
-/// A slow consumer. Returns the deliveries that it tried to acknowledge.
+/// Consumes slowly. Returns the deliveries that it tried to acknowledge.
 async fn consume(session: &mut Session) -> Vec<Delivery> {
     let mut deliveries = Vec::new();
     while session.is_running() {
@@ -82,8 +84,9 @@ async fn consume(session: &mut Session) -> Vec<Delivery> {
     deliveries
 }
 
-/// Three clients send different bodies under one key at once. At most one is acknowledged, that one is delivered,
-/// a rejected one is not, and 422 means that another body is delivered.
+/// Has three clients send different bodies under one key concurrently. At most one send may be
+/// acknowledged, and its body must be delivered. A 422 means that another body is delivered instead
+/// of the rejected one.
 pub(super) async fn race(mut sessions: [Session; 3]) {
     sessions[0].0.put(RACE_QUEUE, &json!({ "ordering": "group", "max_failures": 0 })).await;
     let (mut races, mut deliveries) = (Vec::new(), Vec::new());

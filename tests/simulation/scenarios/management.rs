@@ -1,5 +1,6 @@
-//! What a manager does to a queue or subscription: gets and lists messages, ends leases, redrives and purges.
-//! One sequential client uses each source, so it knows the state of a message unless a response was lost.
+//! Management operations on a queue or subscription: get, list, force release, redrive and purge.
+//! Each source has a single sequential client, which therefore knows the state of every message
+//! unless a response was lost.
 
 use super::{Delivery, IN_FLIGHT_MS, Session, now_ms, send_result, text};
 use crate::common::reply::Reply;
@@ -19,12 +20,12 @@ const LEASE_S: u64 = 6;
 /// What the client knows about an acknowledged message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// No manager has tried to end a lease of it.
+    /// No force release has been attempted.
     Fresh,
-    /// Not a dead letter: it was handed back or redriven.
+    /// Requeued or redriven, and therefore not dead.
     Live,
     Dead,
-    /// A request of unknown outcome may kill or redrive it at any time.
+    /// A request with an unknown outcome may dead-letter or redrive the message at any time.
     Unknown,
     /// Acknowledged or purged.
     Removed,
@@ -41,11 +42,11 @@ struct Message {
 struct Manager {
     session: Session,
     source: &'static str,
-    /// By id.
+    /// Keyed by message id.
     messages: BTreeMap<String, Message>,
-    /// Until when a purge of unknown outcome may take effect, in ms.
+    /// The time until which a purge with an unknown outcome may take effect.
     purging_until_ms: u64,
-    /// The same for a redrive of all dead letters.
+    /// The time until which a redrive of all dead letters with an unknown outcome may take effect.
     redriving_until_ms: u64,
 }
 
@@ -92,7 +93,7 @@ impl Manager {
             .violation(format!("{invariant}: {source} {id} at {} ms: {message:?}", now_ms()));
     }
 
-    /// The ids of the messages that certainly exist and match `filter`.
+    /// Returns the ids of the messages that definitely exist and match `filter`.
     fn ids(&self, filter: impl Fn(State) -> bool) -> Vec<String> {
         let present = self.messages.iter().filter(|(_, it)| !it.may_be_removed && filter(it.state));
         present.map(|(id, _)| id.clone()).collect()
@@ -139,7 +140,8 @@ impl Manager {
         }
     }
 
-    /// Receives messages, and checks that each was allowed to come from the ready or the dead ones.
+    /// Receives ready or dead messages, and checks that each one's known state is consistent with
+    /// `from`.
     async fn receive(&mut self, from: &str, max: u64) -> Vec<Delivery> {
         let request = json!({ "from": from, "max_messages": max, "lease_seconds": LEASE_S });
         let deliveries = self.session.lease(self.source, request).await;
@@ -156,7 +158,8 @@ impl Manager {
 
     async fn consume(&mut self) {
         for delivery in self.receive("ready", 1).await {
-            // Only once for each message, because a delayed request could end a later lease.
+            // Force-release each message at most once, because a delayed request could release a
+            // later lease.
             if self.ids(|state| state == State::Fresh).contains(&delivery.id) {
                 self.force_release(&delivery).await;
             } else {
@@ -177,7 +180,8 @@ impl Manager {
         }
     }
 
-    /// A running lease must be found, and its receipt must be invalid afterwards.
+    /// Force-releases a lease. An active lease must be found, and its receipt must be invalid
+    /// afterwards.
     async fn force_release(&mut self, Delivery { source, id, receipt, started_ms, .. }: &Delivery) {
         let (outcome, state) = match self.session.random_below(3) {
             0 => ("requeue", State::Live),
@@ -210,7 +214,7 @@ impl Manager {
         let Some(id) = self.choose(&ids) else { return };
         let is_by_id = self.session.random_below(3) > 0;
         let request = if is_by_id { json!({ "message_ids": [id] }) } else { json!({}) };
-        // The count in the response identifies the messages only if no others can be among them.
+        // The count in the response identifies the messages only if no other message can be dead.
         let mut is_exact = true;
         if is_by_id {
             ids = vec![id];
@@ -255,7 +259,8 @@ impl Manager {
         }
     }
 
-    /// Consumes the ready and the dead messages. Every message that nothing has removed must be among them.
+    /// Consumes all ready and dead messages. Every message that has not been removed must be among
+    /// them.
     async fn drain(&mut self) {
         let deadline_ms = now_ms() + DRAIN_TIMEOUT.as_millis() as u64;
         loop {
@@ -276,7 +281,8 @@ impl Manager {
     }
 }
 
-/// Deletes a topic that has messages and creates it again. The new subscription must not deliver the old messages.
+/// Deletes a non-empty topic and recreates it. The new subscription must not deliver the old
+/// messages.
 pub(super) async fn delete_topics(mut session: Session) {
     let (mut published, mut deleted) = (Vec::new(), Vec::new());
     while session.is_running() {

@@ -1,7 +1,9 @@
-//! Clients that check their own laws: reused keys, racing keys, moves, timers, listings, group order and management.
+//! Scenarios that check their own invariants: key reuse, key races, moves, timers, listings, group
+//! order and management.
 //!
-//! The laws of `common::check` identify a message by its queue and body. These clients send one body several times
-//! or move it between queues, so each keeps its own records and checks them once its queues are empty.
+//! The checker in `common::check` identifies a message by its queue and body. These scenarios send
+//! the same body several times or move it between queues, so each keeps its own records and checks
+//! them after draining its queues.
 
 mod keys;
 mod management;
@@ -16,23 +18,23 @@ use serde_json::{Value, json};
 use std::rc::Rc;
 use tokio::task::{JoinHandle, spawn_local};
 
-/// How far the nodes may disagree with a client about a deadline, in ms.
+/// The maximum difference between the nodes' and a client's view of a deadline.
 const TOLERANCE_MS: u64 = 2_000;
-/// How long a request may still take effect after its client has given up on it, in ms.
+/// How long a request may still take effect after its client has timed out.
 const IN_FLIGHT_MS: u64 = 15_000;
 
 fn now_ms() -> u64 {
     crate::clock::sim_now().as_millis() as u64
 }
 
-/// A delivery, as its consumer saw it.
+/// A delivery, as observed by its consumer.
 #[derive(Clone, Debug)]
 struct Delivery {
     source: &'static str,
     id: String,
     body: String,
     receipt: String,
-    /// When the receive request began and ended, in ms.
+    /// The time at which the receive request started.
     started_ms: u64,
     returned_ms: u64,
 }
@@ -79,7 +81,7 @@ impl Session {
         response["messages"].as_array().unwrap().iter().map(delivery).collect()
     }
 
-    /// All pages of a listing; `None` if one of them failed.
+    /// Fetches all pages of a listing. Returns `None` if any request fails.
     async fn list(&mut self, source: &str) -> Option<Vec<Value>> {
         let (mut items, mut cursor) = (Vec::new(), String::new());
         loop {
@@ -105,7 +107,7 @@ impl Session {
         self.call(Method::POST, &path, Some(json!({ "outcome": "poison" }))).await;
     }
 
-    /// Receives and acknowledges messages until `links` and then `sources` are empty, in that order.
+    /// Receives and acknowledges messages until `links` and then `sources` are empty.
     async fn drain(&mut self, links: &[&str], sources: &[&'static str]) -> Vec<Delivery> {
         let (mut deliveries, deadline_ms) =
             (Vec::new(), now_ms() + DRAIN_TIMEOUT.as_millis() as u64);
@@ -133,7 +135,7 @@ impl Session {
         deliveries
     }
 
-    /// Whether all replicas agree that a queue or subscription is empty.
+    /// Returns whether all replicas agree that a queue or subscription is empty.
     async fn is_drained(&mut self, path: &str) -> bool {
         let Reply::Response(200, view) = self.call(Method::GET, path, None).await else {
             return false;
@@ -141,12 +143,12 @@ impl Session {
         is_empty(&view["stats"]) && view["stats"]["approximate"] == false
     }
 
-    /// Records a broken law.
+    /// Records an invariant violation.
     fn violation(&self, message: String) {
         self.0.shared.violations.borrow_mut().push(message);
     }
 
-    /// Whether the laws about time apply to this run.
+    /// Returns whether timing invariants apply to this run.
     fn has_good_clocks(&self) -> bool {
         self.0.shared.has_good_clocks.get()
     }
@@ -156,7 +158,7 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap().to_owned()
 }
 
-/// The result of a send of one message, if it was acknowledged.
+/// Returns the result of a single-message send, or `None` if the send was not acknowledged.
 fn send_result(reply: &Reply) -> Option<&Value> {
     match reply {
         Reply::Response(201, response) => Some(&response["results"][0]),
@@ -164,7 +166,7 @@ fn send_result(reply: &Reply) -> Option<&Value> {
     }
 }
 
-/// Starts the scenarios of a seed. Each seed runs half of them, which keeps a run short.
+/// Starts the scenarios for a seed. Each seed runs only half of them, to keep runs short.
 pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>> {
     let session = |process| Session::new(shared, (seed, nodes), process);
     let is_first_half = (seed / 32 + seed / 16 + seed / 8 + seed).is_multiple_of(2);

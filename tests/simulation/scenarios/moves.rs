@@ -1,5 +1,5 @@
-//! Moves and redrives beside a running worker. No message is lost, and a 204 is final unless a move was
-//! interrupted.
+//! Moves and redrives that run concurrently with a consumer. No message may be lost, and a
+//! successful acknowledgement is final unless a move was interrupted.
 
 use super::{Delivery, IN_FLIGHT_MS, Session, now_ms, send_result, text};
 use crate::common::reply::Reply;
@@ -9,26 +9,28 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Its dead letters go to [`RIGHT`], and a redrive there brings them back.
+/// This queue's dead letters go to [`RIGHT`], from which a redrive returns them.
 const SOURCE: &str = "queues/frail";
 const LEFT: &str = "queues/left";
 const RIGHT: &str = "queues/right";
 const QUEUES: [&str; 3] = [SOURCE, LEFT, RIGHT];
 
-/// What the worker did.
+/// The consumer's deliveries and acknowledgements.
 #[derive(Default)]
 struct ConsumerLog {
     deliveries: Vec<Delivery>,
-    /// By body: when its first 204 came, in ms. `None`: the outcome of an acknowledgement is unknown.
+    /// The time of the first successful acknowledgement of each body. `None` means that the outcome
+    /// is unknown.
     acked_ms: BTreeMap<String, Option<u64>>,
 }
 
-/// What the mover did.
+/// The outcomes of the move requests.
 #[derive(Default)]
 struct MoveLog {
-    /// The times in which a move may have been interrupted between its copy and its acknowledgement.
+    /// The periods in which a move may have been interrupted between copying and acknowledging a
+    /// message.
     interrupted: Vec<Range<u64>>,
-    /// By the id that a request named: when its move was confirmed, in ms.
+    /// The time at which each move by id was confirmed, keyed by message id.
     moved_ms: BTreeMap<String, u64>,
 }
 
@@ -64,7 +66,7 @@ pub(super) async fn run([mut sender, mut consumer, mut mover]: [Session; 3]) {
     }
 }
 
-/// Returns the acknowledged bodies, each with the time when its send began.
+/// Returns the acknowledged bodies, each with the time at which its send started.
 async fn send(session: &mut Session) -> Vec<(String, u64)> {
     let mut sent = Vec::new();
     for number in 0.. {
@@ -89,7 +91,7 @@ async fn consume(session: &mut Session) -> ConsumerLog {
     let (mut log, mut late) = (ConsumerLog::default(), Vec::<Delivery>::new());
     while session.is_running() {
         let queue = QUEUES[session.random_below(3) as usize];
-        // Acknowledged long after their leases have expired.
+        // These deliveries are acknowledged long after their leases have expired.
         let mut due: Vec<_> = late.extract_if(.., |it| it.returned_ms + 4_000 < now_ms()).collect();
         for delivery in session.receive(queue, 2, 2).await {
             log.deliveries.push(delivery.clone());
@@ -152,13 +154,14 @@ async fn move_messages(session: &mut Session) -> MoveLog {
     moves
 }
 
-/// The ids that a move or redrive names. None in half of the calls: it then takes the oldest messages.
+/// Chooses the ids for a move or redrive. Half of the calls return none, so that the request takes
+/// the oldest messages.
 async fn choose_ids(session: &mut Session, source: &str, is_redrive: bool) -> Vec<String> {
     if session.random_below(2) == 0 {
         return Vec::new();
     }
     let items = session.list(source).await.unwrap_or_default();
     let is_eligible = |item: &&Value| !is_redrive || item["dead_letter"].is_object();
-    // The newest ones, so that a request which ignored the ids would move others.
+    // Pick the newest messages, so that a request that ignored the ids would move different ones.
     items.iter().rev().filter(is_eligible).take(2).map(|item| text(&item["id"])).collect()
 }

@@ -1,5 +1,5 @@
-//! A group keeps its order from the publish to the consumer: through a link that is paused now and then, and on a
-//! subscription.
+//! Checks that a message group stays in order from publisher to consumer, both on a subscription
+//! and through a link that is occasionally paused.
 
 use super::{Delivery, Session, send_result};
 use crate::common::check::Outcome;
@@ -52,7 +52,7 @@ async fn publish(session: &mut Session) -> Vec<Vec<String>> {
         }
         session.0.pause(800).await;
     }
-    // A pause of unknown outcome may still be in flight.
+    // A pause request with an unknown outcome may still be in flight.
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     let resume = json!({ "paused": false });
     while session.call(Method::PATCH, LINK, Some(resume.clone())).await.settle_outcome()

@@ -1,4 +1,5 @@
-//! Long delays and TTLs that outlast reboots and layout changes, rescheduling, deletion by id, and listings.
+//! Long delays and TTLs that outlast reboots and layout changes, as well as rescheduling, deletion
+//! by id, and listings.
 
 use super::{Delivery, Session, TOLERANCE_MS, now_ms, send_result, text};
 use crate::common::reply::Reply;
@@ -15,15 +16,15 @@ const NEVER: u64 = u64::MAX / 2;
 struct Timer {
     id: String,
     sent_ms: u64,
-    /// The earliest and the latest time at which it may be due.
+    /// The earliest and latest time at which it may become due.
     due_ms: (u64, u64),
-    /// The earliest and the latest time at which it may expire.
+    /// The earliest and latest time at which it may expire.
     expires_ms: (u64, u64),
-    /// When the first attempt to delete it began, and when one succeeded.
+    /// The time at which the first deletion attempt started, and the time at which one succeeded.
     deleted_ms: (u64, u64),
 }
 
-/// A complete listing: when it began and ended, and the state of each id.
+/// A complete listing: its start and end times in ms, and the state of each message by id.
 type Listing = (u64, u64, BTreeMap<String, String>);
 
 pub(super) async fn run([mut manager, mut consumer]: [Session; 2]) {

@@ -1,5 +1,6 @@
-//! Consumers of the main workload: they poll or stream, and settle one by one or in batches. Every delivery and
-//! verdict goes into the history, so the same laws check all of these.
+//! The consumers of the main workload. They poll or stream, and settle individually or in batches.
+//! Every delivery and settlement is recorded in the history, so the same invariants cover all
+//! variants.
 
 use super::{Client, Lease, path_of};
 use crate::clock::sim_now;
@@ -12,14 +13,16 @@ use std::time::Duration;
 
 /// How long a consumer waits for the next pushed message before it closes its stream.
 const STREAM_IDLE: Duration = Duration::from_secs(1);
-/// The laws date a pushed message from the opening of its stream, so short streams keep them strict.
+/// The checker dates a pushed message from when its stream opened, so short streams keep the checks
+/// strict.
 const STREAM_MESSAGES_MAX: u64 = 6;
 
 impl Client {
     /// Consumes a few messages of a queue or subscription.
     pub async fn consume(&mut self, queue: &'static str) {
         let (max, lease_s) = (1 + self.rng.below(4), 1 + self.rng.below(6));
-        // An unsettled message fails when its stream closes. The clients of `deaths` decide that themselves.
+        // Closing a stream fails its unsettled messages, but the `dead_letters` clients must
+        // control failures themselves.
         if self.rng.below(16) == 0
             && ![dead_letters::SOURCE_QUEUE, dead_letters::DEAD_LETTER_QUEUE].contains(&queue)
         {
@@ -34,7 +37,7 @@ impl Client {
                 0 => self.settle(&lease, Op::Release, 0, "failed").await,
                 1 => self.settle(&lease, Op::Release, 0, "requeue").await,
                 2 => self.settle(&lease, Op::Release, 0, "poison").await,
-                // The client is gone, and its lease lapses.
+                // The consumer disappears, and its lease expires.
                 3 => continue,
                 n @ 4..6 => {
                     let lease_s = 1 + self.rng.below(8);
@@ -44,7 +47,7 @@ impl Client {
                         self.settle(&lease, Op::Ack, 0, "").await;
                     }
                 }
-                // The client acknowledges, perhaps after its lease has ended.
+                // The consumer acknowledges late, possibly after its lease has expired.
                 6 => {
                     self.pause(lease_s * 2_000).await;
                     self.settle(&lease, Op::Ack, 0, "").await;
@@ -54,7 +57,8 @@ impl Client {
         }
     }
 
-    /// Adds a delivery to the history. `lease_ms`: how long its lease is certain to last.
+    /// Adds a delivery to the history. `lease_ms` is the guaranteed duration of its lease, if there
+    /// is one.
     pub(super) fn record_delivery(
         &self,
         queue: &'static str,
@@ -74,7 +78,7 @@ impl Client {
     /// Acknowledges, extends and releases leases in one request.
     async fn settle_batch(&mut self, queue: &'static str, deliveries: &[Lease]) {
         let mut items: Vec<_> = deliveries.iter().map(|lease| (self.rng.below(8), lease)).collect();
-        // The verdicts come in this order: acknowledgements, extensions, releases.
+        // The response lists results in this order: acknowledgements, extensions, releases.
         items.sort_by_key(|(choice, _)| *choice);
         let (mut request, mut lines) = (json!({ "ack": [], "extend": [], "release": [] }), vec![]);
         for (choice, Lease { body, receipt, fence, .. }) in &items {
@@ -107,8 +111,8 @@ impl Client {
         self.record(lines, &outcomes);
     }
 
-    /// Consumes server-sent events. Some messages are held past their lease time, and some are still unsettled when
-    /// the stream closes.
+    /// Consumes server-sent events. Some messages are processed for longer than the lease duration,
+    /// and some are still unsettled when the stream closes.
     async fn consume_stream(&mut self, queue: &'static str, window: u64, lease_s: u64) {
         let path =
             format!("{}/stream?max_in_flight={window}&lease_seconds={lease_s}", path_of(queue));
@@ -120,7 +124,8 @@ impl Client {
             let Ok(Some(message)) = next else { return };
             self.shared.log(sim_now(), &format!("c{} <- n{node} {message}", self.process));
             self.shared.hit(sometimes::PUSHED, 1);
-            // No lease time is certain: the node releases the message as soon as it considers the stream closed.
+            // The lease has no guaranteed duration: the node releases the message as soon as it
+            // considers the stream closed.
             let lease = Lease { node, ..self.record_delivery(queue, &message, started_ns, None) };
             match self.rng.below(12) {
                 0 => continue,

@@ -1,7 +1,7 @@
-//! Heads that are no heads, or too large: the endpoint is asked, and answers with a problem.
+//! Tests that malformed and oversized request heads get an error response from the endpoint.
 use super::*;
 
-/// Answers refusals, as the API does, with a body and a header of its own.
+/// Returns an endpoint that, like the API, responds to head errors with a body and a custom header.
 fn head_error_app() -> App {
     let head_error_app = make(|request: Request| async move {
         let error = request.data::<HeadError>().copied();
@@ -16,7 +16,7 @@ fn head_error_app() -> App {
     Arc::from(head_error_app.map_to_response().boxed())
 }
 
-/// Writes over TLS as HTTP/1.1 and reads until the far end closes.
+/// Sends raw HTTP/1.1 over TLS and reads until the server closes the connection.
 async fn send_raw_tls(
     server: &TestServer,
     roots: &Arc<rustls::ClientConfig>,
@@ -26,7 +26,7 @@ async fn send_raw_tls(
     let name = "localhost".try_into().unwrap();
     let connector = tokio_rustls::TlsConnector::from(roots.clone());
     let mut tls = connector.connect(name, tcp).await.unwrap();
-    // All is written before the first byte of the answer is read.
+    // Write the whole request before reading any of the response.
     tls.write_all(bytes).await.unwrap();
     tls.flush().await.unwrap();
     let mut response = String::new();
@@ -34,7 +34,7 @@ async fn send_raw_tls(
     response
 }
 
-/// A request that is fine but for these fields.
+/// Returns an otherwise valid request with `count` extra header fields.
 fn request_with_fields(count: usize, value_bytes: usize) -> Vec<u8> {
     let value = "a".repeat(value_bytes);
     let fields: String = (0..count).map(|n| format!("x-{n}: {value}\r\n")).collect();
@@ -116,7 +116,8 @@ async fn endpoint_responds_to_oversized_http2_heads() {
         );
         assert_eq!(response.text().await.unwrap(), expected_body);
     }
-    // Far above the bound, memory is what counts: hyper refuses by itself, and the connection goes on.
+    // Far above the limit, memory takes priority: the library rejects the request itself, and the
+    // connection stays usable.
     let result = client.get(&url).header("x-long", "a".repeat(150 << 10)).send().await;
     assert!(result.is_err() || result.unwrap().status() == 431);
     assert_eq!(client.get(&url).send().await.unwrap().status(), 200);

@@ -1,4 +1,4 @@
-//! The rows of the table of operations, in the document's order.
+//! The entries of the operations table, in document order.
 
 use super::{AccessRule, Operation};
 use crate::codes;
@@ -6,7 +6,7 @@ use crate::codes;
 macro_rules! operations {
     ($($id:ident $method:ident $path:literal $tag:ident $access:expr;
         $($flag:ident)* [$($status:literal $text:literal),*] [$($code:ident),*] $description:literal;)*) => {
-        /// The rows, in the document's order.
+        /// All operations, in document order.
         pub static OPERATIONS: &[Operation] = &[$(Operation {
             id: stringify!($id),
             method: stringify!($method),

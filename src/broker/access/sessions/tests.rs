@@ -124,7 +124,8 @@ async fn address_is_limited_to_300_logins_per_minute() {
         );
     }
     assert!(matches!(fail_login(&broker, "ana", CLIENT_IP).await, BrokerError::RateLimited { .. }));
-    // The limit holds for cached passwords, too: otherwise the cache would answer guesses without limit.
+    // The limit also applies to cached passwords. Otherwise the cache would allow unlimited
+    // guesses.
     let result = broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await;
     assert!(matches!(result, Err(BrokerError::RateLimited { .. })));
     broker.access.authenticate_basic("ana", PASSWORD, OTHER_IP).await.unwrap();
@@ -168,7 +169,8 @@ async fn f21_password_cache_is_per_address() {
     for _ in 0..10 {
         fail_login(&broker, "ana", OTHER_IP).await;
     }
-    // The client's requests go on; from another address even the right password is refused.
+    // The cached client keeps working, while the other address is rejected even with the correct
+    // password.
     broker.access.authenticate_basic("ana", PASSWORD, CLIENT_IP).await.unwrap();
     let result = broker.access.authenticate_basic("ana", PASSWORD, OTHER_IP).await;
     assert!(matches!(result, Err(BrokerError::RateLimited { .. })));
@@ -179,7 +181,7 @@ async fn password_change_revokes_concurrent_login() {
     let broker = broker();
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
-    // Changes the password at each await of the login in turn.
+    // Each round changes the password at a later await point of the login.
     let mut round = 0;
     loop {
         let old = if round == 0 { PASSWORD.to_owned() } else { format!("password {round}") };
@@ -224,7 +226,7 @@ async fn oldest_sessions_beyond_100_are_revoked() {
         tokens.push(broker.access.log_in("ana", PASSWORD, 600, CLIENT_IP).await.unwrap().token);
         clock.advance_ms(10);
     }
-    // The login itself ended no session: the worker does that.
+    // Logging in revokes no sessions. The background task does that.
     assert_eq!(broker.access.revoke_excess_sessions().await, Ok(2));
     let is_valid = async |token: &Token| {
         broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.is_ok()
@@ -287,7 +289,7 @@ async fn revoking_session_requires_owner_or_admin() {
     assert!(!broker.access.is_credential_valid(&second));
     broker.access.log_out_current(&eva).await.unwrap();
     assert!(!broker.access.is_credential_valid(&eva));
-    // Logging out twice succeeds, as two requests at once may.
+    // Logging out twice succeeds, because two concurrent requests may do so.
     broker.access.log_out_current(&eva).await.unwrap();
     assert_eq!(broker.access.log_out_current(&root).await, not_found);
 }
@@ -340,8 +342,8 @@ async fn bound_session_is_valid_only_from_its_address() {
     assert!(broker.access.authenticate_bearer(unbound.as_str(), OTHER_IP).await.is_ok());
 }
 
-/// Drives an update until its user's record has changed, and then drops it, as a crash would: no
-/// record of a session is cleared away.
+/// Polls an update until the user's record has changed, then drops it to simulate a crash before
+/// any session record is freed.
 async fn update_and_crash(broker: &Broker, caller: &Caller, name: &str, patch: UserPatch) {
     let user = UserName::parse(name).unwrap();
     let epoch = || broker.records.catalog.user(&user).unwrap().user().unwrap().sessions_epoch;

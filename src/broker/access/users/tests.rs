@@ -51,7 +51,7 @@ async fn one_of_several_concurrent_first_users_becomes_administrator() {
     }))
     .await;
     assert_eq!(broker.records.catalog.count_admins(), 1);
-    // A response shows the user as it was then: at most one of them shows an administrator.
+    // Each response is a snapshot of the user, so at most one shows an administrator.
     assert!(callers.iter().filter(|caller| caller.is_admin).count() <= 1);
 }
 
@@ -95,7 +95,7 @@ async fn first_user_is_not_admin_if_one_is_configured() {
     let (broker, _) = broker_with(settings);
     assert!(!user(&broker, "ana").await.is_admin);
     let entry = |name: &str| broker.records.catalog.user(&UserName::parse(name).unwrap()).unwrap();
-    // A stranger that registered the configured name does not become an administrator.
+    // A user who registered the configured name with another password is not promoted.
     let result = broker.access.ensure_admin("ana", "not her password").await;
     assert_eq!(result, Err(BrokerError::AlreadyExists { kind: "user" }));
     assert!(!entry("ana").user().unwrap().admin);
@@ -425,7 +425,8 @@ async fn deleting_user_fails_or_transfers_or_deletes_queues() {
     assert_eq!(broker.objects.get_queue(&root, "c").await, Err(BrokerError::QueueNotFound));
 }
 
-/// Found by the simulation: `GET /v1/users/me` answered 404 to a caller that was deleted during the request.
+/// Regression test from the simulation: `GET /v1/users/me` returned 404 to a caller deleted
+/// mid-request.
 #[tokio::test]
 async fn deleted_caller_is_unauthenticated_even_after_name_reuse() {
     let broker = broker();

@@ -35,7 +35,7 @@ async fn release(
     broker.messages.settle(caller, Q, vec![settlement]).await.unwrap();
 }
 
-/// The text, state and explanation of every message.
+/// Returns the text, state and explanation of every message.
 async fn browse_all(
     broker: &Broker,
     caller: &Caller,
@@ -83,7 +83,7 @@ async fn dead_letter_reports_last_failure_reason_everywhere() {
     let request =
         ReceiveRequest { max_messages: 2, from_dead: true, key, ..ReceiveRequest::default() };
     for _ in 0..2 {
-        // The second receive repeats the first one under its key.
+        // The second receive is an idempotent retry of the first.
         let received = broker.messages.receive(&ana, Q, request.clone(), || ()).await.unwrap();
         let details: Vec<_> =
             received.iter().map(|item| detail(&item.content.dead_letter)).collect();
@@ -112,7 +112,7 @@ async fn browse_explains_each_message_state() {
                   with from=dead, or delete it";
     let expected = [
         ("poison", Dead, poison),
-        // A replica holds 60 s for 61.5 s [R20].
+        // A 60 s lease lasts 61.5 s on a replica [R20].
         ("leased", Leased, "leased by ana for another 51 s"),
         ("ready", Ready, "ready for delivery"),
         ("later", Delayed, "delayed for another 5 minutes"),
@@ -135,7 +135,7 @@ async fn browse_explains_each_message_state() {
     assert!(stats.bytes > 0);
 }
 
-/// No worker runs here, so no message becomes a dead letter or is dropped.
+/// The maintenance task does not run in this test, so no message is dead-lettered or dropped.
 #[tokio::test]
 async fn message_awaiting_dead_lettering_counts_as_dead_and_blocks_deletion() {
     let (broker, clock) = broker_and_clock();
@@ -390,7 +390,7 @@ async fn move_skips_leased_and_oversized_messages() {
     }
 }
 
-/// A broker with Ana's queues `q` and `to`.
+/// Creates the user `ana` and her queues `q` and `to`.
 async fn create_two_queues(broker: &Broker) -> Caller {
     let ana = user(broker, "ana").await;
     for name in ["q", "to"] {
@@ -432,7 +432,7 @@ async fn r34_move_retried_after_target_purge_stores_message_again() {
     let broker = broker();
     let (ana, messages) = (create_two_queues(&broker).await, &broker.messages);
     send(&broker, &ana, "x", Due::Default).await;
-    // The first step of a move that then fails.
+    // Simulate a move that fails after its first step.
     let resolve = async |name| {
         messages.resolve_source(&ana, Source::Queue(name), Permission::Manage).await.unwrap()
     };

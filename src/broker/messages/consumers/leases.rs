@@ -1,4 +1,4 @@
-//! The leases that a consumer holds: how they are updated, checked and given back.
+//! Updates, checks and releases the leases that a consumer holds.
 
 use super::{CloseMode, ConsumerState, LeaseKey, PushedLease};
 use crate::messages::consumers::StopReason;
@@ -10,7 +10,7 @@ use tertulia_protocol::stream::replica_lease_ms;
 use tokio::sync::oneshot;
 
 impl ConsumerState {
-    /// Notes that a lease was extended and ends that long from now.
+    /// Records that a lease was extended and expires `lease_ms` from now.
     pub(super) fn record_extension(&self, key: &LeaseKey, lease_ms: u64) {
         let expires_at_ms = self.now_ms() + lease_ms;
         if let Some(lease) = self.lock().unsettled.get_mut(key) {
@@ -18,8 +18,8 @@ impl ConsumerState {
         }
     }
 
-    /// Reads from this node's replica what became of leases through other nodes: drops those that are over,
-    /// and updates those that were extended. Returns the time of the check (boottime, ms).
+    /// Reads changes made through other nodes from the local replica: drops leases that are no
+    /// longer active and updates extended ones. Returns the time of the check (boottime, ms).
     pub(super) fn refresh_leases(&self) -> u64 {
         let lease: Vec<(LeaseKey, PushedLease)> =
             self.lock().unsettled.iter().map(|(key, lease)| (*key, *lease)).collect();
@@ -33,7 +33,7 @@ impl ConsumerState {
                 .collect();
             let remaining = self.messaging.operations.remaining_lease_ms(source(&batch[0]), &items);
             for ((key, lease), remaining_ms) in batch.iter().zip(remaining) {
-                // Replicas hold a lease somewhat longer than its holder believes [R20].
+                // A lease lasts slightly longer on the replicas than for its holder [R20].
                 let margin_ms = replica_lease_ms(lease.lease_ms) - lease.lease_ms + 1_000;
                 match remaining_ms {
                     Some(0) => inactive.push(*key),
@@ -52,7 +52,7 @@ impl ConsumerState {
         now_ms
     }
 
-    /// Drops leases that are over, which makes room.
+    /// Stops tracking the given leases, which frees capacity.
     pub(super) fn forget(&self, keys: impl IntoIterator<Item = LeaseKey>) {
         for key in keys {
             self.lock().unsettled.remove(&key);
@@ -67,7 +67,7 @@ impl ConsumerState {
             let mut state = self.lock();
             let overdue = state.unsettled.iter().filter(|(_, lease)| lease.expires_at_ms <= now_ms);
             let expired: Vec<LeaseKey> = overdue.map(|(key, _)| *key).collect();
-            // They are in the order in which they were leased: behind a fresh one all are fresh.
+            // The buffer is in lease order, so no stale message follows a fresh one.
             let stale = state.prefetched.iter().take_while(|entry| entry.is_stale(now_ms)).count();
             (expired, state.prefetched.drain(..stale).collect::<Vec<_>>())
         };
@@ -84,8 +84,8 @@ impl ConsumerState {
         }
     }
 
-    /// Releases leases in a task that runs to its end even if the caller does not wait. The returned
-    /// receiver resolves when it ends.
+    /// Releases leases in a background task, which completes even if the caller does not wait. The
+    /// returned channel resolves when the task finishes.
     pub(super) fn release(&self, leases: Vec<(Receipt, SettleAction)>) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         let mut readers: BTreeMap<(Generation, SubscriptionId), Vec<SettleItem>> = BTreeMap::new();
@@ -109,7 +109,7 @@ impl ConsumerState {
         receiver
     }
 
-    /// Ends the consumer and gives all its leases back.
+    /// Stops the consumer and releases all its leases.
     pub(super) fn close(&self, mode: CloseMode) -> oneshot::Receiver<()> {
         self.stop(StopReason::Cancelled);
         let now_ms = self.refresh_leases();

@@ -1,25 +1,17 @@
-//! The terms of a consumer, and how it ends.
+//! Consumer options, stop reasons and close modes.
 
 use crate::BrokerError;
 use crate::messages::sources::Source;
 use tertulia_protocol::op::ReleaseOutcome;
 
-/// The name of a source of messages: an owned [`Source`].
+/// An owned [`Source`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceName {
-    /// A queue.
     Queue(String),
-    /// A subscription.
-    Subscription {
-        /// Its topic.
-        topic: String,
-        /// Its name there.
-        name: String,
-    },
+    Subscription { topic: String, name: String },
 }
 
 impl SourceName {
-    /// What it names.
     #[must_use]
     pub fn as_source(&self) -> Source<'_> {
         match self {
@@ -29,43 +21,39 @@ impl SourceName {
     }
 }
 
-/// How many messages may come.
+/// Limits how many messages are pushed to a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlowControl {
-    /// At most so many unsettled at a time; each settled one makes room.
+    /// Allows at most this many unsettled messages at a time.
     Unsettled(usize),
-    /// So many, and more as credit is added.
+    /// Sets the initial credit. Each message uses one credit, and the client can add more.
     Credit(usize),
 }
 
-/// What a consumer wants.
 #[derive(Clone, Debug)]
 pub struct ConsumerOptions {
-    /// Where from.
     pub source: SourceName,
-    /// Seconds of each lease; the source's where absent.
+    /// The duration of each lease. `None` uses the source's setting.
     pub lease_seconds: Option<i32>,
-    /// How many.
     pub flow_control: FlowControl,
 }
 
-/// Why a consumer gets nothing more.
+/// The reason why delivery to a consumer stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// The node stops.
+    /// The node is shutting down.
     Stopping,
-    /// The consumer was cancelled.
     Cancelled,
-    /// The caller may not (or no longer), or the source is gone.
+    /// The caller is not authorized, or the source no longer exists.
     Rejected(BrokerError),
 }
 
-/// What becomes of the unsettled messages of a consumer that ends.
+/// Determines how a closing consumer releases its unsettled messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseMode {
-    /// They are given back without a failure.
+    /// The messages are requeued without counting a failure.
     Requeue,
-    /// Each counts a failure.
+    /// Each message counts as a failed delivery.
     Failed,
 }
 

@@ -1,7 +1,9 @@
-//! Renews the leases of pushed messages, which wait in the socket while their worker does earlier ones.
+//! Renews the leases of pushed messages, which wait in the socket while the client processes
+//! earlier ones.
 //!
-//! A consumer ends with its connection, so the renewals do too. They also end after the source's
-//! `max_renewal_seconds`: a worker that hangs on a live connection must not keep a message for ever.
+//! Renewal stops when the connection closes. It also stops after the source's
+//! `max_renewal_seconds`, so that a hung client with a live connection cannot keep a message
+//! forever.
 
 use super::{ConsumerState, LeaseKey, PushedLease};
 use crate::messages::sources::SourceInfo;
@@ -12,10 +14,10 @@ use tertulia_protocol::op::SettleAction;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::sync::Notify;
 
-/// The shortest pause between two checks of a consumer's leases.
+/// The minimum interval between checks of a consumer's leases.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// Renews a consumer's leases until the consumer is gone. Sleeps while it has none.
+/// Renews a consumer's leases until the consumer is dropped. Sleeps while it holds no leases.
 pub(super) async fn run(consumer: Weak<ConsumerState>, wake: Arc<Notify>) {
     while let Some(shortest_ms) = consumer.upgrade().map(|it| it.shortest_lease_ms()) {
         let Some(shortest_ms) = shortest_ms else {
@@ -26,19 +28,21 @@ pub(super) async fn run(consumer: Weak<ConsumerState>, wake: Arc<Notify>) {
             .clamp(CHECK_INTERVAL_MIN, CONSUMER_CHECK_INTERVAL);
         tokio::time::sleep(interval).await;
         if let Some(consumer) = consumer.upgrade() {
-            // Boxed: an idle consumer would carry the size of this future.
+            // Boxed so that idle consumers do not pay for the size of this future.
             Box::pin(consumer.renew()).await;
         }
     }
 }
 
 impl PushedLease {
-    /// Whether the lease runs, and at most so many quarters of it are left.
+    /// Returns whether the lease is active and has at most `quarters` quarters of its duration
+    /// left.
     fn expires_within(&self, quarters: u64, now_ms: u64) -> bool {
         now_ms < self.expires_at_ms && self.expires_at_ms - now_ms <= self.lease_ms * quarters / 4
     }
 
-    /// For how long the lease may be renewed now, in ms; `None`: that would not lengthen it.
+    /// Returns the duration to renew the lease for, or `None` if no renewal is due or it would not
+    /// extend the lease.
     fn renewal_ms(&self, info: &SourceInfo, now_ms: u64) -> Option<u64> {
         let max_renewal_ms = u64::try_from(info.delivery.max_renewal_seconds).unwrap_or(0) * 1_000;
         let expires_at_ms = (now_ms + self.lease_ms).min(self.pushed_at_ms + max_renewal_ms);
@@ -54,13 +58,14 @@ impl ConsumerState {
         self.lock().unsettled.values().map(|lease| lease.lease_ms).min()
     }
 
-    /// Once half of a lease is over, renews it together with all of which a quarter is over.
+    /// Once any lease is half elapsed, renews all leases that are at least a quarter elapsed.
     async fn renew(&self) {
         let now_ms = self.now_ms();
         if !self.lock().unsettled.values().any(|lease| lease.expires_within(2, now_ms)) {
             return;
         }
-        // A caller that lost its right keeps nothing. If the right cannot be confirmed, the next check asks again.
+        // Nothing is renewed for a caller that lost its permission. If the permission cannot be
+        // confirmed, the next check retries.
         let result = self.messaging.authorize_consumer(&self.caller, self.source.as_source()).await;
         let Some(info) = result.ok().filter(|info| !info.is_suspended) else { return };
         let started_ms = self.refresh_leases();

@@ -12,7 +12,8 @@ async fn receive(broker: &Broker, caller: &Caller, queue: &str, max: i32) -> Vec
     broker.messages.receive(caller, Source::Queue(queue), request, || ()).await.unwrap()
 }
 
-/// A broker with one dead letter of the queue `q` for each of `groups`. They are in `queue`: `q` or `dlq`.
+/// Creates a broker with one dead letter from `q` for each of `groups`. The dead letters are in
+/// `queue`, which is `q` or `dlq`.
 async fn broker_with_dead_letters(queue: &str, groups: &[Option<&str>]) -> (Arc<Broker>, Caller) {
     let broker = broker();
     let ana = user(&broker, "ana").await;
@@ -35,13 +36,13 @@ async fn broker_with_dead_letters(queue: &str, groups: &[Option<&str>]) -> (Arc<
     (broker, ana)
 }
 
-/// The ids of a queue's messages, newest first.
+/// Selects all messages of a queue by id, newest first.
 async fn select_all_by_id(broker: &Broker, caller: &Caller, queue: &str) -> Selection {
     let page = broker.messages.browse(caller, Source::Queue(queue), None, None, 100).await.unwrap();
     Selection::Ids(page.items.into_iter().rev().map(|it| it.id).collect())
 }
 
-/// Four clients repeat a redrive of one message until none remains.
+/// Runs four clients that each redrive one message at a time until none remains.
 async fn redrive_concurrently(queue: &'static str) {
     let (broker, ana) = broker_with_dead_letters(queue, &[None; 100]).await;
     let client = |_| {

@@ -1,4 +1,4 @@
-//! A user is deleted while other requests change what it owns.
+//! Tests for deleting a user while other requests change the user's objects.
 #![allow(clippy::unwrap_used)]
 
 use super::*;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{DeletionState, RecordState};
 
-/// A broker with an administrator and the user `eva`.
+/// Creates a broker with an administrator and the user `eva`.
 async fn setup() -> (Arc<Broker>, Caller, Caller) {
     let broker = broker();
     let (root, eva) = (user(&broker, "root").await, user(&broker, "eva").await);
@@ -24,7 +24,8 @@ fn one_message() -> Vec<OutgoingMessage> {
     vec![OutgoingMessage::from_body(Body::Text("kept".into()))]
 }
 
-/// The first step of a deletion with `messages=refuse`, which will find a message.
+/// Runs only the first step of a deletion with `messages=if_empty`. The next step will find a
+/// message.
 async fn seal<T: Object>(broker: &Broker, name: &str) {
     let key = T::key(name).unwrap();
     let latest = broker.records.catalog.get(&key).unwrap();
@@ -41,7 +42,7 @@ async fn seal<T: Object>(broker: &Broker, name: &str) {
 async fn concurrent_transfer_to_user_aborts_its_deletion() {
     let (broker, root, eva) = setup().await;
     broker.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
-    // The deletion counts no queue, and stops at this lock before it frees the user's name.
+    // The deletion finds no queues, then blocks on this lock before freeing the username.
     let lock = broker.access.admin_lock.lock().await;
     let mut deletion =
         Box::pin(broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None));
@@ -72,7 +73,7 @@ async fn user_who_becomes_last_admin_keeps_its_queues() {
     let mut deletion =
         Box::pin(broker.objects.delete_user(&eva, "me", OwnershipPolicy::Delete, None));
     assert!(poll!(&mut deletion).is_pending());
-    // Another node deletes the other administrator.
+    // Simulate another node deleting the other administrator.
     broker.records.free(&user_key(&root.name)).await.unwrap();
     drop(lock);
     assert_eq!(deletion.await, Err(LAST_ADMIN_ERROR));
@@ -108,7 +109,8 @@ async fn f5_subscription_deleted_while_topic_is_sealed_leaves_reader_set() {
         .unwrap();
     seal::<Topic>(&broker, "news").await;
     let result = broker.objects.delete_subscriptions_by(root.user).await;
-    // One round of the worker takes the topic's deletion back; the next at the latest ends the subscription.
+    // The first run of the deletion task cancels the topic's deletion. The subscription is deleted
+    // by the second run at the latest.
     broker.objects.finish_deletions().await;
     assert_eq!(broker.objects.finish_deletions().await, None);
     assert_eq!(crate::testing::subscription_set(&broker, topic.generation).filters.len(), 1);

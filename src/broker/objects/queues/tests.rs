@@ -36,7 +36,7 @@ async fn grant(
     broker.objects.put_grant(caller, queue, grantee, BTreeSet::from([permission])).await.unwrap();
 }
 
-/// Puts the queue's record into another state, as deletions do.
+/// Sets the state of the queue's record directly, as a deletion step would.
 async fn force_state(broker: &Broker, queue: &str, state: RecordState, is_draining: bool) {
     let key = queue_key(&QueueName::parse(queue).unwrap());
     let latest = broker.records.catalog.get(&key).unwrap();
@@ -127,7 +127,7 @@ async fn put_on_existing_queue_requires_manage_permission() {
     let name_taken = BrokerError::AlreadyExists { kind: "queue" };
     assert_eq!(put(QueueChange::default()).await, Err(name_taken.clone()));
     grant(&broker, &ana, "q", "eva", Permission::Receive).await;
-    // The refusal reveals none of its settings.
+    // The error does not reveal the queue's settings.
     assert_eq!(put(with_lease(7)).await, Err(name_taken));
     grant(&broker, &ana, "q", "eva", Permission::Manage).await;
     assert!(!put(QueueChange::default()).await.unwrap().0);
@@ -269,7 +269,7 @@ async fn cursor_resumes_only_its_own_list() {
         let error = broker.objects.list_queues(caller, owner, prefix, cursor, 3).await.unwrap_err();
         assert_eq!(invalid_field(&error), "query.cursor");
     }
-    // A cursor stays valid when the queue that it stands behind is gone.
+    // A cursor stays valid after the last queue of its page is deleted.
     broker.records.free(&queue_key(&QueueName::parse("q2").unwrap())).await.unwrap();
     let next = broker.objects.list_queues(&ana, Some("me"), "q", cursor, 3).await.unwrap();
     assert_eq!(next.items[0].name, "q3");

@@ -1,18 +1,19 @@
-//! Settings of a subscription that were given: their bounds, and what is fixed.
+//! Validates requested subscription settings and compares them with existing ones.
 
 use super::*;
 use tertulia_protocol::settings::DeliveryChange;
 
-/// Settings of a subscription that were given; what is absent is not asked for.
+/// The subscription settings in a request. `None` means that a setting was not specified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionChange {
-    /// The settings that can be changed later.
+    /// The settings that can be changed after creation.
     pub delivery: DeliveryChange,
-    /// Which messages it gets. Fixed.
+    /// Selects the messages that the subscription receives. Immutable.
     pub filter: Option<Filter>,
-    /// Whether it begins with new messages or with the oldest that is kept. Fixed.
+    /// Whether the subscription starts with new messages or with the oldest stored message.
+    /// Immutable.
     pub start: Option<Start>,
-    /// The queue that it delivers into. Fixed.
+    /// The queue that the subscription delivers into. Immutable.
     pub deliver_to: Option<String>,
 }
 
@@ -33,7 +34,7 @@ impl SubscriptionChange {
         if violations.is_empty() { Ok(()) } else { Err(BrokerError::Invalid(violations)) }
     }
 
-    /// Refuses to change a fixed setting.
+    /// Rejects any change to an immutable setting.
     pub(super) fn check_immutable(&self, subscription: &Subscription) -> BrokerResult<()> {
         match self.immutable_differences(subscription).first() {
             Some(Difference { field, .. }) => {
@@ -47,7 +48,7 @@ impl SubscriptionChange {
         }
     }
 
-    /// The given settings that differ from those of the subscription.
+    /// Returns the requested settings that differ from the subscription's.
     pub(super) fn differences(&self, subscription: &Subscription) -> Vec<Difference> {
         let mut differences = self.immutable_differences(subscription);
         differences.extend(self.delivery.differences(&subscription.config));
@@ -79,7 +80,7 @@ fn start_as_str(start: Start) -> &'static str {
     }
 }
 
-/// A filter as one line of text; equal filters have equal texts.
+/// Formats a filter as one line. Equal filters produce equal strings.
 fn format_filter(filter: &Filter) -> String {
     format!("routing_key {:?}, attributes {:?}", filter.routing_key, filter.attributes)
 }

@@ -1,4 +1,4 @@
-//! The trial of a message against a topic's filters. Nothing is published.
+//! Tests a message against a topic's filters without publishing it.
 
 use crate::objects::{Objects, record_name};
 use crate::{BrokerError, BrokerResult, Caller};
@@ -6,20 +6,20 @@ use std::collections::BTreeMap;
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::record::Filter;
 
-/// A message as filters see it, and a filter that no subscription needs to have yet.
+/// The message fields that filters match on, and an optional extra filter to test.
 #[derive(Clone, Debug, Default)]
 pub struct FilterTest {
     /// The message's routing key.
     pub routing_key: Option<String>,
     /// The message's attributes.
     pub attributes: BTreeMap<String, String>,
-    /// The further filter.
+    /// An extra filter, which need not belong to any subscription.
     pub filter: Option<Filter>,
 }
 
 impl Objects {
-    /// The names of the subscriptions that the caller may see and whose filters the message passes, and whether it
-    /// passes the trial's own filter.
+    /// Returns the names of the subscriptions that match the message and are visible to the caller,
+    /// and whether the extra filter matches, if there is one.
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `Forbidden`.
@@ -38,7 +38,8 @@ impl Objects {
             !matcher.matches(key, &test.attributes, &mut KeyCache::new()).is_empty()
         };
         let mut names = Vec::new();
-        // One filter at a time: a thousand large ones together would take tens of megabytes.
+        // Compile one filter at a time, because a thousand large filters together would use tens of
+        // megabytes.
         for (key, record) in
             self.visible_subscriptions(caller, &self.get_topic(caller, topic).await?.record)
         {

@@ -1,13 +1,14 @@
-//! How a subscription begins and ends, step by step, and how interrupted steps are completed.
+//! The steps of creating and deleting a subscription, and recovery when they are interrupted.
 
 use super::*;
 use futures_util::future::join_all;
 
-/// Subscriptions ended at once, so that they share commits.
+/// The number of subscriptions deleted concurrently, so that they share commits.
 const DELETE_BATCH_SIZE: usize = 100;
 
 impl Objects {
-    /// Completes the creation of a subscription that a crash left `Starting`.
+    /// Completes the creation of a subscription that is still `Starting`, for example after a
+    /// crash.
     pub(crate) async fn ensure_active(
         &self,
         key: &RecordKey,
@@ -21,25 +22,25 @@ impl Objects {
         }
     }
 
-    /// Ends the subscriptions that read a topic, or deliver into a queue, that is sealed and about to be
-    /// freed.
+    /// Deletes the subscriptions that read a sealed topic or deliver into a sealed queue, before
+    /// its name is freed.
     pub(crate) async fn delete_dependents(&self, stream: Generation) -> BrokerResult<()> {
         let mut subscriptions = self.catalog.subscriptions_of(stream);
         subscriptions.extend(self.catalog.links_into(stream));
         self.remove_subscriptions(subscriptions).await
     }
 
-    /// Ends the subscriptions that a deleted user created.
+    /// Deletes the subscriptions created by a deleted user.
     pub(crate) async fn delete_subscriptions_by(&self, user: UserId) -> BrokerResult<()> {
         self.remove_subscriptions(self.catalog.subscriptions_by(user)).await
     }
 
-    /// Part of the deletion worker: completes subscriptions that are `Starting`, and ends those that were
-    /// left behind when their topic, target queue or creator was deleted.
+    /// Activates subscriptions that are still `Starting`, and deletes those whose topic, target
+    /// queue or creator was deleted. Called by the deletion task.
     pub(crate) async fn reconcile_subscriptions(&self) {
         for (key, record) in self.catalog.starting_subscriptions() {
             let topic = record.subscription().map(|it| self.catalog.stream_by_generation(it.topic));
-            // A subscription of a topic that is being deleted ends with the topic.
+            // If the topic is being deleted, the subscription is deleted with it.
             let is_topic_live =
                 topic.flatten().is_some_and(|(_, it)| it.state == RecordState::Live);
             if is_topic_live && let Err(error) = self.activate_subscription(&key, &record).await {
@@ -61,8 +62,9 @@ impl Objects {
         }
     }
 
-    /// Whether the subscription's topic, target queue or creator was deleted. This node may lack their
-    /// records or have old ones, so the homes are asked about a topic or queue that seems to be gone [R40].
+    /// Returns whether the subscription's topic, target queue or creator was deleted. This node's
+    /// records may be missing or stale, so a topic or queue that appears deleted is confirmed with
+    /// its acceptors [R40].
     async fn is_orphan(&self, key: &RecordKey, record: &Record) -> bool {
         let Some(subscription) = record.subscription() else { return false };
         let name = record_name(key);
@@ -137,7 +139,8 @@ impl Objects {
             Err(error) => Err(error),
         };
         if result.is_err() {
-            // A concurrent deletion may have removed it from the readers before it was added to them.
+            // A concurrent deletion may have tried to remove the subscription from the reader set
+            // before it was added.
             self.records.confirm(key).await?;
             let is_same_generation = |it: &Arc<Record>| it.generation == starting.generation;
             if !self.catalog.live(key).as_ref().is_some_and(is_same_generation) {
@@ -162,8 +165,8 @@ impl Objects {
         self.records.update(key, rule).await.map(|_| ())
     }
 
-    /// Ends a new subscription if its creator, topic or target queue was deleted while it was written: that
-    /// deletion did not see it.
+    /// Deletes a new subscription and fails if its creator, topic or target queue was deleted
+    /// concurrently, because that deletion missed the subscription.
     pub(super) async fn require_dependencies(
         &self,
         key: &RecordKey,

@@ -1,6 +1,6 @@
-//! The readers of a topic. They have a register of their own, so that each version is one set, whichever
-//! node proposes it [R36]. A set is decided first and then put into force at the topic's replicas. Both are
-//! repeated for a subscription that was left half-way.
+//! A topic's reader set. The set has its own register, so each version identifies exactly one set,
+//! whichever node proposes it [R36]. A set is first committed and then activated on the topic's
+//! replicas. Both steps are repeated if the creation or deletion of a subscription was interrupted.
 
 use super::*;
 use crate::Outcome;
@@ -8,13 +8,13 @@ use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use tertulia_protocol::op;
 use tertulia_protocol::stream::SubscriptionSet;
 
-/// The key of a topic's readers.
+/// Returns the record key of a topic's reader set.
 pub(crate) fn readers_key(topic: Generation) -> RecordKey {
     RecordKey::new(Kind::Readers, topic.0)
 }
 
 impl Objects {
-    /// A subscription's topic, as operations on its messages see it; `None` when the topic is gone
+    /// Returns the record and stream of a subscription's topic, or `None` if the topic is deleted
     /// or being deleted.
     pub(crate) fn topic_stream(&self, subscription: &Record) -> Option<(Arc<Record>, StreamRef)> {
         let Value::Subscription(value) = &subscription.value else { return None };
@@ -25,15 +25,16 @@ impl Objects {
         Some((record, stream))
     }
 
-    /// A new subscription becomes a reader: it gets what is published from now on and, if it asks
-    /// for it, what is still kept for others. Safe to repeat until it is active.
+    /// Makes a new subscription a reader of its topic. It receives messages published from now on
+    /// and, with `Start::Earliest`, those still stored for other subscriptions. Safe to repeat
+    /// until the subscription is active.
     pub(super) async fn attach_reader(&self, starting: &Record) -> BrokerResult<()> {
         let Value::Subscription(value) = &starting.value else { return Ok(()) };
         let (_, stream) = self.topic_stream(starting).ok_or(BrokerError::TopicNotFound)?;
         let id = SubscriptionId::from_generation(starting.generation);
         let needs_backfill = self.join_readers(&stream, id, value).await?;
         if value.start == Start::Earliest {
-            // Another node may have given it the kept messages without reaching all replicas afterwards.
+            // Another node may have finished the backfill without then reaching all replicas.
             let mut has_backlog = true;
             if needs_backfill {
                 let result = self.operations.adopt_backlog(&stream, id, &value.filter).await;
@@ -44,7 +45,8 @@ impl Objects {
         Ok(())
     }
 
-    /// Removes a subscription that ends from its topic's readers. If the topic is gone, so are its readers.
+    /// Removes a subscription that is being deleted from its topic's reader set. A deleted topic
+    /// has no set to update.
     pub(super) async fn detach_reader(&self, key: &RecordKey, sealed: &Record) -> BrokerResult<()> {
         let Value::Subscription(value) = &sealed.value else { return Ok(()) };
         let name = record_name(key);
@@ -59,8 +61,8 @@ impl Objects {
                 result => return result,
             }
         }
-        // A topic that is deleted only if it is empty may stay. Until that is decided the subscription stays
-        // sealed, and the deletion worker tries again.
+        // An `IfEmpty` deletion of the topic may still be canceled. Until that is decided, the
+        // subscription stays sealed and the deletion task retries.
         let record = self.catalog.stream_by_generation(value.topic);
         match record.as_ref().and_then(|(_, record)| Topic::from_value(&record.value)) {
             Some(topic) if topic.deletion != DeletionState::Discard => {
@@ -70,8 +72,8 @@ impl Objects {
         }
     }
 
-    /// Adds a subscription to its topic's readers, in force at a majority when it returns. Returns whether
-    /// the subscription has yet to be given the older messages that are still kept.
+    /// Adds a subscription to its topic's reader set and activates the set on a majority of
+    /// replicas. Returns whether the subscription still needs a backfill of older messages.
     async fn join_readers(
         &self,
         stream: &StreamRef,
@@ -92,8 +94,9 @@ impl Objects {
         Ok(set.backfilling.contains(&id))
     }
 
-    /// Notes that a subscription has been given the older messages: from now on replicas tell each other
-    /// which of them it has settled. If there were any, this must be in force at every replica.
+    /// Marks a subscription's backfill as complete, after which replicas exchange which of the
+    /// older messages it has settled. If there were any such messages, the set must be activated on
+    /// every replica.
     async fn finish_backfill(
         &self,
         topic: Generation,
@@ -109,7 +112,7 @@ impl Objects {
         self.map_topic_error(topic, result).await
     }
 
-    /// Removes a subscription from its topic's readers. Its unsettled messages are dropped for it.
+    /// Removes a subscription from its topic's reader set, which drops its unsettled messages.
     async fn leave_readers(
         &self,
         topic: Generation,
@@ -125,7 +128,8 @@ impl Objects {
         self.map_topic_error(topic, result).await
     }
 
-    /// Decides the next version of the set, unless nothing changes. Returns the set as decided.
+    /// Commits the next version of the set, unless `change` leaves it unchanged. Returns the
+    /// committed set.
     async fn update_readers(
         &self,
         topic: Generation,
@@ -136,7 +140,7 @@ impl Objects {
                 Some(Value::Readers(set)) => set.clone(),
                 // The register was freed with its topic.
                 Some(_) => return Err(BrokerError::TopicNotFound),
-                // The register was freed with its topic, and forgotten [F28].
+                // The register was freed with its topic, and its tombstone was collected [F28].
                 None if self.catalog.stream_by_generation(topic).is_none() => {
                     return Err(BrokerError::TopicNotFound);
                 }
@@ -163,12 +167,12 @@ impl Objects {
         Ok(set.clone())
     }
 
-    /// Frees the readers' register of a deleted topic.
+    /// Frees the reader set register of a deleted topic.
     pub(crate) async fn free_readers(&self, topic: Generation) -> BrokerResult<()> {
         self.records.free(&readers_key(topic)).await.map(|_| ())
     }
 
-    /// The result of asking replicas about a topic as a whole, with a refusal translated for the client.
+    /// Converts the replica error of a topic-wide operation into an error for the client.
     pub(crate) async fn map_topic_error<T>(
         &self,
         topic: Generation,
@@ -189,8 +193,8 @@ impl Objects {
         }
     }
 
-    /// A replica refuses a topic that it does not know yet like one that is being deleted, so the homes are
-    /// asked.
+    /// Queries the acceptors to classify a `Sealed` error, which replicas return both for a topic
+    /// that is being deleted and for one that they do not know yet.
     async fn sealed_topic_error(&self, topic: Generation) -> BrokerError {
         let Some((key, _)) = self.catalog.stream_by_generation(topic) else {
             return BrokerError::TopicNotFound;

@@ -31,7 +31,8 @@ fn with_pattern(pattern: &str) -> SubscriptionChange {
     }
 }
 
-/// Root administers; ana owns the topic `news` and lets everybody subscribe; eva owns `evas`.
+/// Creates a broker where root is an administrator, ana owns the topic `news` that everyone may
+/// subscribe to, and eva owns the queue `evas`.
 async fn setup() -> (Arc<Broker>, Caller, Caller, Caller) {
     let broker = broker();
     let root = user(&broker, "root").await;
@@ -68,7 +69,7 @@ fn state(broker: &Broker, name: &str) -> RecordState {
     broker.records.catalog.get(&key(name)).unwrap().state
 }
 
-/// Puts a subscription's record where a crash may leave it.
+/// Puts a subscription's record into a state that a crash could leave behind.
 async fn force_state(broker: &Broker, name: &str, state: RecordState, phase: Phase) {
     let latest = broker.records.catalog.get(&key(name)).unwrap();
     let next = Subscription { phase, ..latest.subscription().unwrap().clone() };
@@ -76,7 +77,7 @@ async fn force_state(broker: &Broker, name: &str, state: RecordState, phase: Pha
     broker.records.registers.change(key(name), latest.version, next).await.unwrap();
 }
 
-/// Leaves a queue or topic in a state of its deletion, and nothing else done.
+/// Sets a queue's or topic's record to a stage of deletion without running the other steps.
 async fn force_deletion_state(broker: &Broker, key: &RecordKey, state: RecordState) {
     let latest = broker.records.catalog.get(key).unwrap();
     let value = match &latest.value {
@@ -202,7 +203,7 @@ async fn link_requires_subscribe_on_topic_and_send_on_queue() {
     let queue = broker.objects.get_queue(&ana, "anas").await.unwrap().record;
     assert_eq!(entry.value.deliver_to.unwrap().generation, queue.generation);
     assert_eq!(broker.objects.links_into(queue.generation), [("news".to_owned(), "a".to_owned())]);
-    // The name is eva's now, whatever others may do with the topic.
+    // The name now belongs to eva, regardless of other users' permissions on the topic.
     assert_eq!(
         put(&ana, defaults()).await,
         Err(BrokerError::AlreadyExists { kind: "subscription" })
@@ -273,7 +274,7 @@ async fn only_mutable_settings_can_be_updated() {
         update(with_dead_letter_queue(""), Some(&etag(&record))).await,
         Err(BrokerError::PreconditionFailed)
     );
-    // A fixed setting may be given if it stays as it is.
+    // An immutable setting may be specified if its value is unchanged.
     let matching = SubscriptionChange { start: Some(Start::New), ..with_pattern("a.*") };
     assert_eq!(update(matching, None).await.unwrap().record, updated.record);
     let earliest = SubscriptionChange { start: Some(Start::Earliest), ..defaults() };
@@ -388,7 +389,8 @@ async fn deletion_task_frees_sealed_subscription() {
 async fn deleting_queue_deletes_its_source_subscriptions() {
     let (broker, _, _, eva) = setup().await;
     let queue_key = RecordKey::new(Kind::Queue, "evas");
-    // Step 0 deletes the queue. Steps 1 and 2 leave its record as a crash may, for the worker to finish.
+    // Step 0 deletes the queue. Steps 1 and 2 simulate a crash and leave the rest to the deletion
+    // task.
     for step in 0..3 {
         put(&broker, &eva, "link", &with_target("evas")).await;
         put(&broker, &eva, "other", &defaults()).await;
@@ -399,11 +401,12 @@ async fn deleting_queue_deletes_its_source_subscriptions() {
                     .delete_queue(&eva, "evas", MessagePolicy::Discard, None)
                     .await
                     .unwrap();
-                // Ended by the deletion itself, without the worker.
+                // The request itself deleted the subscription, without the deletion task.
                 assert_eq!(state(&broker, "link"), RecordState::Free);
             }
             1 => force_deletion_state(&broker, &queue_key, RecordState::Sealed).await,
-            // As if the subscription had been written by a request that read the queue before its deletion.
+            // Simulate a subscription written by a request that read the queue before it was
+            // deleted.
             _ => force_deletion_state(&broker, &queue_key, RecordState::Free).await,
         }
         broker.objects.finish_deletions().await;
@@ -421,7 +424,7 @@ async fn f17_recreated_topic_has_no_subscriptions() {
     let topic_key = RecordKey::new(Kind::Topic, "news");
     let old = put(&broker, &eva, "a", &defaults()).await;
     put(&broker, &eva, "b", &defaults()).await;
-    // As if the subscriptions had been written by requests that read the topic before its deletion.
+    // Simulate subscriptions written by requests that read the topic before it was deleted.
     force_deletion_state(&broker, &topic_key, RecordState::Free).await;
     let (_, new_topic) =
         broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
@@ -430,7 +433,7 @@ async fn f17_recreated_topic_has_no_subscriptions() {
     assert_eq!(broker.objects.count_subscriptions(&new_topic.record), 0);
     let result = broker.objects.get_subscription(&eva, "news", "a").await;
     assert_eq!(result, Err(BrokerError::SubscriptionNotFound));
-    // The name is free for a new subscription, which the clean-up of the old one does not touch.
+    // A new subscription can reuse the name, and cleaning up the old one does not affect it.
     let new = put(&broker, &eva, "a", &defaults()).await;
     assert_ne!(new.generation, old.generation);
     broker.objects.remove_subscription(&key("a"), &old).await.unwrap();
@@ -445,7 +448,7 @@ async fn deleting_user_deletes_its_subscriptions() {
     put(&broker, &eva, "a", &defaults()).await;
     broker.objects.delete_user(&eva, "me", OwnershipPolicy::Delete, None).await.unwrap();
     assert_eq!(state(&broker, "a"), RecordState::Free);
-    // A crash came between the user's record and the subscription's.
+    // Simulate a crash between freeing the user's record and the subscription's.
     let leo = user(&broker, "leo").await;
     put(&broker, &leo, "b", &defaults()).await;
     broker.records.free(&RecordKey::new(Kind::User, "leo")).await.unwrap();
@@ -460,7 +463,7 @@ async fn deleting_user_deletes_its_subscriptions() {
     assert!(result.is_err());
 }
 
-/// They all change the one record of the topic's readers.
+/// All of the deletions contend for the topic's single reader set record.
 #[tokio::test]
 async fn deleting_user_deletes_many_subscriptions_of_one_topic() {
     let (broker, root, _, eva) = setup().await;
@@ -483,7 +486,7 @@ async fn topic_and_subscriptions_can_be_deleted_concurrently() {
     );
     deleted.unwrap();
     assert!(unsubscribed.is_ok() || unsubscribed == Err(BrokerError::TopicNotFound));
-    // A retry may be asked for between the seal of the data and the end of the name.
+    // The request may fail with a retryable error between sealing the data and freeing the name.
     assert!(
         matches!(created, Ok(_) | Err(BrokerError::TopicNotFound | BrokerError::Overloaded { .. })),
         "{created:?}"
@@ -509,7 +512,7 @@ async fn r45_user_without_subscribe_permission_sees_no_messages() {
     assert_eq!(broker.messages.receive(&eva, source, request, || {}).await.unwrap().len(), 0);
 }
 
-/// The subscription is deleted before its creation is completed.
+/// The subscription is deleted before its creation completes.
 #[tokio::test]
 async fn r36_subscription_deleted_while_starting_is_not_a_reader() {
     let (broker, _, _, eva) = setup().await;

@@ -21,7 +21,7 @@ fn key(name: &str) -> RecordKey {
     Topic::key(name).unwrap()
 }
 
-/// Leaves the topic sealed, as a crash after the first step of its deletion does.
+/// Leaves the topic sealed, as a crash after the first deletion step would.
 async fn seal(broker: &Broker, name: &str, deletion: DeletionState) {
     let latest = broker.records.catalog.get(&key(name)).unwrap();
     let topic = latest.topic().unwrap().clone().with_deletion(deletion);
@@ -59,7 +59,7 @@ async fn put_applies_defaults_and_is_idempotent() {
         differences,
         [("max_message_bytes", "5", "1048576"), ("replicas", "2", "3"), ("max_bytes", "7", "0")]
     );
-    // The refusal reveals none of its settings, and a queue may have the same name.
+    // The error does not reveal the topic's settings, and a queue may have the same name.
     let name_taken = Err(BrokerError::AlreadyExists { kind: "topic" });
     assert_eq!(broker.objects.put_topic(&eva, "news", with_max_size(5)).await, name_taken);
     broker.objects.put_queue(&eva, "news", QueueChange::default()).await.unwrap();
@@ -111,7 +111,7 @@ async fn permissions_are_denied_unless_granted() {
     for caller in [&ana, &root] {
         assert_eq!(broker.access.permissions_on(caller, &original.value).len(), 3);
     }
-    // Without a grant only the owner publishes.
+    // Without a grant, only the owner can publish.
     assert_eq!(
         broker.access.require(&eva, &original.value, Permission::Publish),
         Err(BrokerError::Forbidden { required: "publish" })
@@ -182,7 +182,7 @@ async fn list_returns_only_visible_topics() {
     let page = broker.objects.list_topics(&root, None, "", None, 1).await.unwrap();
     let next = broker.objects.list_topics(&root, None, "", page.next.as_deref(), 1).await.unwrap();
     assert_eq!(next.items[0].name, "a2");
-    // A cursor of a list of topics is invalid for queues.
+    // A cursor from a topic list is invalid for a queue list.
     let result = broker.objects.list_queues(&root, None, "", page.next.as_deref(), 1).await;
     assert_eq!(invalid_field(&result.unwrap_err()), "query.cursor");
 }
@@ -197,7 +197,7 @@ async fn f5_interrupted_deletion_is_completed() {
             broker.objects.put_subscription(&ana, "news", name, &change).await.unwrap();
         }
         seal(&broker, "news", deletion).await;
-        // The name of a sealed topic stays taken, though the topic is not found.
+        // A sealed topic is not found, but its name stays taken.
         let name_taken = Err(BrokerError::AlreadyExists { kind: "topic" });
         assert_eq!(
             broker.objects.put_topic(&ana, "news", TopicChange::default()).await,
@@ -205,7 +205,7 @@ async fn f5_interrupted_deletion_is_completed() {
         );
         let result = broker.objects.put_subscription(&ana, "news", "c", &change).await;
         assert_eq!(result, Err(BrokerError::TopicNotFound));
-        // The second crash came after some of its subscriptions were freed.
+        // Simulate a second crash after some of the subscriptions were freed.
         broker.records.free(&RecordKey::subscription("news", "a")).await.unwrap();
         broker.objects.finish_deletions().await;
         assert_eq!(broker.records.catalog.get(&key("news")).unwrap().state, RecordState::Free);
@@ -222,7 +222,7 @@ async fn f5_interrupted_deletion_is_completed() {
     broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     broker.objects.put_subscription(&ana, "news", "a", &change).await.unwrap();
     broker.objects.delete_topic(&ana, "news", true, None).await.unwrap();
-    // Freed by the deletion itself, without the worker.
+    // The request itself freed the subscription, without the deletion task.
     let freed = broker.records.catalog.get(&RecordKey::subscription("news", "a")).unwrap();
     assert_eq!(freed.state, RecordState::Free);
     assert_eq!(broker.objects.get_topic(&ana, "news").await, Err(BrokerError::TopicNotFound));
@@ -247,10 +247,10 @@ async fn deleting_user_handles_its_topics_and_subscriptions() {
     assert_eq!(result, Err(BrokerError::Forbidden { required: "admin" }));
     broker.objects.delete_user(&root, "ana", to_root, None).await.unwrap();
     assert_eq!(broker.objects.get_topic(&root, "news").await.unwrap().value.owner, root.user);
-    // Her subscription went with her, those of others are as they were.
+    // Ana's subscription was deleted with her. Other users' subscriptions are unchanged.
     let page = broker.objects.list_subscriptions(&root, "news", None, 10).await.unwrap();
     assert_eq!(page.items.iter().map(|it| it.name.as_str()).collect::<Vec<_>>(), ["evas"]);
-    // A user that only subscribed owns nothing.
+    // Subscriptions do not count as owned resources.
     broker.objects.delete_user(&eva, "me", OwnershipPolicy::Fail, None).await.unwrap();
     assert!(
         broker.objects.list_subscriptions(&root, "news", None, 10).await.unwrap().items.is_empty()

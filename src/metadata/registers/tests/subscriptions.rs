@@ -1,4 +1,4 @@
-//! What the catalog tells of subscriptions.
+//! Tests of the catalog's subscription indexes.
 use super::*;
 
 #[tokio::test]
@@ -52,7 +52,7 @@ async fn subscriptions_are_indexed_by_topic_queue_and_owner() {
             key(Kind::Topic, "news")
         );
         assert!(lookup("a").is_some() && lookup("b").is_some());
-        // One is being deleted, the other is of an earlier creation of the topic.
+        // "c" is being deleted, and "old" belongs to an earlier generation of the topic.
         assert!(lookup("c").is_none() && lookup("old").is_none());
         let topic_subscriptions = catalog.subscriptions_of(generation(2));
         assert_eq!(names(&topic_subscriptions), ["news/a", "news/b", "news/c"]);
@@ -99,13 +99,14 @@ async fn subscription_is_orphaned_when_a_dependency_is_missing() {
     assert_eq!(orphan_count(), 1);
     write_version(&registers, &queue_key, 3, live, queue(1, 1)).await;
     assert_eq!(orphan_count(), 0);
-    // While they are being deleted their own deletion takes it along.
+    // A sealed topic or queue does not orphan the subscription, because its own deletion removes
+    // it.
     for (key, n, value) in [(&topic_key, 2, topic(1)), (&queue_key, 3, queue(1, 1))] {
         write_version(&registers, key, n, RecordState::Sealed, value.clone()).await;
         assert_eq!(orphan_count(), 0);
         write_version(&registers, key, n, RecordState::Free, Value::Empty).await;
         assert_eq!(orphan_count(), 1);
-        // The same name is another thing now.
+        // The same name with a new generation is a different resource.
         write_version(&registers, key, n + 10, live, value.clone()).await;
         assert_eq!(orphan_count(), 1);
         write_version(&registers, key, n + 10, RecordState::Free, Value::Empty).await;

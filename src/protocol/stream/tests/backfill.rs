@@ -1,4 +1,4 @@
-//! Readers that get messages which were kept before they subscribed.
+//! Tests for backfilling new subscriptions with messages that were stored before they were created.
 use super::harness::*;
 use super::repairs::{SUB, replica_pair};
 use crate::crdt::dot::KeyedId;
@@ -8,8 +8,9 @@ use crate::record::Filter;
 use crate::stream::*;
 use tertulia_base::ids::RequesterId;
 
-/// S has subscribed to messages that were kept for another reader. A replica that gets such a message later
-/// has to open it for S, or it would seem to say that S is done with it.
+/// Subscription `S` backfilled messages that were stored for another reader. A replica that
+/// receives such a message later must mark it pending for `S`, or it would appear to report that
+/// `S` has settled it.
 #[test]
 fn r36_backfilled_message_is_pending_on_late_replica() {
     const OLD: SubscriptionId = SubscriptionId([9; 16]);
@@ -71,8 +72,8 @@ fn put_subscriptions(set: &SubscriptionSet, replicas: [&mut TestReplica; 2]) {
     }
 }
 
-/// B has not opened the kept messages for S yet: it has them for OLD alone, and would seem to say that S is
-/// done with them.
+/// B has not backfilled `S` yet. Its messages are pending only for `OLD`, which could be mistaken
+/// for `S` having settled them.
 #[test]
 fn r36_backfilling_reader_reports_nothing_as_settled() {
     const OLD: SubscriptionId = SubscriptionId([9; 16]);
@@ -111,7 +112,8 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
     assert!(a.stream.is_pending(SUB, keyed), "settled by the keyed summaries");
 }
 
-/// Two nodes may have stamped a message: a row under the other stamp would stay when the message goes.
+/// Two nodes may have assigned different timestamps to one message. A row under the remote
+/// timestamp would leak when the message is deleted.
 #[test]
 fn f1_backfill_uses_local_timestamp_of_keyed_message() {
     const OLD: SubscriptionId = SubscriptionId([9; 16]);

@@ -1,4 +1,4 @@
-//! Delays, TTLs and retention across copies, reboots and steps of the clock [F11].
+//! Tests for delays, TTLs and retention across replication, reboots and clock steps [F11].
 
 use super::harness::*;
 use crate::lease::LeaseState;
@@ -8,17 +8,18 @@ use crate::time::{ClockOffset, SKEW_MS};
 
 const HOUR_MS: u64 = 3_600_000;
 const SKEW: u64 = SKEW_MS.unsigned_abs();
-/// When the messages are sent, on the cluster clock.
+/// The send time of the messages, on the cluster clock.
 const SENT_MS: u64 = 1_000 * HOUR_MS;
 const DOT: Dot = Dot::Sequenced { node: NodeId(2), incarnation: INCARNATION, seq: 1 };
 
-/// A message with a delay of 12 hours and a TTL of 20.
+/// Returns the header of a message with a 12-hour delay and a 20-hour TTL.
 fn delayed_header() -> Header {
     Header { delay_ms: 12 * HOUR_MS, ttl_ms: 20 * HOUR_MS, ..message_header(DOT, SENT_MS) }
 }
 
 impl TestReplica {
-    /// The state of the message at a reading of the service clock, `age_ms` after its send by the cluster clock.
+    /// Sets the service clock to `now_ms` and the cluster clock to `age_ms` after the send, then
+    /// returns the message's state.
     fn state_at(&mut self, now_ms: u64, age_ms: i64) -> MessageState {
         let wall_ms = SENT_MS.saturating_add_signed(age_ms);
         self.stream.set_clock(ClockOffset::between(now_ms, wall_ms), now_ms);
@@ -35,7 +36,7 @@ impl TestReplica {
     }
 }
 
-/// A replica that stores the message when it is sent, at 0 on its service clock.
+/// Returns a replica that stored the message at its send time, when the service clock read 0.
 fn replica_with(header: Header) -> TestReplica {
     let mut replica = TestReplica::new();
     replica.state_at(0, 0);
@@ -148,7 +149,7 @@ fn remotely_leased_message_is_deferred_then_picked() {
         picked.into_iter().map(|(position, _)| position.1).collect::<Vec<_>>()
     };
     assert_eq!(pick_dots(20), [second]);
-    // Another message is set aside meanwhile, after the time of the first is over.
+    // The second message is deferred after the first one's deferral has expired.
     replica.stream.defer(Q, (position.0, second), 9_000, 3_000);
     assert_eq!(replica.stream.wake(Q, 3_000), 1);
     assert_eq!(replica.stream.pick(Q, 2, 3_000)[0].0.1, first);

@@ -1,4 +1,5 @@
-//! Groups: one message of a group is out at a time, in order, and no group gets stuck.
+//! Property test for message groups: each group is delivered in order, one message at a time, and
+//! never stalls.
 use super::harness::*;
 use crate::message::envelope::GroupHash;
 use crate::op::{Purpose, SettleAction, SettleItem, SettleVote};
@@ -16,7 +17,7 @@ enum Step {
         max: usize,
         duration_ms: u64,
     },
-    /// A lease of any one message, as another dispatcher would ask for it.
+    /// Leases an arbitrary message, as another dispatcher might.
     LeaseAny {
         index: usize,
     },
@@ -68,14 +69,14 @@ impl Scenario {
         self.replica.messages.keys().filter(sibling).copied().collect()
     }
 
-    /// Each message that was just handed out is the only one of its group, and came in its turn.
+    /// Asserts that each delivered message is the oldest of its group and the only one leased.
     fn check(&self, items: &[SettleItem]) {
         for item in items {
             for sibling in self.group_siblings(item.position) {
                 let state = self.replica.stream.message_state(Q, sibling, self.now);
                 let attempt = self.replica.stream.attempt(Q, sibling.1);
-                // Messages that are out of the order: settled ones (a purge leaves rows for a while), and
-                // dead ones, whose time may be over meanwhile.
+                // Ordering does not apply to settled messages, whose rows remain for a while after
+                // a purge, or to dead letters, which may have expired since.
                 let is_dead = attempt.is_some_and(|attempt| attempt.dead_letter.is_some());
                 let is_exempt = state == MessageState::Settled || is_dead;
                 assert!(is_exempt || sibling > item.position, "delivered out of order: {state:?}");
@@ -93,7 +94,7 @@ impl Scenario {
             Step::Send { group, delay_ms, ttl_ms } => {
                 self.sent_count += 1;
                 self.replica.send_with(self.sent_count, now, |h| {
-                    // A third of the messages has no group.
+                    // One third of the messages have no group.
                     h.group = (group < 2).then_some(GroupHash([group; 16]));
                     (h.delay_ms, h.ttl_ms) = (delay_ms, ttl_ms);
                 });
@@ -159,7 +160,7 @@ impl Scenario {
         }
     }
 
-    /// All messages come out, each group in its order, without a restart.
+    /// Asserts that all remaining messages are delivered in group order without a restart.
     fn drain(&mut self) {
         self.now += 10_000;
         let mut rounds = 0;
@@ -183,8 +184,9 @@ impl Scenario {
 }
 
 proptest! {
-    /// At most one message of a group is out at a time, none before its turn, a failed one holds
-    /// its group until it is settled or dead, and no group is stuck [F25].
+    /// At most one message of a group is leased at a time, and none is delivered out of order. A
+    /// failed message blocks its group until it is settled or dead-lettered, and no group
+    /// stalls [F25].
     #[test]
     fn group_is_delivered_in_order_and_never_stalls(
         max_failures in 0..4u32,

@@ -1,4 +1,4 @@
-//! A replica whose disk is made of rows in memory: what it writes can be loaded again.
+//! A test replica that stores its rows in memory and can reload them to simulate a restart.
 use crate::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use crate::layout::view::ViewId;
 use crate::lease::GrantRow;
@@ -44,7 +44,8 @@ pub(super) fn message_header(dot: Dot, wall_ms: u64) -> Header {
     Header { dedup, ..Header::new(position, UserId([0; 16]), [0; 32]) }
 }
 
-/// A send under a key, named as a coordinator names it that knows no earlier attempt.
+/// Builds a keyed message with the id that a coordinator assigns when it knows of no earlier
+/// attempt.
 pub(super) fn keyed_envelope(key: u8, content: u8, wall_ms: u64) -> Arc<Envelope> {
     let window = DedupWindow::new(DedupKey([key; 16]), wall_ms, LIMITS.dedup_ms);
     let header = message_header(Dot::Keyed(window.message_id(&[content; 32])), wall_ms);
@@ -68,7 +69,7 @@ pub(super) fn store_op(envelopes: Vec<Arc<Envelope>>) -> StoreOp {
     StoreOp { header: op_header(1), envelopes, closed: DotSet::new() }
 }
 
-/// A replica with a disk made of rows: the changes that it returns can be loaded again.
+/// A stream and the in-memory rows to which its changes are committed.
 pub(super) struct TestReplica {
     pub(super) node: NodeId,
     pub(super) stream: Stream,
@@ -310,7 +311,8 @@ impl TestReplica {
         votes[0]
     }
 
-    /// What the broker's worker does: it drops expired messages, buries failed ones, and sweeps.
+    /// Runs the steps of the broker's maintenance task: drops expired messages, dead-letters failed
+    /// ones and sweeps purged rows.
     pub(super) fn run_maintenance(&mut self, id: SubscriptionId, now_ms: u64) {
         self.stream.wake(id, now_ms);
         for (position, purpose) in self.stream.due_for_maintenance(id, usize::MAX) {
@@ -337,7 +339,7 @@ impl TestReplica {
         }
     }
 
-    /// Whether no row is left of anything that is over, other than the tombstones of moves.
+    /// Returns whether all message and lease rows are gone, except for the tombstones of moves.
     pub(super) fn is_clean(&self) -> bool {
         self.messages.is_empty()
             && self.grants.is_empty()

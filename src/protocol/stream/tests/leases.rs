@@ -1,4 +1,4 @@
-//! Requests for leases that a replica meets after a restart, or with a damaged message.
+//! Tests for lease requests after a restart and for corrupt messages.
 use super::harness::*;
 use super::repairs::replica_pair;
 use crate::crdt::dot::KeyedId;
@@ -6,7 +6,7 @@ use crate::op::{LeaseDot, LeaseOp, LeaseVote, Purpose};
 use crate::stream::*;
 use tertulia_base::ids::{Incarnation, RequesterId};
 
-/// A request for a lease of one message.
+/// Builds a lease request for one message.
 fn lease_op(requester: u8, counter: u64, dot: LeaseDot, duration_ms: u64) -> LeaseOp {
     LeaseOp {
         header: op_header(1),
@@ -21,8 +21,8 @@ fn lease_op(requester: u8, counter: u64, dot: LeaseDot, duration_ms: u64) -> Lea
     }
 }
 
-/// Found by reading: after a restart the replica believed an earlier, lapsed lease of a message, and would have
-/// granted the message again while another consumer held it.
+/// Regression test: after a restart, the replica loaded an older, expired lease and would have
+/// granted the message again while another consumer had it leased.
 #[test]
 fn g3_r24_restart_keeps_latest_lease() {
     let (mut a, _) = replica_pair(StreamKind::Queue, rules());
@@ -30,8 +30,8 @@ fn g3_r24_restart_keeps_latest_lease() {
     a.send(2);
     let positions: Vec<Position> = a.messages.keys().copied().collect();
     let long_ms = 1_000_000;
-    // One request asks twice: its row has the second counter, and still names the first message, which another
-    // request has leased since.
+    // One requester sends two requests. Its row has the second counter but still lists the first
+    // message, which another requester has since leased.
     for (op, now_ms) in [
         (lease_op(9, 5, LeaseDot::without_payload(positions[0]), 1_000), 0),
         (lease_op(9, 20, LeaseDot::without_payload(positions[1]), long_ms), 1),
@@ -49,7 +49,8 @@ fn g3_r24_restart_keeps_latest_lease() {
     assert_eq!(votes, [LeaseVote::AlreadyLeased]);
 }
 
-/// Found by reading: the message stayed a hole, and the replica asked for its payload again and again.
+/// Regression test: the message stayed marked as corrupt, and the replica kept requesting its
+/// payload.
 #[test]
 fn r27_lease_payload_repairs_corrupt_keyed_message() {
     let (mut a, _) = replica_pair(StreamKind::Queue, rules());

@@ -1,4 +1,4 @@
-//! Delays, times to live, dead letters, keys, purges, groups and readers.
+//! Tests for delays, TTLs, dead letters, deduplication keys, purges, groups and subscriptions.
 use super::harness::*;
 use crate::crdt::dot::KeyedId;
 use crate::message::envelope::{DeadLetterReason, GroupHash, Header};
@@ -182,7 +182,7 @@ fn two_consumers_do_not_pick_the_same_dead_letter() {
     assert_eq!(replica.stream.counts(Q).dead, 3, "picked dead letters should still be counted");
     replica.stream.unpick(Q, first[0], None, 0);
     assert_eq!(to_positions(replica.stream.pick_dead(Q, 9)) as Vec<Position>, first[..1]);
-    // A dead letter that was leased and given back is free for the next request.
+    // A dead letter that was leased and released is available to the next request.
     let item = replica.lease(Q, vec![first[1]], Purpose::DeliverDead, 1_000, 1)[0];
     assert!(replica.stream.pick_dead(Q, 9).is_empty());
     replica.settle(item, REQUEUE, 2);
@@ -207,7 +207,7 @@ fn backoff_grows_and_explicit_delay_overrides_it() {
     assert_eq!(replica.receive(1, 500, 5_005).len(), 1);
 }
 
-/// Forgets keys that are over, where there is no other replica to ask.
+/// Forgets expired keys without consulting other replicas.
 fn retire_keys(replica: &mut TestReplica, now_ms: u64) {
     let retirable = replica.stream.retirable_keys(now_ms, 0, 9);
     let changes = replica.stream.retire_keys(&retirable, now_ms);
@@ -266,7 +266,7 @@ fn r32_purge_removes_exactly_the_seen_messages_even_if_leased() {
     replica.commit(changes);
     assert_eq!(count, 5);
     assert_eq!((replica.stream.count(), replica.stream.counts(Q).leased), (1, 0));
-    // A crash before the rows are removed brings nothing back.
+    // A crash before the rows are swept does not resurrect the messages.
     replica.restart(Incarnation(2), 1);
     assert_eq!((replica.stream.count(), replica.messages.len()), (1, 6));
     replica.run_maintenance(Q, 1);
@@ -386,7 +386,7 @@ fn topic_stores_message_until_all_matched_readers_settle_it() {
         "a different set with the same version should be rejected"
     );
     put(&mut replica, set(3, &[x])).unwrap();
-    // An earlier set that comes late is part of the one that is here.
+    // An older set that arrives late is superseded by the current one.
     put(&mut replica, set(2, &[x, y])).unwrap();
     assert_eq!(replica.stream.subscriptions().version, 3);
     replica.run_maintenance(y, 5);
@@ -426,7 +426,7 @@ fn new_reader_backfills_stored_messages() {
         let items = replica.receive_as(id, 9, 1_000, 1);
         assert_eq!(items.len(), 1);
         replica.settle_as(id, items[0], SettleAction::Ack, 2);
-        // Another node lets the reader adopt the message, too, and its request comes late.
+        // A duplicate backfill request from another node arrives late.
         let changes = replica.stream.backfill(1, y, &positions, 3).unwrap();
         replica.commit(changes);
         assert!(
@@ -498,7 +498,7 @@ fn relaxing_max_failures_cancels_pending_dead_lettering() {
     replica.receive(1, 1_000, 0);
     assert!(replica.receive(1, 1_000, 2_000).is_empty() && replica.stream.has_maintenance_due(Q));
     replica.stream.apply_rules(Q, rules(), 2_000);
-    // The broker looks next: it must neither bury nor drop it.
+    // The next maintenance run must neither dead-letter nor drop the message.
     replica.run_maintenance(Q, 2_000);
     assert_eq!(replica.receive(1, 1_000, 2_001).len(), 1);
     assert!(!replica.stream.has_maintenance_due(Q));

@@ -1,4 +1,4 @@
-//! Copies whose names are hashes: which of them are the same, and when they are forgotten [F17].
+//! Tests for deduplicating and forgetting copies whose ids are hashes [F17].
 
 use super::*;
 use crate::crdt::dot::KeyedId;

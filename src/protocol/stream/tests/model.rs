@@ -1,5 +1,5 @@
-//! The stream against a model of it that is too simple to be wrong: a list of messages, each with
-//! all that is known of it, searched from one end to the other.
+//! Compares the stream with a simple reference model: a list of messages and their full state,
+//! searched linearly.
 use super::harness::*;
 use crate::op::{Purpose, ReleaseOutcome, SettleAction, SettleItem, SettleVote};
 use crate::stream::*;
@@ -21,7 +21,7 @@ enum LeaseState {
     Dead,
 }
 
-/// The last lease of a message and what became of it.
+/// The latest lease of a message and its outcome.
 #[derive(Clone, Copy, Debug)]
 struct LastLease {
     lease: SettleItem,
@@ -30,9 +30,11 @@ struct LastLease {
     state: LeaseState,
     is_dead_letter: bool,
     was_redriven: bool,
-    /// The lease was extended, so its holder has it for certain: a withdrawal does not undo it.
+    /// Whether the lease was extended. An extension proves that a consumer holds the lease, so a
+    /// withdrawal does not undo it.
     is_extended: bool,
-    /// The lease that took its place was undone: after a restart it looks like one that was extended.
+    /// Whether this lease was restored because its successor was withdrawn. After a restart, such a
+    /// lease is treated as extended.
     is_restored: bool,
 }
 
@@ -43,13 +45,14 @@ struct Message {
     expires_at_ms: u64,
     is_settled: bool,
     last: Option<LastLease>,
-    /// The lease that the last one took the place of.
+    /// The lease that `last` replaced.
     previous: Option<LastLease>,
-    /// The lease under which it was settled as a dead letter.
+    /// The lease under which the message was acknowledged as a dead letter.
     dead_ack_lease: Option<SettleItem>,
 }
 
-/// The pause after a failure, by the product's own function: the test of the back-off proves that one.
+/// Returns the backoff after a failure. Uses the production function, which the backoff test below
+/// verifies.
 fn backoff_ms(failure_count: u32, lease: &SettleItem) -> u64 {
     let attempt = Attempt {
         position: lease.position,
@@ -73,8 +76,8 @@ impl LastLease {
         u32::from(matches!(self.state, LeaseState::Until(until) if until <= now))
     }
 
-    /// What is left when two grants in a row are undone, as a replica remembers only one grant before the
-    /// last. Failures still count, and a dead letter stays dead.
+    /// Returns the state left after two consecutive grants are withdrawn, given that a replica
+    /// remembers only one previous grant. Failures still count, and a dead letter stays dead.
     fn reset(self) -> Self {
         let lease = SettleItem { counter: 0, ..self.lease };
         Self { lease, receive_count: 0, state: LeaseState::FreeFrom(0), is_extended: false, ..self }
@@ -136,7 +139,7 @@ impl Message {
         });
     }
 
-    /// Applies a holder's request; returns whether it is counted.
+    /// Applies a settlement request and returns whether it is accepted.
     fn settle(&mut self, item: &SettleItem, action: SettleAction, now: u64) -> bool {
         let is_same_lease =
             |lease: SettleItem| (lease.requester, lease.counter) == (item.requester, item.counter);
@@ -172,7 +175,8 @@ impl Message {
         if action == SettleAction::Redrive {
             let is_dead = is_dead_letter && message_state != MessageState::Leased;
             if is_dead {
-                // A lease that ran out was not given back: its holder cannot repeat a release [R29].
+                // The lease expired without being released, so a release from its holder is not
+                // accepted as a retry [R29].
                 if matches!(last.state, LeaseState::Until(_)) {
                     last.lease.requester.0 = [0; 16];
                 }
@@ -287,8 +291,8 @@ impl ModelTest {
         self.model.iter().filter(is_in_state).map(|m| m.position).collect()
     }
 
-    /// A receive takes as many ready messages as it may, and those that were never leased in their order. Where
-    /// the others stand among them is for the tests of the window.
+    /// Asserts that a receive picked as many ready messages as allowed, with never-leased messages
+    /// in order. The window tests cover the order of redelivered messages.
     fn check_picked(&mut self, mut picked: Vec<Position>, max: usize) {
         let mut ready = self.positions_in(MessageState::Ready);
         assert_eq!(picked.len(), ready.len().min(max));
@@ -354,8 +358,8 @@ impl ModelTest {
                 let vote = self.replica.settle(item, action, now);
                 assert_eq!(vote == SettleVote::Accepted, is_accepted, "{action:?}");
                 if action == SettleAction::Withdraw {
-                    // A lease that was never won has no holder to send a request. Nor does the holder of a
-                    // forgotten lease send one, as that was two leases ago.
+                    // A withdrawn lease has no holder that could send further requests. Neither
+                    // does a forgotten lease, which is two leases old.
                     let last = self.message_mut(item.position).last;
                     let is_forgotten = last.is_some_and(|last| last.lease.counter == 0);
                     let is_obsolete = |it: &SettleItem| is_forgotten || it.counter == item.counter;
@@ -379,7 +383,8 @@ impl ModelTest {
                         MessageState::Failed => {
                             let last = message.last.as_mut().unwrap();
                             last.failure_count += last.expiry_failures(now);
-                            // The broker took the message over: requests of its last holder come too late.
+                            // The broker has leased the message, so requests from the previous
+                            // holder are stale.
                             last.lease.counter = u64::MAX;
                             (last.state, last.is_dead_letter) = (LeaseState::Dead, true);
                         }
@@ -405,7 +410,7 @@ impl ModelTest {
         }
     }
 
-    /// Each message has the same standing in the stream and in the model, and so they are counted.
+    /// Asserts that the stream and the model agree on the state of each message and on the counts.
     fn compare(&mut self) {
         let now = self.now;
         self.replica.stream.wake(Q, now);
@@ -435,7 +440,7 @@ impl ModelTest {
     }
 }
 
-/// Steps that once broke the test lie beside this file, and are tried first.
+/// Returns a config that first replays the failing cases saved next to this file.
 fn with_regressions() -> ProptestConfig {
     let persistence = FileFailurePersistence::WithSource("regressions");
     ProptestConfig { failure_persistence: Some(Box::new(persistence)), ..ProptestConfig::default() }
@@ -444,8 +449,8 @@ fn with_regressions() -> ProptestConfig {
 proptest! {
     #![proptest_config(with_regressions())]
 
-    /// Leases with dead letters, delays and times to live, over restarts: the stream and its model agree on
-    /// every message at every time.
+    /// The stream and the model agree on every message after every step, across leases, dead
+    /// letters, delays, TTLs and restarts.
     #[test]
     fn stream_matches_model(
         mut steps in prop::collection::vec(step(), 1..150),
@@ -462,9 +467,8 @@ proptest! {
         }
     }
 
-    /// The pause between failures doubles each time up to its maximum; jitter adds up to a tenth, and never
-    /// shortens it. No request gets the message before the pause is over, and handing it back is no
-    /// failure.
+    /// The backoff doubles with each failure up to its maximum, and jitter only adds up to 10%. No
+    /// request can lease the message during the backoff, and a requeue does not count as a failure.
     #[test]
     fn backoff_grows_to_maximum_and_delays_delivery(
         min_ms in 1..5_000u64,
@@ -479,7 +483,8 @@ proptest! {
             let items = replica.receive(1, duration_ms, now);
             prop_assert_eq!(items.len(), 1, "the message should be due");
             prop_assert_eq!(items[0].failure_count, failure_count);
-            // Given back at once; failed at once; lapsed; lapsed over a restart.
+            // Outcomes: 0 requeues, 1 fails, 2 lets the lease expire, and 3 lets it expire across a
+            // restart.
             let mut failed_at_ms = now;
             match outcome {
                 0 => {

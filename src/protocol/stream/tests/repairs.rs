@@ -1,4 +1,4 @@
-//! What one replica takes over from another, rule by rule.
+//! Tests for each rule by which a replica merges state from another during repair.
 use super::harness::*;
 use crate::crdt::dot::KeyedId;
 use crate::message::envelope::{GroupHash, Header};
@@ -15,7 +15,8 @@ pub(super) fn replica_pair(kind: StreamKind, rules: Rules) -> (TestReplica, Test
     (TestReplica::on_node(NodeId(1), kind, rules), TestReplica::on_node(NodeId(2), kind, rules))
 }
 
-/// Both replicas have the message, and the first one has settled it.
+/// Returns two replicas that stored the same message, which only the first has settled, and the
+/// message's dot.
 fn settled_on_first() -> (TestReplica, TestReplica, Dot) {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     let dot = a.send(1);
@@ -41,8 +42,9 @@ fn r13_g18_corrupt_replica_settles_nothing_and_refetches_messages() {
     assert_eq!(b.stream.missing_messages(&a.stream.summary(3)), DotSet::from_iter([lost]));
 }
 
-/// Found by `src/protocol/tests/model`: the second vote on an acknowledgement came late. The message had been leased to
-/// another client there meanwhile, and repair had told of the first vote.
+/// Found by `src/protocol/tests/model`: an acknowledgement reached the second replica late. That
+/// replica had meanwhile leased the message to another consumer and learned of the first replica's
+/// vote through repair.
 #[test]
 fn f4_message_settled_by_repair_accepts_only_active_holders_ack() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
@@ -70,15 +72,15 @@ fn r36_summary_for_other_subscription_set_settles_nothing() {
     let mut summary = a.stream.summary(3);
     summary.subscriptions.0 = 9;
     assert!(b.stream.merge_settled(&summary, 3).is_empty());
-    // L1: another set under the same version is another set.
+    // A set with the same version but different content also counts as a different set.
     let mut summary = a.stream.summary(3);
     summary.subscriptions.1 ^= 1;
     assert!(b.stream.merge_settled(&summary, 3).is_empty());
     assert!(b.stream.is_pending(Q, dot));
 }
 
-/// L1: should two sets ever stand under one version, a replica knows messages that its own set
-/// never opened. That is no evidence that they are settled, whether they have a key or not.
+/// If two different sets ever share a version, a replica can know messages that were never pending
+/// under its own set. That does not prove that they are settled, whether they are keyed or not.
 #[test]
 fn r36_conflicting_sets_with_same_version_settle_nothing() {
     const OTHER: SubscriptionId = SubscriptionId([77; 16]);
@@ -128,13 +130,14 @@ fn f23_replica_rejects_message_matched_on_newer_set() {
     assert_eq!(b.stream.store(&op, LIMITS, 0, true).unwrap_err(), ReplicaError::Behind);
     let repaired = [RepairMessage { envelope, pending: vec![SUB], retained_from_ms: 0 }];
     assert!(b.stream.merge_messages(&repaired, 0).is_empty() && !b.stream.is_known(dot));
-    // Once it has the set it takes the message, and the reader gets it.
+    // Once the replica has the set, it accepts the message and delivers it to the reader.
     let changes = b.stream.merge_subscriptions(&set, &|_| rules(), 0);
     b.commit(changes);
     let changes = b.stream.merge_messages(&repaired, 0);
     b.commit(changes);
     assert_eq!(b.receive_as(SUB, 9, 1_000, 1).len(), 1);
-    // An ack of a message that never came would speak for every reader: the replica does not vote.
+    // Recording an ack for a message that never arrived would settle it for every reader, so the
+    // replica abstains.
     let (mut c, _) = replica_pair(StreamKind::Topic, rules());
     let changes = c.stream.merge_subscriptions(&set, &|_| rules(), 0);
     c.commit(changes);
@@ -174,8 +177,8 @@ fn repaired_message_is_deliverable_again() {
     assert_eq!((a.stream.corrupt_count(), a.receive(1, 1_000, 3).len()), (0, 1));
 }
 
-/// [R13] Found by seed 1218 of the simulation: a request for dead letters that met a damaged one kept it
-/// from all later requests.
+/// Found by simulation seed 1218: once a request had picked a corrupt dead letter, no later request
+/// could receive it [R13].
 #[test]
 fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
     let (mut a, _) = replica_pair(StreamKind::Queue, rules());
@@ -198,7 +201,7 @@ fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
     assert_eq!(a.stream.pick_dead(Q, 1), [(position, None)]);
 }
 
-/// [R13] The first message of a group reached this disk alone, and is damaged there.
+/// The first message of a group reached only this replica and is corrupt there [R13].
 #[test]
 fn r13_discarding_corrupt_message_unblocks_group() {
     let (mut a, _) = replica_pair(StreamKind::Queue, Rules { is_grouped: true, ..rules() });
@@ -236,7 +239,7 @@ fn purge_during_sweep_is_left_for_next_sweep() {
     };
     purge(&mut a, dots[1]);
     let swept_dots = a.stream.dots_to_sweep(Q);
-    // The sweep has passed the first message when that is purged, too.
+    // The first message is purged after the sweep has already passed it.
     purge(&mut a, dots[0]);
     let mut changes = a.stream.sweep(Q, &positions[1..]);
     changes.extend(a.stream.finish_sweep(Q, &swept_dots));
@@ -253,7 +256,7 @@ fn missed_failure_is_propagated_and_leads_to_dead_lettering() {
     let dot = a.send(1);
     let (_, changes) = b.stream.store(&store_op(vec![envelope(dot, 1)]), LIMITS, 0, true).unwrap();
     b.commit(changes);
-    // The lease lapses at one replica alone.
+    // The lease expires on only one replica.
     a.receive(1, 1_000, 0);
     a.stream.wake(Q, 2_000);
     let lease_op = |purpose, counter, failures| LeaseOp {
@@ -269,12 +272,13 @@ fn missed_failure_is_propagated_and_leads_to_dead_lettering() {
     };
     let (votes, _) = a.stream.lease(&lease_op(Purpose::Deliver, 5, vec![]), 2_000, 0).unwrap();
     assert_eq!(votes, [LeaseVote::Exhausted { failures: (0, 1) }]);
-    // B missed the failure, and has just granted a lease. Told of it, B knows once the lease is given back.
+    // B missed the failure and has just granted a lease. The reported failure takes effect once
+    // that lease is withdrawn.
     let items = b.receive(1, 1_000, 2_000);
     b.stream.raise_failures(Q, dot, (0, 1));
     b.settle(items[0], SettleAction::Withdraw, 2_001);
     assert_eq!(b.stream.due_for_maintenance(Q, 9).len(), 1);
-    // A replica that has not heard of the failure yet believes the one that asks to bury.
+    // A replica that missed the failure trusts the failure count in the dead-letter request.
     let (mut c, _) = replica_pair(StreamKind::Queue, rules);
     let (_, changes) = c.stream.store(&store_op(vec![envelope(dot, 1)]), LIMITS, 0, true).unwrap();
     c.commit(changes);
@@ -286,8 +290,8 @@ fn missed_failure_is_propagated_and_leads_to_dead_lettering() {
     assert_eq!(votes, [LeaseVote::Granted { receive_count: 0, failure_count: 1 }]);
 }
 
-/// A third replica is catching up: a message on its way to it is settled meanwhile, and forgotten by the
-/// others, as the third one does not have it.
+/// A third replica is catching up. While a message is in flight to it, the other replicas settle
+/// the message and then forget it because the third replica does not have it.
 #[test]
 fn f1_late_repair_does_not_resurrect_forgotten_message() {
     let (mut a, mut c) = replica_pair(StreamKind::Queue, rules());
@@ -312,7 +316,7 @@ fn f1_late_repair_does_not_resurrect_forgotten_message() {
     c.commit(changes);
     let summaries = c.stream.keyed_summaries(7, None, 9);
     assert!(a.stream.missing_keyed(&summaries).is_empty(), "{summaries:?}");
-    // Long after that no copy is on its way any more.
+    // Much later, no stale copy can still be in flight, so the replica accepts the message.
     assert!(!c.stream.merge_messages(&[late], now_ms + 60_000).is_empty());
 }
 
@@ -338,7 +342,8 @@ fn r24_idle_stream_is_copied_in_one_step() {
     );
 }
 
-/// A lease request with the payload is still on its way when the other replicas forget the settled message.
+/// A lease request carrying the payload is still in flight when the other replicas forget the
+/// settled message.
 #[test]
 fn f1_late_lease_request_does_not_resurrect_forgotten_message() {
     let mut replica = TestReplica::new();

@@ -1,5 +1,5 @@
-//! Three replicas of a queue, with nothing but the decisions of their streams: requests reach random
-//! replicas, and what the protocol promises holds.
+//! Property test for three replicas of a queue, using only their stream logic. Requests reach
+//! random subsets of the replicas, and the protocol's guarantees must hold.
 use super::harness::*;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::KeyedId;
@@ -23,7 +23,7 @@ mod withdrawals;
 const LEASE_MS: u64 = 1_000;
 const MAJORITY: usize = 2;
 
-/// The next step of a test. Masks name the replicas that requests reach.
+/// One step of a test case. Each bit mask selects the replicas that a request reaches.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Send { node: usize, mask: u8 },
@@ -79,15 +79,16 @@ struct Cluster {
     now_ms: u64,
     last_stamp_ms: u64,
     request_count: u64,
-    /// Sends that a majority stored, and all that were tried.
+    /// The sends that a majority stored, and all attempted sends.
     stored: BTreeSet<Dot>,
     attempted: BTreeSet<Dot>,
     leases: Vec<GrantedLease>,
-    /// Messages whose ack or purge a majority counted, and those for which one was tried.
+    /// The messages whose ack or purge a majority accepted, and those for which one was attempted.
     settled: BTreeSet<Dot>,
     maybe_settled: BTreeSet<Dot>,
     fences: std::collections::BTreeMap<Dot, u64>,
-    /// What each replica has told of the nodes' boots, at its own time.
+    /// The incarnation ranges that each replica last reported. The reports may be from different
+    /// times.
     incarnation_reports: [Option<IncarnationRanges>; 3],
     /// The replica that does not respond when repair resolves a conflict.
     offline: Option<usize>,
@@ -121,7 +122,7 @@ impl Cluster {
         }
     }
 
-    /// Forgets keyed messages that are over at all replicas.
+    /// Forgets the keyed messages whose windows have expired and that all replicas have settled.
     fn retire_keys(&mut self, node: usize) {
         let now_ms = self.now_ms;
         let mut ids = self.replicas[node].stream.retirable_keys(now_ms, 0, 100);
@@ -158,7 +159,7 @@ impl Cluster {
         }
     }
 
-    /// Asks replicas for a lease, which is won if a majority granted it.
+    /// Requests a lease from the selected replicas, and withdraws it unless a majority grants it.
     fn lease(
         &mut self,
         node: usize,
@@ -231,7 +232,8 @@ impl Cluster {
         }
     }
 
-    /// A lease was won: checks that this one was allowed, and that its fence rises.
+    /// Records a lease granted by a majority, after asserting that it is allowed and that its
+    /// fencing token increased.
     fn record_delivery(&mut self, item: SettleItem) {
         let dot = item.position.1;
         assert!(!self.settled.contains(&dot), "G4: {dot} was delivered after it was settled");
@@ -287,7 +289,7 @@ impl Cluster {
         if action == SettleAction::Ack {
             self.maybe_settled.insert(dot);
         } else if !matches!(action, SettleAction::Extend { .. }) {
-            // The holder does not count on the lease any more, whatever the replicas say.
+            // The holder stops relying on the lease, regardless of how the replicas vote.
             self.leases[index].is_released = true;
         }
         let mut accepted = 0;
@@ -348,7 +350,7 @@ impl Cluster {
         self.sweep(node);
     }
 
-    /// A replica ends those of its leases that another replica has as given back.
+    /// Releases the leases on replica `node` that `peer` has recorded as released.
     fn check_leases(&mut self, node: usize, peer: usize) {
         let long_leases = self.replicas[node].stream.next_long_leases(Q, self.now_ms, 100);
         let attempts = self.replicas[peer].stream.export_attempts(Q, &long_leases, 100);
@@ -376,7 +378,8 @@ impl Cluster {
         if queried.len() < MAJORITY {
             return;
         }
-        // A purge is not remembered for keyed messages that are not here: they are left out.
+        // A replica does not remember a purge for keyed messages that it lacks, so keyed messages
+        // are excluded.
         let seen = seen.numbered();
         let mut accepted = 0;
         for n in select_nodes(None, mask) {
@@ -406,7 +409,8 @@ impl Cluster {
                 self.store(node, dot, mask);
             }
             Step::SendKeyed { node, key, mask } => {
-                // A key is repeated while its window runs; another test covers its use after that.
+                // A key is only repeated within its window. Another test covers reuse after the
+                // window.
                 let mut id = [key; 16];
                 id[8..].copy_from_slice(&(self.now_ms / 300).to_be_bytes());
                 self.store(node, Dot::Keyed(KeyedId(id)), mask);
@@ -461,15 +465,16 @@ impl Cluster {
     }
 }
 
-/// The same thousand cases at every run, as the simulation has the same seeds. `PROPTEST_RNG_SEED=7` draws
-/// others, and a loop over seeds looks for failures that these do not show.
+/// Returns a config that runs the same 1,000 cases every time, like the simulation's fixed seeds.
+/// Set `PROPTEST_RNG_SEED` to generate different cases, and loop over seeds to search for new
+/// failures.
 fn fixed_seed_config() -> ProptestConfig {
     let config = ProptestConfig::default();
     let rng_seed = match config.rng_seed {
         RngSeed::Random => RngSeed::Fixed(1),
         seed => seed,
     };
-    // The fast tier runs a sample.
+    // Debug builds run only a sample.
     let cases = if cfg!(debug_assertions) { 50 } else { 1_000 };
     let max_shrink_time = 5_000;
     ProptestConfig { cases, max_shrink_time, failure_persistence: None, rng_seed, ..config }
@@ -488,8 +493,8 @@ proptest! {
     }
 }
 
-/// B and C count two failures, which are too many, and A counts one. If A did not learn of theirs it would
-/// ask them for ever, and never bury the message.
+/// B and C count two failures, which is the limit, while A counts one. Unless A learns their count,
+/// it requests leases forever and never dead-letters the message.
 #[test]
 fn r28_replica_learns_missed_failure_and_dead_letters() {
     let mut cluster = Cluster::new();
@@ -506,7 +511,8 @@ fn r28_replica_learns_missed_failure_and_dead_letters() {
     cluster.converge();
 }
 
-/// A message failed too often. B and C bury and redrive it; A has heard of neither, and asks to bury it.
+/// A message reaches the failure limit. B and C dead-letter and redrive it. A misses both events
+/// and tries to dead-letter it.
 #[test]
 fn r28_replica_that_missed_redrive_does_not_dead_letter_again() {
     let mut cluster = Cluster::new();
@@ -520,7 +526,7 @@ fn r28_replica_that_missed_redrive_does_not_dead_letter_again() {
     cluster.apply(Step::DeadLetter { node: 1, mask: 4 });
     cluster.apply(Step::Redrive { node: 1, mask: 4 });
     assert_eq!(cluster.next_due(0), Some(position));
-    // A has granted other leases since: its counter is high enough.
+    // A has granted other leases in the meantime, so its counter is high enough.
     cluster.replicas[0].stream.raise_counter(Q, 9);
     cluster.lease(0, Purpose::DeadLetter, position, 7, 7);
     cluster.lease(1, Purpose::Deliver, position, 4, 0);

@@ -1,6 +1,7 @@
-//! The homes of a name change while two nodes change the name [G9, R37, F22]. Each home adopts the next
-//! layout when it learns of it, and votes in one layout at a time. New homes copy by the product's own
-//! rule, while they vote already. Requests may arrive late, twice, or never.
+//! The acceptors of a name change while two nodes update the name [G9, R37, F22]. Each acceptor
+//! adopts the next layout when it learns of it, and votes in one layout at a time. New acceptors
+//! copy state using the production rule, and already vote while they copy. Requests may arrive
+//! late, twice or never.
 
 use super::{assert_holds, assert_violates, nodes};
 use stateright::{Model, Property};
@@ -13,38 +14,38 @@ use tertulia_protocol::record::{Record, RecordState, Value};
 use tertulia_protocol::register::{Accepted, Acceptor, Ballot, latest};
 
 const NODES: u8 = 4;
-/// The ballot of the record that was there before. Each proposer has one greater ballot.
+/// The ballot of the pre-existing record. Each proposer has one ballot, which is higher.
 const INITIAL_BALLOT: u8 = 1;
 const PROPOSERS: u8 = 2;
 
-/// A ballot, and the maker of the record that was accepted in it.
+/// A ballot, and the author of the record that was accepted in it.
 type LastVote = Option<(u8, u8)>;
 
-/// How far a proposer has come with its ballot. The first proposer goes by the first layout, the other by
-/// the second: two proposers in one layout are searched in [`super::names`].
+/// The progress of one proposer's ballot. The first proposer uses the first layout, and the other
+/// uses the second. [`super::names`] covers two proposers in the same layout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Attempt {
     promised: u8,
-    /// The latest accepted record that came with the promises.
+    /// The latest accepted record among the promises.
     found: LastVote,
-    /// The maker of the record that it asks the homes to accept.
+    /// The author of the proposed record.
     proposed: Option<u8>,
     accepted: u8,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    /// The layout in which each home votes: 1 while both sets decide, 2 afterwards.
+    /// The layout in which each acceptor votes: 1 during the joint phase, 2 afterwards.
     layouts: [u8; NODES as usize],
     acceptors: [(u8, LastVote); NODES as usize],
     attempts: [Attempt; PROPOSERS as usize],
-    /// The homes that each home has copied from.
+    /// For each acceptor, the acceptors that it has copied from.
     copied_from: [u8; NODES as usize],
-    /// A home could not tell whether a record that it copied is decided.
+    /// Whether an acceptor could not determine if a record that it copied was decided.
     is_uncertain: bool,
-    /// The second layout is decided.
+    /// Whether the second layout is decided.
     is_finished: bool,
-    /// The makers of records that were read as decided.
+    /// The authors of the records that a read has returned as decided.
     read_authors: u8,
 }
 
@@ -60,12 +61,12 @@ enum Action {
 }
 
 struct AcceptorChange {
-    /// The homes in the first layout and in the second.
+    /// The acceptors in the first and the second layout.
     views: [View; 2],
-    /// The homes that had accepted a record before.
+    /// The acceptors that have accepted the pre-existing record.
     initial: u8,
     disabled_rule: Option<Rule>,
-    /// Whether new homes copy before the second layout is decided.
+    /// Whether new acceptors copy state before the second layout is decided.
     copies_state: bool,
 }
 
@@ -110,18 +111,19 @@ impl AcceptorChange {
         &self.views[usize::from(layout) - 1]
     }
 
-    /// Whether a home answers a request that was made in a layout.
+    /// Returns whether an acceptor responds to a request that was sent in `layout`.
     fn can_vote(&self, world: &World, layout: u8, node: u8) -> bool {
         self.view(layout).contains(NodeId(node.into())) && world.layouts[node as usize] == layout
     }
 
-    /// The record that had been decided before.
+    /// Returns the author bit of the pre-existing record if that record was decided, or 0
+    /// otherwise.
     fn initial_decision(&self) -> u8 {
         let voters = nodes(self.initial).collect();
         u8::from(is_quorum(&self.view(1).old_set_only(), &voters)) << PROPOSERS
     }
 
-    /// The makers of the records that are decided since.
+    /// Returns a bitmask of the authors of the records decided since the initial state.
     fn decided(&self, world: &World) -> u8 {
         let decided = |proposer: u8| {
             let Attempt { proposed, accepted, .. } = world.attempts[proposer as usize];
@@ -182,7 +184,8 @@ impl AcceptorChange {
         Some(())
     }
 
-    /// All new homes have copied; and if one was unsure, a record is decided in this very layout.
+    /// Decides the second layout once all new acceptors have copied. If one of them was uncertain,
+    /// a record must first be decided during the change.
     fn finish(&self, world: &mut World) -> Option<()> {
         let view = self.view(1);
         let has_copied = |node: &u8| {
@@ -198,7 +201,8 @@ impl AcceptorChange {
         is_allowed.then(|| world.is_finished = true)
     }
 
-    /// A record that a majority has accepted in one ballot is taken for decided.
+    /// Reads from `voters`, and treats a record as decided if a majority accepted it in the same
+    /// ballot.
     fn read(&self, world: &mut World, voters: u8) -> Option<()> {
         let layout = (0..NODES).find(|node| voters >> node & 1 == 1)?;
         let layout = world.layouts[layout as usize];
@@ -237,7 +241,7 @@ impl Model for AcceptorChange {
             layouts: [1; NODES as usize],
             acceptors: std::array::from_fn(initial_state),
             attempts: Default::default(),
-            // An old home has its own state already.
+            // An old acceptor already has its own state.
             copied_from: std::array::from_fn(|node| if is_acceptor(node) { 1 << node } else { 0 }),
             is_uncertain: false,
             is_finished: false,
@@ -293,10 +297,11 @@ impl Model for AcceptorChange {
 
 const SINGLE_DECISION: &str = "at most one record is decided";
 
-/// Homes 0, 1 and 2; the last one is replaced, or leaves.
+/// Old and new acceptor sets. Of acceptors 0, 1 and 2, the last one is replaced or leaves.
 const REPLACE: [u8; 2] = [0b111, 0b1011];
 const SHRINK: [u8; 2] = [0b111, 0b11];
-/// One home becomes three, as three become five in a cluster that grows: the new ones alone are a majority.
+/// One acceptor grows to three, so the new acceptors alone form a majority. This stands in for a
+/// cluster that grows from three to five.
 const GROW: [u8; 2] = [0b1, 0b111];
 
 #[test]

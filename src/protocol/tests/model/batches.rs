@@ -1,6 +1,6 @@
-//! Two messages that are leased in one request [G3, G4]: some of them are granted, answers are lost, one
-//! is acknowledged and the other is given back. What holds of one message holds of each in a batch.
-//! Replicas are the product's own streams.
+//! Two messages are leased in one request [G3, G4]. The batch may be partly granted, and responses
+//! may be lost. One message is acknowledged and the other is released. The guarantees for a single
+//! message must hold for each message in the batch. Replicas are production streams.
 
 use super::lease_ops::{Approval, LeaseAction, Settlement};
 use super::streams::{EMPTY, LEASE_TICKS, StateId, StreamStates};
@@ -9,26 +9,26 @@ use stateright::{Model, Property};
 use tertulia_base::rules::Rule;
 
 const REPLICAS: u8 = 3;
-/// How many messages each request wants; its dispatcher is the node of the same number.
+/// Number of messages that each request leases at most. Request `n` is dispatched by node `n`.
 const BATCH_SIZES: [usize; 2] = [2, 1];
-/// What becomes of the two messages.
+/// Bitmasks of the two messages, named after how they are settled.
 const ACKED: u8 = 0b01;
 const RELEASED: u8 = 0b10;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Request {
-    /// When its leases end [R20].
+    /// The tick at which the request's leases expire [R20].
     expires_at: u8,
-    /// 0: it has not begun.
+    /// The lease counter, or 0 if the request has not started.
     counter: u8,
-    /// The messages that its dispatcher found.
+    /// The messages that the dispatcher picked.
     picked: u8,
-    /// The replicas that granted each message, as far as their answers arrived.
+    /// For each message, the replicas whose grants the dispatcher has received.
     granted: [u8; 2],
-    /// It waits for no answer any more.
+    /// Whether the request has stopped waiting for responses.
     is_finished: bool,
     leased: u8,
-    /// The replicas that recorded its acknowledgement.
+    /// The replicas that recorded the request's acknowledgement.
     acked: u8,
 }
 
@@ -45,10 +45,12 @@ struct World {
 enum Action {
     Tick,
     Start(u8),
-    /// A replica is asked for all messages of a request; its answer arrives or is lost.
+    /// Sends the request for all its messages to a replica. The flag is false if the response is
+    /// lost.
     RequestLease(u8, u8, bool),
     Win(u8),
-    /// The messages that were not won are given up everywhere, at any time or never.
+    /// Withdraws the messages that were not won from all replicas. This may happen at any time, or
+    /// never.
     Withdraw(u8),
     Ack(u8, u8),
     Release(u8),
@@ -57,9 +59,10 @@ enum Action {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Variant {
     Correct,
-    /// A request that won a part of a batch takes all of it.
+    /// A request that won part of a batch treats the whole batch as won.
     PartialAsFull,
-    /// The rule; nothing is given back, as replicas object to that by themselves.
+    /// Disables F4. No message is released in this variant, because replicas detect that case even
+    /// without the rule.
     WithoutF4,
 }
 
@@ -133,7 +136,7 @@ impl Batches {
                     self.run(world, node, LeaseAction::Settle(ballot, lost, Settlement::Withdraw));
                 }
             }
-            // An acknowledgement begins within its lease; its requests may arrive late.
+            // An acknowledgement starts before the lease expires, but its requests may arrive late.
             Action::Ack(_, node) if leased & ACKED != 0 && (now < expires_at || acked != 0) => {
                 let accepted = self
                     .run(world, node, LeaseAction::Settle(ballot, ACKED, Settlement::Ack))

@@ -1,6 +1,6 @@
-//! Four addresses and two lists of seeds that overlap [F13]. Operators may give any node either list
-//! at any start, and one of them empties a folder: two clusters are never in force at once. What a
-//! node does after a round of questions is the product's own decision.
+//! Four addresses and two overlapping seed lists [F13]. An operator may give a node either list at
+//! any start, and may wipe one data directory. Two clusters must never be active at the same time.
+//! The production code decides what a node does after each discovery round.
 
 use super::{assert_holds, nodes};
 use stateright::{Model, Property};
@@ -13,22 +13,22 @@ use tertulia_protocol::layout::members::InitialLayout;
 
 const ADDRESSES: u8 = 4;
 const SEEDS: [[u8; 3]; 2] = [[0, 1, 2], [1, 2, 3]];
-/// Added to the number of a node whose folder was emptied: it is a new node.
+/// Added to a node's id when its data directory is wiped, because it then starts as a new node.
 const WIPED_ID_OFFSET: u8 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum NodeState {
     Waiting,
-    /// Its vote, and the nodes that it knows to have voted the same way.
+    /// The members that the node voted for, and the nodes known to have cast the same vote.
     Voted(u8, u8),
-    /// The layout in force, and whether it is a member.
+    /// The active layout, and whether the node is a member of it.
     Active(u8, bool),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Node {
     id: u8,
-    /// Which of the two lists it was given.
+    /// Index into `SEEDS` of the node's seed list.
     seeds: usize,
     state: NodeState,
 }
@@ -41,11 +41,11 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
-    /// The node at an address hears from those of its seeds that answer.
+    /// The node at an address queries its seeds. The mask selects the seeds that respond.
     RunRound(u8, u8),
-    /// The node is started again with the other list.
+    /// The node restarts with the other seed list.
     Restart(u8),
-    /// The node is started again with an empty folder.
+    /// The node restarts with an empty data directory.
     Wipe(u8),
 }
 
@@ -82,7 +82,7 @@ fn report_with_state(node: Node, bootstrap_state: BootstrapState) -> BootstrapRe
     BootstrapReport { node, seeds, state: bootstrap_state, version: 0, has_data: false }
 }
 
-/// The state of a node after a round in which these addresses answered.
+/// Returns a node's state after a round in which only the addresses in `reachable` responded.
 fn run_round(world: &World, address: u8, reachable: u8) -> NodeState {
     let node = world.nodes[address as usize];
     let peers = || SEEDS[node.seeds].into_iter().filter(|seed| *seed != address);
@@ -93,7 +93,7 @@ fn run_round(world: &World, address: u8, reachable: u8) -> NodeState {
     let round: BootstrapRound = peers().map(|seed| (seed.to_string(), query(seed))).collect();
     let mut bootstrap = Bootstrap::new(report(node));
     if let NodeState::Voted(members, known_voters) = node.state {
-        // Votes that it heard of in earlier rounds still count: a vote never changes.
+        // Votes received in earlier rounds still count, because a vote never changes.
         let earlier_vote = |id: NodeId| {
             Ok(BootstrapReport {
                 node: id,
@@ -127,7 +127,7 @@ impl Model for BootstrapModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        // Nodes at the addresses that both lists name begin with the first list.
+        // Nodes whose addresses are in both lists start with the first list.
         let node = |id: u8| Node { id, seeds: usize::from(id == 3), state: NodeState::Waiting };
         vec![World { nodes: [0, 1, 2, 3].map(node), was_wiped: false }]
     }
@@ -136,7 +136,7 @@ impl Model for BootstrapModel {
         for address in 0..ADDRESSES {
             actions
                 .extend((0..1 << ADDRESSES).map(|reachable| Action::RunRound(address, reachable)));
-            // Only the addresses that both lists name can be given either list.
+            // Only addresses that are in both lists can switch lists.
             if (1..3).contains(&address) {
                 actions.extend([Action::Restart(address), Action::Wipe(address)]);
             }
@@ -177,7 +177,7 @@ impl Model for BootstrapModel {
     }
 }
 
-/// How many different layouts are in force at their members.
+/// Returns the number of distinct layouts that are active on at least one of their members.
 fn cluster_count(world: &World) -> usize {
     let members = world.nodes.iter().filter_map(|node| match node.state {
         NodeState::Active(layout, true) => Some(layout),

@@ -1,5 +1,5 @@
-//! A queue is deleted while a client sends [R39, F5, G12]. The node that deletes it may die at any moment;
-//! any node that finds the deletion unfinished completes it.
+//! A queue is deleted while a client sends to it [R39, F5, G12]. The node that coordinates the
+//! deletion may crash at any time. Any node that finds an unfinished deletion completes it.
 
 use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
@@ -14,34 +14,35 @@ enum Record {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     record: Record,
-    /// Replicas that take no sends any more.
+    /// The replicas that no longer accept sends.
     sealed: u8,
-    /// A node works on the deletion.
+    /// Whether a node is working on the deletion.
     has_coordinator: bool,
-    /// The deletion was answered.
+    /// Whether the deletion has been confirmed to the client.
     is_confirmed: bool,
-    /// The replicas that have stored the send, and whether it began after the deletion was answered.
+    /// The replicas that stored the send. `is_late` is true if the send started after the deletion
+    /// was confirmed.
     stored: u8,
     is_late: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
-    /// The record says that the queue ends.
+    /// Marks the queue's record as being deleted.
     RecordIntent,
     Seal(u8),
     Free,
     Crash,
-    /// Another node takes the deletion over, as the record tells it to.
+    /// Another node finds the marked record and resumes the deletion.
     TakeOver,
     Confirm,
-    /// A send begins anew.
+    /// Starts a new send.
     StartSend,
     Store(u8),
 }
 
 struct Deletions {
-    /// The record says that the queue ends before any replica is sealed.
+    /// Whether the record is marked as being deleted before any replica is sealed.
     records_intent_first: bool,
 }
 
@@ -128,22 +129,22 @@ fn h48_sealing_before_recording_intent_strands_queue() {
     );
 }
 
-/// A queue is deleted only if it is empty, and two nodes carry that out at once: a message that is on its
-/// way is counted by one of them and not by the other.
+/// State of a delete-if-empty request that two nodes carry out concurrently. One node may count an
+/// in-flight message that the other one misses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct ConditionalState {
     record: DeletionState,
     has_links: bool,
-    /// Whether each node has found a message; `None`: it has not counted yet.
+    /// Whether each node found a message, or `None` if the node has not counted yet.
     found: [Option<bool>; 2],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum DeletionState {
     Live,
-    /// The queue ends if it is empty.
+    /// The queue will be deleted if it is empty.
     IfEmpty,
-    /// The queue ends in any case.
+    /// The queue will be deleted unconditionally.
     Committed,
     Free,
 }
@@ -158,7 +159,7 @@ enum Step {
 }
 
 struct ConditionalDeletions {
-    /// The end of the queue is decided before any of its links is ended.
+    /// Whether the deletion is committed before any of the queue's links is removed.
     commits_first: bool,
 }
 

@@ -1,6 +1,7 @@
-//! A link copies one of two messages, and the gap that the other one leaves among the copies is closed
-//! [F16], while copies are on their way and replicas learn of anything late or never. A copy that came, or
-//! may still come, is lost if it is counted as seen. Replicas of both queues are the product's own streams.
+//! A link copies one of two messages, so the other one leaves a gap in the sequence of copies. The
+//! gap is closed [F16] while copies are in flight and replicas receive updates late or never.
+//! Marking a copy as seen would lose it if it has arrived elsewhere or may still arrive. The
+//! replicas of both queues are production streams.
 
 use super::streams::{
     EMPTY, Operation, READER, StateId, StreamStates, close, message, settle, store,
@@ -19,25 +20,26 @@ use tertulia_protocol::stream::{
 
 const REPLICAS: u8 = 3;
 const MESSAGES: u8 = 2;
-/// The node and boot that number the messages: the first replica of the source.
+/// The node and incarnation that allocate sequence numbers. This is the first replica of the
+/// source.
 const SEQUENCER: (NodeId, Incarnation) = (NodeId(9), Incarnation(1));
 const LINK: LinkId = LinkId([1; 16]);
 
-/// What a replica does with a message of that number.
+/// An operation on a replica. Messages are identified by their sequence numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum LinkOp {
     Store(u8),
     IsPending(u8),
-    /// Records that the link is done with the message.
+    /// Records that the link has settled the message.
     Remove(u8),
-    /// How far the link has come: the greatest number seen, and the first that is open.
+    /// Returns the link's progress: the highest number seen and the first pending number.
     Progress,
     StoreCopy(u8),
-    /// Is a copy known, and is it open?
+    /// Returns whether a copy is known and whether it is pending.
     CopyStatus(u8),
-    /// The copies up to this number that were never seen, as bits.
+    /// Returns a bitmask of the copies up to this number that were never seen.
     Gaps(u8),
-    /// Counts copies as seen.
+    /// Marks copies as seen.
     Close(u8),
 }
 
@@ -101,12 +103,13 @@ impl Operation for LinkOp {
     }
 }
 
-/// What the node that closes gaps has learned.
+/// The state of the node that closes gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct GapClosure {
-    /// What each replica of the source has answered.
+    /// The progress that each source replica has reported.
     reports: [Option<(u8, u8)>; REPLICAS as usize],
-    /// The next replica of the target to ask, and the copies that none of those before it has seen.
+    /// The next target replica to query. `gaps` holds the copies that none of the earlier replicas
+    /// has seen.
     next: u8,
     gaps: u8,
     is_decided: bool,
@@ -114,12 +117,13 @@ struct GapClosure {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    /// The message that the link takes.
+    /// The message that the link forwards.
     matching: u8,
     sequenced: u8,
     sources: [StateId; REPLICAS as usize],
     targets: [StateId; REPLICAS as usize],
-    /// Messages whose copy is on its way, and those that the link is done with. As bits.
+    /// Bitmask of the messages whose copy has been sent. `settled` holds those that the link has
+    /// finished.
     copied: u8,
     settled: u8,
     closure: GapClosure,
@@ -128,9 +132,9 @@ struct World {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
     Sequence,
-    /// A message comes to another replica of the source.
+    /// A message reaches another source replica.
     Replicate(u8, u8),
-    /// The link has leased a message, and copies it, or finds that it does not want it.
+    /// The link leases a message, and either copies it or skips it.
     Evaluate(u8),
     Copy(u8, u8),
     Finish(u8),
@@ -141,15 +145,15 @@ enum Action {
     Close(u8),
 }
 
-/// What is left out.
+/// The correct protocol, or the protocol with one safeguard removed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Variant {
     Correct,
-    /// One replica of the target is asked, not all.
+    /// Queries one target replica instead of all.
     OneTarget,
-    /// A majority of the source's replicas is asked, not all.
+    /// Queries a majority of the source replicas instead of all.
     SourceMajority,
-    /// The target is asked before the source has said what it is done with.
+    /// Queries the target before the source has reported what is settled.
     TargetFirst,
 }
 
@@ -180,7 +184,8 @@ impl Gaps {
         is_majority((0..REPLICAS).filter(has_copy).map(|node| 1 << node).sum())
     }
 
-    /// The number up to which the source is done with all messages; `None`: too few replicas have answered.
+    /// Returns the number up to which the source has settled all messages, or `None` if too few
+    /// replicas have responded.
     fn watermark(&self, closure: &GapClosure) -> Option<u8> {
         let mut reports = Vec::new();
         for (index, report) in (0..).zip(closure.reports) {
@@ -295,7 +300,7 @@ impl Model for Gaps {
         vec![
             Property::always(NO_COPY_LOST, |model: &Self, world: &World| {
                 let targets = world.targets.iter();
-                // No consumer receives copies here: each that is known has to be open.
+                // This model has no consumers, so every known copy must be pending.
                 targets
                     .map(|target| model.query(*target, LinkOp::CopyStatus(world.matching)))
                     .all(|(a, b)| a == b)

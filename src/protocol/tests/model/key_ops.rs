@@ -1,4 +1,4 @@
-//! Operations on the messages of one key.
+//! Operations on the messages that share one idempotency key.
 
 use super::streams::{Operation, READER, TICK_MS, lease, settle, store};
 use super::three_node_view;
@@ -12,26 +12,27 @@ use tertulia_protocol::stream::{
     Identity, KeyOccupant, KeyOccupants, KeyedSummary, Position, RepairMessage, Stream,
 };
 
-/// A send: its number in [`SENDS`].
+/// An index into [`SENDS`].
 pub(crate) type SendId = u8;
 
-/// The content of each send, and its time in ms. A window lasts one tick.
+/// The content and the time in milliseconds of each send. A deduplication window lasts one tick.
 const SENDS: [(u8, u64); 5] = [(1, 900), (1, 950), (1, 1_100), (2, 950), (1, 5_000)];
 pub(crate) const FIRST: SendId = 0;
-/// A retry in the same period, which gets the same name.
+/// A retry in the same period, which gets the same message id.
 pub(crate) const RETRY: SendId = 1;
 /// A retry in the next period, through a node that missed the first attempt.
 pub(crate) const LATE_RETRY: SendId = 2;
 pub(crate) const OTHER_CONTENT: SendId = 3;
-/// The same content, after the window.
+/// The same content, sent after the window has expired.
 pub(crate) const REUSE: SendId = 4;
 
-/// Whether two sends are to be one message.
+/// Returns whether two sends must be deduplicated into one message.
 pub(crate) fn is_same_message(a: SendId, b: SendId) -> bool {
     SENDS[usize::from(a)].0 == SENDS[usize::from(b)].0 && window(a).overlaps(&window(b))
 }
 
-/// What a replica has, as masks of sends. A message counts for the send whose stamp it has there.
+/// The messages on a replica, as bitmasks of sends. A message is attributed to the send whose
+/// timestamp it has on that replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Inventory {
     pub stored: u8,
@@ -39,20 +40,21 @@ pub(crate) struct Inventory {
     delivered: u8,
 }
 
-/// The number of the receive that has the message, its counter, and the send whose copy it has.
+/// A lease as (receive number, lease counter, send whose message is leased).
 pub(crate) type Lease = (u8, u8, SendId);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum KeyOp {
     Store(SendId),
-    /// Leases the first ready message to the receive of that number.
+    /// Leases the first ready message to the receive with the given number.
     Pick(u8),
     Lease(Lease),
     Ack(Lease),
     Report,
-    /// Repairs from another replica. With the sends that the third one holds, if it responds.
+    /// Repairs from another replica. The second field holds the sends stored on the third replica,
+    /// or `None` if it does not respond.
     Repair(Inventory, Option<u8>),
-    /// Whether another replica may forget the message of a send.
+    /// Returns whether another replica may garbage-collect the message of a send.
     CanRetire(SendId),
     Retire(SendId),
 }

@@ -1,6 +1,7 @@
-//! Several sends under one key, each through another node [F1, F2, R31, G8]. Responses are lost, replicas repair
-//! from each other, and messages are received and acknowledged. Replicas are the product's own streams; votes are
-//! counted as a coordinator counts them.
+//! Several sends share one idempotency key, and each goes through a different
+//! node [F1, F2, R31, G8]. Responses may be lost, replicas repair from each other, and messages are
+//! received and acknowledged. Replicas are production streams, and votes are counted as a
+//! coordinator counts them.
 
 use super::key_ops::{
     FIRST, Inventory, KeyOp, LATE_RETRY, Lease, OTHER_CONTENT, RETRY, REUSE, Response, SendId,
@@ -12,11 +13,12 @@ use stateright::{Model, Property};
 use tertulia_base::rules::Rule;
 
 const REPLICAS: u8 = 3;
-/// The tick in which the first windows are open, and one after their end.
+/// A tick within the first deduplication windows. `LATE` is a tick after they have expired.
 const EARLY: u8 = 1;
 const LATE: u8 = 5;
 
-/// The votes on a send: replicas that have it, replicas that hold a rival, and whether it was known.
+/// The votes on a send: the replicas that stored it, the replicas that have a conflicting message,
+/// and whether it was already known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct SendVotes {
     accepted: u8,
@@ -28,12 +30,12 @@ struct SendVotes {
 struct World {
     now: u8,
     replicas: [StateId; REPLICAS as usize],
-    /// By coordinator.
+    /// Indexed by coordinator.
     votes: [SendVotes; REPLICAS as usize],
     receives: u8,
     /// The latest lease, and the replicas that recorded its acknowledgement.
     last_lease: Option<(Lease, u8)>,
-    /// Masks of sends.
+    /// `delivered` and `acked` are bitmasks of sends.
     delivered: u8,
     acked: u8,
     is_redelivered: bool,
@@ -42,12 +44,12 @@ struct World {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
     Tick,
-    /// A coordinator asks a replica to store its send; the response arrives or is lost.
+    /// A coordinator sends its message to a replica. The flag is false if the response is lost.
     Store(u8, u8, bool),
-    /// A node finds a message, and asks these other replicas for a lease.
+    /// A node picks a message and requests a lease from the given other replicas.
     Receive(u8, u8),
     Ack(u8),
-    /// A replica repairs from another one; the third replica responds, or is away.
+    /// A replica repairs from another one. The flag is false if the third replica is offline.
     Repair(u8, u8, bool),
     Retire(u8),
 }
@@ -56,11 +58,11 @@ struct KeyedSends {
     /// The send that each node coordinates.
     sends: &'static [SendId],
     receives: u8,
-    /// Whether messages are acknowledged, and windows end.
+    /// Whether messages are acknowledged and deduplication windows expire.
     has_expiry: bool,
-    /// Whether a replica may be away when a conflict is resolved.
+    /// Whether a replica may be offline when a conflict is resolved.
     has_outage: bool,
-    /// Only the coordinator's own replica decides whether a send is a duplicate.
+    /// Whether the coordinator's local replica alone decides if a send is a duplicate.
     uses_local_vote: bool,
     streams: StreamStates<KeyOp>,
 }
@@ -93,7 +95,7 @@ impl KeyedSends {
         has_response: bool,
     ) -> Option<()> {
         let SendVotes { accepted, conflicted, .. } = world.votes[coordinator as usize];
-        // The coordinator's own replica votes first, and what it rejects goes nowhere else.
+        // The coordinator's local replica votes first. A send that it rejects is not replicated.
         if (node != coordinator && accepted >> coordinator & 1 == 0)
             || (accepted | conflicted) >> node & 1 == 1
         {
@@ -126,7 +128,7 @@ impl KeyedSends {
         Some(())
     }
 
-    /// A message is forgotten only when all other replicas agree.
+    /// Garbage-collects each message on a replica, provided that all other replicas agree.
     fn retire(&self, world: &mut World, node: u8) {
         for send in sends_in(self.inventory(world, node).stored) {
             let mut others = (0..REPLICAS).filter(|other| *other != node);
@@ -137,7 +139,7 @@ impl KeyedSends {
         }
     }
 
-    /// The sends whose votes meet a condition.
+    /// Returns the sends whose votes satisfy `predicate`.
     fn sends_with<'a>(
         &'a self,
         world: &'a World,
@@ -171,7 +173,7 @@ impl Model for KeyedSends {
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
         actions.extend((self.has_expiry && world.now == EARLY).then_some(Action::Tick));
         for node in 0..REPLICAS {
-            // Requests expire long before a key is forgotten [R54].
+            // Requests expire long before a key is garbage-collected [R54].
             let is_due = |(_, send): &(u8, &SendId)| (**send == REUSE) == (world.now == LATE);
             for (coordinator, _) in (0..).zip(self.sends).filter(is_due) {
                 actions.extend([
@@ -292,7 +294,7 @@ fn h40_without_f2_or_r11_two_contents_are_stored() {
     );
 }
 
-/// The coordinator's replica may have missed the first send: its vote alone is not enough.
+/// The coordinator's replica may have missed the first send, so its vote alone is not enough.
 #[test]
 fn g8_local_vote_alone_misses_duplicate() {
     assert_violates(

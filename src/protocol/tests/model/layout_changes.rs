@@ -1,7 +1,7 @@
-//! The replicas of a message change while two clients want it [G16, G3]: a replica is replaced, added or
-//! removed. Each node adopts each layout when it learns of it; the new replica copies by the product's own
-//! rule, once while the old replicas decide alone and once while both sets do. No lease ends here: after
-//! that the second client would get the message rightly.
+//! A replica is replaced, added or removed while two clients compete for a message [G16, G3]. Each
+//! node adopts each layout when it learns of it. The new replica copies leases using the production
+//! rule, once while the old replicas decide alone and again in the joint phase. Leases never expire
+//! in this model, because the second client could then legitimately get the message.
 
 use super::{assert_holds, assert_violates, nodes};
 use stateright::{Model, Property};
@@ -17,7 +17,8 @@ use tertulia_protocol::lease::{Attempt, LeaseState, decide_lease, merge_attempts
 use tertulia_protocol::op::LeaseVote;
 use tertulia_protocol::quorum::{is_quorum, is_read_quorum};
 
-/// Node 2 leaves, and node 3 comes; but a member that rested and returns is node 2.
+/// Node 2 leaves and node 3 joins. In the rejoin scenarios, node 2 is the excluded member that
+/// returns.
 const NODES: u8 = 4;
 const NEW_REPLICA: usize = 3;
 const REJOINING: NodeId = NodeId(2);
@@ -26,7 +27,8 @@ const CLIENTS: u8 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Client {
     Idle,
-    /// Asks in that version of the layout; and whether the new replica has granted it.
+    /// The client is requesting a lease in layout `version`. `granted_by_new` is true once the new
+    /// replica has granted it.
     Requesting {
         version: u8,
         granted_by_new: bool,
@@ -36,7 +38,7 @@ enum Client {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    /// The last version that was decided.
+    /// The latest decided layout version.
     decided: u8,
     versions: [u8; NODES as usize],
     /// The client to which each node has leased the message.
@@ -56,37 +58,38 @@ enum Action {
     Finish,
 }
 
-/// What is left out of a change of the layout.
+/// The correct layout change, or a change with one safeguard removed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Variant {
     Correct,
     /// Leases are not copied [R49].
     NoLeaseCopy,
-    /// A replica that is copied from may still vote in the old view [F22].
+    /// The source of a copy may still vote in the old view [F22].
     CopyBeforeAdoption,
-    /// One old replica is enough to copy from [R2].
+    /// The new replica copies from only one old replica [R2].
     CopyFromOne,
-    /// Leases that were copied while the old replicas decided alone are not copied again [R49].
+    /// Leases are copied while the old replicas decide alone, but not again in the joint
+    /// phase [R49].
     NoSecondCopy,
 }
 
-/// What happens to a change once it is in its second phase.
+/// An event that interrupts a change in its joint phase. An exclusion interrupts the change in any
+/// phase.
 #[derive(Clone, Copy, Debug, Default)]
 enum Interruption {
-    /// Nothing.
     #[default]
     None,
-    /// A node went away, and the old members decide alone again.
+    /// A node goes offline, so the old members decide alone again.
     RollBack,
-    /// Another order gives the change another goal.
+    /// Another command changes the target layout.
     Command(LayoutCommand),
 }
 
 struct LayoutChange {
     variant: Variant,
-    /// The replica that has nothing at first.
+    /// The replica that starts empty.
     new_replica: usize,
-    /// The layouts, one after the other: the phase of the change, and the replicas that decide in it.
+    /// For each successive layout, the phase of the change and the replicas that decide in it.
     layouts: Vec<(Option<ChangePhase>, View)>,
 }
 
@@ -100,7 +103,7 @@ impl LayoutChange {
         )
     }
 
-    /// An order in a cluster whose members all have a copy, and what happens to the change on its way.
+    /// Builds the model for `command` in a cluster where every member is a replica.
     fn with_command(
         members: u8,
         command: LayoutCommand,
@@ -115,7 +118,8 @@ impl LayoutChange {
         }
     }
 
-    /// One of three members rested while the others had all copies, and is back.
+    /// Builds the model in which one of three members rejoins after being excluded, while the other
+    /// two stored all the data.
     fn rejoin(interruption: Interruption) -> Self {
         let first = Layout::initial(&InitialLayout::new(nodes(0b111).collect()));
         let (_, excluded) =
@@ -125,7 +129,8 @@ impl LayoutChange {
         Self { variant: Variant::Correct, new_replica: 2, layouts }
     }
 
-    /// The layouts that an order leads to, and the last one.
+    /// Applies `command` and runs the change to completion. Returns the phase and view of each
+    /// layout, and the final layout.
     fn run_change(
         mut current: Layout,
         command: LayoutCommand,
@@ -167,7 +172,7 @@ impl LayoutChange {
         &self.layouts[usize::from(version) - 1].1
     }
 
-    /// The phase of the change under way in that version.
+    /// Returns the phase of the change in progress in `version`, if any.
     fn phase(&self, version: u8) -> Option<ChangePhase> {
         self.layouts[usize::from(version) - 1].0
     }
@@ -196,7 +201,7 @@ impl LayoutChange {
         let Client::Requesting { version, granted_by_new } = world.clients[client as usize] else {
             return None;
         };
-        // A lease that the new replica has copied is no vote of its own.
+        // A lease that the new replica has only copied does not count as its vote.
         let granted = |node: &u8| match usize::from(*node) {
             node if node == self.new_replica => granted_by_new,
             node => world.leases[node] == Some(client),
@@ -230,7 +235,7 @@ impl LayoutChange {
         Some(())
     }
 
-    /// The next layout is decided.
+    /// Decides the next layout.
     fn finish(&self, world: &mut World) -> Option<()> {
         let (version, view) = (world.decided, self.view(world.decided));
         let (phase, next) = (self.phase(version)?, self.phase(version + 1));
@@ -239,7 +244,8 @@ impl LayoutChange {
             _ => is_read_quorum(&view.old_set_only(), &nodes(world.copied_from).collect()),
         };
         let is_rollback = (phase, next) == (ChangePhase::Joint, Some(ChangePhase::Copy));
-        // The old members decide; the step that ends the change needs a majority of the new ones, too.
+        // The old members decide. The step that completes the change also needs a majority of the
+        // new members.
         let needed = if next.is_none() { view.clone() } else { view.old_set_only() };
         let adopters = (0..NODES).filter(|node| world.versions[*node as usize] >= version);
         let voters = adopters.map(|node| NodeId(node.into())).collect();
@@ -258,7 +264,7 @@ fn requester(client: u8) -> RequesterId {
     RequesterId([client + 1; 16])
 }
 
-/// The reading of every clock, while leases run.
+/// The time on every clock. It never advances, so leases never expire.
 const NOW: u64 = 0;
 
 fn attempt(client: u8) -> Attempt {
@@ -320,7 +326,8 @@ impl Model for LayoutChange {
                 if world.clients[client as usize] != Client::Idle {
                     return None;
                 }
-                // Each client's coordinator has the client's number; it begins in the view that it has.
+                // Client `n` uses node `n` as its coordinator, and starts in that node's current
+                // view.
                 let version = world.versions[client as usize];
                 world.clients[client as usize] =
                     Client::Requesting { version, granted_by_new: false };
@@ -400,7 +407,8 @@ fn g16_r48_single_holder_while_change_is_retargeted() {
     );
 }
 
-/// A member that returns votes before it has copied anything, so that one of the other two may be away.
+/// A rejoining member votes before it has copied anything, so one of the other two members may be
+/// offline.
 #[test]
 fn g19_single_holder_while_excluded_member_rejoins() {
     let rejoin = LayoutChange::rejoin(Interruption::None);
@@ -408,12 +416,14 @@ fn g19_single_holder_while_excluded_member_rejoins() {
     let pair = [NodeId(0), REJOINING].into();
     assert!(!is_quorum(before, &pair) && is_quorum(during, &pair));
     assert_holds("lease during a rejoin", rejoin);
-    // The member rests again before it has copied everything: what it has helped to decide stays.
+    // The member is excluded again before it has copied everything. Decisions that it took part in
+    // must survive.
     let exclude_again = Interruption::Command(LayoutCommand::Exclude(REJOINING));
     assert_holds("lease during a rejoin, then an exclusion", LayoutChange::rejoin(exclude_again));
 }
 
-/// Of three replicas one has kept everything and two return: these two would be a majority.
+/// One of three replicas has all the data and two rejoin. Those two would form a majority without
+/// it.
 #[test]
 fn g19_two_rejoining_members_must_copy_before_voting() {
     let id = ViewId { version: 1, hash: 0 };

@@ -1,4 +1,5 @@
-//! Operations on the leases of a few messages, for models of competing requests. Messages are bits.
+//! Lease operations on a few messages, for models of competing requests. A set of messages is a
+//! bitmask.
 
 use super::streams::{
     Ballot, LEASE_MS, Operation, READER, lease, message, requester, settle, store,
@@ -12,13 +13,15 @@ use tertulia_protocol::stream::{Position, Stream};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum LeaseAction {
     Store(u8),
-    /// Leases up to so many messages that are ready here, for the request that this node dispatches.
+    /// Leases up to the given number of locally ready messages to the request that this node
+    /// dispatches.
     Pick(u8, usize),
     Lease(Ballot, u8),
     Settle(Ballot, u8, Settlement),
-    /// The messages that a request has under lease here.
+    /// Returns the messages that are leased to a request on this replica.
     Leased(u8),
-    /// Whether the request has a grant here of which the other replicas may know nothing.
+    /// Returns whether the request has a grant on this replica that the other replicas may not know
+    /// about.
     Unchecked(u8),
     Reject(Ballot),
     Drop(Ballot),
@@ -32,7 +35,7 @@ pub(crate) enum Settlement {
     Withdraw,
 }
 
-/// The messages to which a replica says yes, and the counter of the request that this is about.
+/// The messages that a replica voted for, and the lease counter of the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Approval {
     pub messages: u8,

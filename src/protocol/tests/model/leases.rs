@@ -1,5 +1,5 @@
-//! One message, three replicas, and two clients that want it [G3, G4, G5, G7]. A replica grants and settles
-//! by the product's own rules; its answers arrive in time, late or never.
+//! Two clients compete for one message on three replicas [G3, G4, G5, G7]. Replicas grant and
+//! settle leases using the production rules. Their responses may arrive on time, late or never.
 
 use super::{assert_holds, assert_violates, is_majority, nodes, three_node_view};
 use stateright::{Model, Property};
@@ -16,34 +16,34 @@ use tertulia_protocol::stream::Position;
 
 const REPLICAS: u8 = 3;
 const CLIENTS: u8 = 2;
-/// How long a lease is, in ticks.
 const LEASE_TICKS: u8 = 2;
 const ACK: SettleAction = SettleAction::Ack;
 const RELEASE: SettleAction =
     SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
 
-/// What a replica remembers of the last lease: the client, the counter, and until when it runs; `None`: it
-/// was given back.
+/// A replica's record of the last lease as (client, counter, expiry tick). The expiry is `None` if
+/// the lease was released.
 type LastLease = (u8, u8, Option<u8>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Client {
     Idle,
-    /// Has asked for the message since then; these replicas granted it. `is_late`: it began to ask after an
-    /// acknowledgement was answered.
+    /// The client is requesting a lease, which the replicas in `granted` have granted so far.
+    /// `is_late` is true if the request started after an acknowledgement had succeeded.
     Requesting {
         started_at: u8,
         counter: u8,
         granted: u8,
         is_late: bool,
     },
-    /// Has the message until then, by its own count.
+    /// The client holds the lease until `expires_at`, by its own clock.
     Holding {
         expires_at: u8,
         counter: u8,
     },
-    /// Acknowledges the message: replicas that said yes, that said no, and that are given up. `is_in_time`:
-    /// its lease still ran when it began.
+    /// The client is acknowledging the message. The bitmasks hold the replicas that voted yes,
+    /// voted no or gave no usable response. `is_in_time` is true if the acknowledgement started
+    /// before the lease expired.
     Acking {
         counter: u8,
         is_in_time: bool,
@@ -70,20 +70,20 @@ struct World {
     replicas: [(Option<LastLease>, bool); REPLICAS as usize],
     clients: [Client; CLIENTS as usize],
     last_counter: u8,
-    /// An acknowledgement was answered 204; whether it had begun in time.
+    /// Set once an acknowledgement has returned 204. The value is true if it started before its
+    /// lease expired.
     acked: Option<bool>,
     is_redelivered: bool,
     fence: u8,
     has_fence_regressed: bool,
 }
 
-/// What happens to the request of an acknowledgement at one replica.
+/// The outcome of sending an acknowledgement to one replica.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Delivery {
     Delivered,
-    /// The replica has decided, and its answer is lost.
+    /// The replica votes, but its response is lost.
     ResponseLost,
-    /// The request is lost.
     RequestLost,
 }
 
@@ -102,7 +102,7 @@ enum Action {
 
 struct Leases {
     ticks: u8,
-    /// The client that has the message gives it back instead of acknowledging it.
+    /// Whether the lease holder releases the message instead of acknowledging it.
     releases: bool,
     disabled_rule: Option<Rule>,
 }
@@ -150,7 +150,7 @@ impl Leases {
         }
     }
 
-    /// How a replica votes when a client acknowledges or gives back its lease.
+    /// Returns a replica's vote on a client's acknowledgement or release.
     fn vote(
         &self,
         world: &World,
@@ -239,12 +239,13 @@ fn win(world: &mut World, client: u8) -> Option<()> {
     else {
         return None;
     };
-    // A lease counts from before its first request [R20].
+    // A lease is measured from before its first request is sent [R20].
     let expires_at = started_at + LEASE_TICKS;
     if !is_majority(granted) || world.now >= expires_at {
         return None;
     }
-    // Allowed: a receive that was under way wins the message after an acknowledgement that came too late.
+    // A receive that was already in flight may legally win the message after a late
+    // acknowledgement.
     world.is_redelivered |= is_late || world.acked == Some(true);
     world.has_fence_regressed |= counter <= world.fence;
     world.fence = counter.max(world.fence);

@@ -1,5 +1,6 @@
-//! A home of a record can no longer read what it has promised and accepted [R8, R37]. It does not vote
-//! until it has completed a ballot of its own, as in `metadata::vote_repair`; meanwhile two others propose.
+//! An acceptor can no longer read what it has promised and accepted [R8, R37]. It abstains until it
+//! has completed a ballot of its own, as in `metadata::vote_repair`. Two other nodes propose
+//! concurrently.
 
 use super::{assert_holds, assert_violates, nodes, three_node_view};
 use stateright::{Model, Property};
@@ -10,24 +11,24 @@ use tertulia_protocol::record::{Record, RecordState, Value};
 use tertulia_protocol::register::{Accepted, Acceptor, Ballot, latest};
 
 const ACCEPTORS: u8 = 3;
-/// The home that forgets.
+/// The acceptor that loses its state.
 const FAULTY: u8 = 0;
 const PROPOSERS: u8 = 2;
-/// The ballot of the record that was there before, and those of the proposers.
+/// The ballot of the pre-existing record. `BALLOTS` holds those of the proposers.
 const INITIAL_BALLOT: u8 = 1;
 const BALLOTS: [u8; PROPOSERS as usize] = [3, 5];
 
-/// A ballot, and the maker of the record that was accepted in it.
+/// A ballot, and the author of the record that was accepted in it.
 type LastVote = Option<(u8, u8)>;
 
-/// How far a ballot has come.
+/// The progress of one ballot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Attempt {
     promised: u8,
     found: LastVote,
     proposed: Option<u8>,
     accepted: u8,
-    /// The home had voted in this ballot before it forgot its promises.
+    /// Whether the faulty acceptor voted in this ballot before it lost its state.
     has_lost_vote: bool,
     is_aborted: bool,
 }
@@ -48,19 +49,19 @@ enum Action {
     Accept(u8, u8),
     Abort(u8),
     LoseState,
-    /// Another home promises the ballot of the one that forgot.
+    /// Another acceptor promises the faulty acceptor's recovery ballot.
     Promise(u8),
     Recover,
 }
 
 struct LostPromises {
-    /// The homes that had accepted a record before.
+    /// The acceptors that have accepted the pre-existing record.
     initial: u8,
-    /// The ballot of the home that forgot: below those of the proposers, between them, or above.
+    /// The recovery ballot, which may be below, between or above the proposers' ballots.
     ballot: u8,
-    /// Whether the home asks so many others that no majority is without one of them, or just one.
+    /// Whether recovery needs promises from a read quorum. If false, one other acceptor is enough.
     needs_read_quorum: bool,
-    /// Whether the home waits until all proposers that may have its promise have given up.
+    /// Whether recovery waits until every proposer that may hold a lost promise has aborted.
     waits_for_proposers: bool,
 }
 
@@ -82,7 +83,7 @@ fn to_raw(accepted: &Accepted) -> (u8, u8) {
     (u8::try_from(accepted.ballot.counter).unwrap(), accepted.record.generation.0[0])
 }
 
-/// Runs the product's acceptor on the state of a home.
+/// Runs `operation` on a production acceptor built from `state`, and writes the new state back.
 fn with_acceptor<T>(
     state: &mut (u8, LastVote),
     operation: impl FnOnce(&mut Acceptor) -> Option<T>,
@@ -189,7 +190,7 @@ impl Model for LostPromises {
                         (attempt.promised | attempt.accepted) >> FAULTY & 1 == 1;
                 }
             }
-            // The ballot begins when no proposer is under way any more that may have the home's promise.
+            // The recovery ballot starts only when no running proposer may hold a lost promise.
             Action::Promise(index)
                 if last.is_abstaining
                     && !(self.waits_for_proposers && last.has_stale_attempt()) =>

@@ -1,9 +1,11 @@
-//! Model checking of the protocol: every order of what two or three nodes and their clients may do, where
-//! requests come late, and requests or answers are lost. The models are small, and searched completely.
+//! Model checks of the protocol. Each model explores every interleaving of a few nodes and their
+//! clients, including delayed requests and lost requests or responses. The models are small enough
+//! to search exhaustively.
 //!
-//! Where a rule is a pure function of the product, the model calls that function and keeps only the state,
-//! so that the search covers the code that runs. Each model is searched again with a rule taken out, and
-//! must then find the failure that the rule prevents: else the search proves nothing about the rule.
+//! Where a rule is a pure function in the production code, the model calls that function and only
+//! tracks the state, so the search covers the real code. Each model is also checked with a rule
+//! disabled, and must then find the failure that the rule prevents. Otherwise the search would
+//! prove nothing about the rule.
 #![allow(clippy::unwrap_used)]
 
 mod acceptor_changes;
@@ -32,10 +34,11 @@ use std::hash::Hash;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::layout::view::{View, ViewId};
 
-/// Models are small enough to be searched completely: one with more states than this has to be cut.
+/// Upper bound that keeps exhaustive search feasible. A model with more states must be simplified.
 const STATES_MAX: usize = 2_000_000;
 
-/// Searches a whole model: its invariants hold, and what should be possible happens.
+/// Searches a model exhaustively, and asserts that its invariants hold and its `sometimes`
+/// properties are reachable.
 fn assert_holds<M>(name: &str, model: M)
 where
     M: Model + Send + Sync + 'static,
@@ -49,7 +52,8 @@ where
     checker.assert_properties();
 }
 
-/// Searches a model without one of its rules: the property that the rule protects is broken.
+/// Searches a model that has a rule disabled, and asserts that `property`, which the rule protects,
+/// is violated.
 fn assert_violates<M>(name: &str, model: M, property: &'static str)
 where
     M: Model + Send + Sync + 'static,
@@ -64,17 +68,17 @@ where
     println!("model: {name}: \"{property}\" is violated in {} steps", steps.len());
 }
 
-/// The nodes whose bits are set.
+/// Returns the nodes whose bits are set in `mask`.
 fn nodes(mask: u8) -> impl Iterator<Item = NodeId> {
     (0..8).filter(move |index| mask >> index & 1 == 1).map(NodeId)
 }
 
-/// Three replicas under one layout.
+/// Returns a view of three replicas with no layout change in progress.
 fn three_node_view() -> View {
     View::new(ViewId::NONE, vec![nodes(0b111).collect()])
 }
 
-/// Whether these are a majority of three.
+/// Returns whether the nodes in `mask` are a majority of the three replicas.
 fn is_majority(mask: u8) -> bool {
     tertulia_protocol::quorum::is_quorum(&three_node_view(), &nodes(mask).collect())
 }

@@ -1,26 +1,27 @@
-//! A right is revoked while its record moves to another home [R42, F3, G11, R48]. The node that uses the
-//! right learns of both late: it knows which home to ask only as well as it knows the layout. And what the
-//! new home said before it had copied anything must be too old to count by the time it decides alone.
+//! A permission is revoked while its record moves to another acceptor [R42, F3, G11, R48]. The node
+//! that uses the permission learns of both changes late, and picks the acceptor to query from a
+//! layout that may be stale. Any response that the new acceptor sent before it copied the record
+//! must have expired by the time it decides alone.
 
 use super::{assert_holds, assert_violates, nodes};
 use stateright::{Model, Property};
 use tertulia_protocol::layout::view::{View, ViewId};
 use tertulia_protocol::quorum::{is_quorum, is_read_quorum};
 
-/// The old home, the new home, and the node that decides on the layout.
+/// Node ids of the old acceptor, the new acceptor and the node that decides the layout.
 const OLD: u8 = 0;
 const NEW: u8 = 1;
 const LAYOUT_NODE: u8 = 2;
-/// The node that uses the right. It is no home.
+/// The node that uses the permission. It is not an acceptor.
 const USER_NODE: u8 = 3;
-/// After so many ticks an answer is too old to be believed. Greater ages make no difference.
+/// Age in ticks at which a response is no longer trusted. Ages saturate at this value.
 const STALE_AGE: u8 = 2;
 
-/// How far the change of the layout has come.
+/// The phase of the layout change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
     Before,
-    /// Both homes decide.
+    /// Both acceptors decide.
     Joint,
     After,
 }
@@ -39,7 +40,7 @@ impl Phase {
     }
 }
 
-/// What a node answers: whether the right is revoked, and how far the layout has come.
+/// A node's response: whether the permission is revoked, and the phase of the layout change.
 type Response = (bool, Phase);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -47,16 +48,16 @@ struct World {
     phase: Phase,
     /// The nodes that know of the revocation.
     informed: u8,
-    /// How long ago the revocation was decided.
+    /// Ticks since the revocation was decided.
     decided_age: Option<u8>,
     is_confirmed: bool,
-    /// How long ago the new home copied what the old one had decided.
+    /// Ticks since the new acceptor copied the old acceptor's state.
     copied_age: Option<u8>,
-    /// How far the layout has come, as the user's node knows.
+    /// The phase last seen by the user's node.
     known_phase: Phase,
-    /// For each other node: how long ago the last question was asked that it has answered.
+    /// For each other node, the ticks since the last query that it responded to was sent.
     response_ages: [u8; 3],
-    /// The question under way: the node that is asked, how long ago that was, and the answer on its way.
+    /// The query in flight as (target node, age in ticks, response in transit).
     query: Option<(u8, u8, Option<Response>)>,
 }
 
@@ -64,11 +65,11 @@ struct World {
 enum Action {
     Tick,
     AdvancePhase,
-    /// The new home copies.
+    /// The new acceptor copies the old acceptor's state.
     Copy,
-    /// The revocation reaches a home.
+    /// The revocation reaches an acceptor.
     Revoke(u8),
-    /// The revocation is answered.
+    /// The revocation is confirmed to the client.
     Confirm,
     Query(u8),
     Respond,
@@ -76,9 +77,9 @@ enum Action {
 }
 
 struct MovedPermissions {
-    /// Whether the user's node asks for the layout as often as for the right.
+    /// Whether the user's node refreshes the layout as often as the permission.
     refreshes_layout: bool,
-    /// Whether the new home decides alone only a while after it has copied.
+    /// Whether the new acceptor waits for a while after copying before it decides alone.
     waits_after_copy: bool,
 }
 

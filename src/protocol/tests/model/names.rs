@@ -1,5 +1,5 @@
-//! One name, changed by two nodes at once [G9, F8, R37]. Messages stay on the network: they arrive late,
-//! twice, or never.
+//! Two nodes update one name concurrently [G9, F8, R37]. Messages stay in the network, so they may
+//! arrive late, twice or never.
 
 use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
@@ -14,9 +14,9 @@ use tertulia_protocol::register::{
 
 const ACCEPTORS: u8 = 3;
 
-/// A ballot: its counter and its proposer.
+/// A ballot as (counter, proposer).
 type RawBallot = (u8, u8);
-/// A record: its version and the node that made it.
+/// A record as (version, author).
 type RawRecord = (u8, u8);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,14 +29,15 @@ enum Message {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    /// What each home has promised and accepted.
+    /// The promised ballot and the accepted record of each acceptor.
     acceptors: [(RawBallot, Option<(RawBallot, RawRecord)>); ACCEPTORS as usize],
     network: BTreeSet<Message>,
-    /// Ballots that each node has drawn.
+    /// Number of ballots that each proposer has started.
     ballots_used: [u8; 2],
-    /// The version that each node takes for decided.
+    /// The latest version that each proposer knows to be decided.
     known_versions: [u8; 2],
-    /// The version that each node wants to make: fixed before it draws a ballot for it.
+    /// The version that each proposer tries to write. It is fixed before the proposer starts a
+    /// ballot.
     target_versions: [u8; 2],
     is_record_lost: bool,
 }
@@ -45,13 +46,13 @@ struct World {
 enum Action {
     Prepare(u8),
     Deliver(u8, Message),
-    /// Builds on what all homes but one have promised.
+    /// Proposes a record based on the promises of all acceptors but one.
     Propose(u8, u8),
     Learn(u8),
 }
 
 struct Names {
-    /// Ballots that each node may draw.
+    /// Maximum number of ballots for each proposer.
     ballots_max: [u8; 2],
     disabled_rule: Option<Rule>,
 }
@@ -78,7 +79,7 @@ fn accepted((raw, value): (RawBallot, RawRecord)) -> Accepted {
 }
 
 impl World {
-    /// The record that a majority has accepted in this ballot.
+    /// Returns the record that a majority has accepted in `ballot`, if any.
     fn decided_in(&self, ballot: RawBallot) -> Option<RawRecord> {
         let voted = |acceptor: &u8| self.network.contains(&Message::Accepted(ballot, *acceptor));
         let voters = (0..ACCEPTORS).filter(voted).fold(0, |mask, acceptor| mask | 1 << acceptor);
@@ -128,7 +129,8 @@ impl World {
         Some(())
     }
 
-    /// A node has the promises of all homes but one, and offers the record that they allow.
+    /// Proposes the record that the promises allow, once all acceptors except `left_out` have
+    /// promised.
     fn propose(&mut self, proposer: u8, left_out: u8) -> Option<()> {
         let ballot = (self.ballots_used[proposer as usize], proposer);
         if self.proposal_in(ballot).is_some() {
@@ -205,7 +207,7 @@ impl Model for Names {
                 world.deliver(acceptor, message, self.disabled_rule)?
             }
             Action::Propose(proposer, left_out) => world.propose(proposer, left_out)?,
-            // Every node learns what is decided.
+            // Any proposer can learn the latest decided version.
             Action::Learn(proposer) => {
                 let decided = world.decided().into_iter().map(|(version, _)| version);
                 world.known_versions[proposer as usize] = decided.max()?;

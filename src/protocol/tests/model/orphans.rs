@@ -1,6 +1,7 @@
-//! A client asks for a message, and dies or gives up when a few replicas have granted it [F10, R25]. A
-//! replica that granted it asks the others whether they know of that request, and hands the message out
-//! again when no client can hold it, but never while one does. Replicas are the product's own streams.
+//! A client requests a message, and crashes or gives up after some replicas have granted the
+//! lease [F10, R25]. A replica that granted it checks with the other replicas whether they know the
+//! request. It must make the message available again if no client can hold the lease, but never
+//! while a client does. Replicas are production streams.
 
 use super::lease_ops::{Approval, LeaseAction, Settlement};
 use super::streams::{Ballot, EMPTY, LEASE_TICKS, RETRY_OFFSET, StateId, StreamStates};
@@ -18,24 +19,24 @@ enum Phase {
     #[default]
     Idle,
     Requesting,
-    /// The client has the message, or had it, and wants it for longer.
+    /// The client holds or previously held the lease, and is extending it.
     Extending,
     Holding,
-    /// No client waits for an answer any more; requests may still be on their way.
+    /// The client has stopped waiting for a response. Its requests may still be in flight.
     Abandoned,
 }
 
-/// A request; its dispatcher is the node of the same number.
+/// A receive request. Request `n` is dispatched by node `n`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Request {
     phase: Phase,
-    /// Its lease counts from here [R20].
+    /// The tick from which the lease is measured [R20].
     started_at: u8,
     counter: u8,
     granted: u8,
-    /// It has the message until then.
+    /// The tick at which the lease expires, or 0 if the request has not won a lease.
     expires_at: u8,
-    /// It was repeated under its name, through another node [F26].
+    /// Whether the request was retried with the same key through another node [F26].
     is_retry: bool,
 }
 
@@ -44,7 +45,8 @@ struct World {
     now: u8,
     replicas: [StateId; REPLICAS as usize],
     requests: [Request; REQUESTS as usize],
-    /// The grant that each replica checks, and the replicas that have disowned it.
+    /// For each replica, the grant that it is checking and the replicas that have rejected that
+    /// grant.
     checks: [Option<(Ballot, u8)>; REPLICAS as usize],
 }
 
@@ -58,12 +60,12 @@ enum Action {
     Withdraw(u8, u8),
     Extend(u8),
     Retry(u8, u8),
-    /// A replica asks another one about a request.
+    /// A replica queries another replica about a request.
     Check(u8, u8, u8),
     Drop(u8),
 }
 
-/// What becomes of the first request.
+/// What happens to the first request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Scenario {
     Basic,
@@ -74,7 +76,7 @@ enum Scenario {
 struct Orphans {
     ticks: u8,
     scenario: Scenario,
-    /// Old grants are checked [F10].
+    /// Whether replicas check old grants [F10].
     checks_grants: bool,
     streams: StreamStates<LeaseAction>,
 }
@@ -105,7 +107,7 @@ impl Orphans {
 
     fn send(&self, world: &mut World, request: u8, node: u8) -> Option<()> {
         let Request { phase, counter, is_retry, .. } = world.requests[request as usize];
-        // A repeat extends a lease under the name of the first try.
+        // A retry extends a lease under the request id of the first attempt.
         let uses_retry_id = is_retry && phase != Phase::Extending;
         let ballot = (if uses_retry_id { request + RETRY_OFFSET } else { request }, counter);
         let approval = match phase {
@@ -123,7 +125,8 @@ impl Orphans {
         Some(())
     }
 
-    /// Two replicas tell their leases for the request. If there is none to extend, it begins anew.
+    /// Retries a request by querying two replicas for its leases. Starts over if there is no lease
+    /// to extend.
     fn retry(&self, world: &mut World, request: u8, node: u8) -> Option<()> {
         let Request { phase: Phase::Requesting, is_retry: false, .. } =
             world.requests[request as usize]
@@ -161,7 +164,8 @@ impl Orphans {
         is_orphan.then(|| _ = self.run(world, node, LeaseAction::Drop(ballot)))
     }
 
-    /// Whether a replica that alone granted a request finds out by itself that no client has the message.
+    /// Returns whether the only replica that granted an abandoned request detects the orphan and
+    /// drops it. Returns `true` if the request is not in that situation.
     fn detects_orphan(&self, world: &World, request: u8) -> bool {
         let granters: Vec<u8> =
             (0..REPLICAS).filter(|node| self.has_lease(world, *node, request)).collect();
@@ -311,14 +315,15 @@ fn f10_unchecked_grant_hides_message() {
     assert_violates("orphaned grants without checks", model, ORPHAN_IS_DROPPED);
 }
 
-/// A replica that disowned a grant still counts its extension; the one that checked it then keeps it.
+/// A replica that rejected a grant still accepts its extension. The replica that checked the grant
+/// then keeps it.
 #[test]
 fn f10_extended_lease_is_not_dropped() {
     assert_holds("lease extension", Orphans::new(2, Scenario::Extended, None));
 }
 
-/// Two dispatchers of one request may draw one counter: a replica must not take the second ballot for the
-/// first, whose lease is over.
+/// Two dispatchers of the same request may allocate the same counter. A replica must not mistake
+/// the second ballot for the first, whose lease has expired.
 #[test]
 fn f26_retried_request_uses_distinct_ballot() {
     assert_holds("request retry", Orphans::new(2, Scenario::Retried, None));

@@ -1,25 +1,27 @@
-//! A client subscribes while another publishes, and each replica drops a payload as soon as all readers of
-//! its own set are done with it [R36, F23]. That is enough, though the sets of three replicas differ.
+//! One client subscribes while another publishes. Each replica drops a payload as soon as all
+//! readers in its local subscription set have settled the message [R36, F23]. This is safe even
+//! though the three replicas may have different sets.
 
 use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
 
 const REPLICAS: u8 = 3;
-/// Sets of readers: the first has one reader, the second has the new one, too.
+/// Versions of the subscription set. The old set has one reader, and the new set adds a second one.
 const OLD_SET: u8 = 1;
 const NEW_SET: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    /// The set that each replica has.
+    /// The subscription set on each replica.
     sets: [u8; REPLICAS as usize],
-    /// The new reader was told that it has subscribed.
+    /// Whether the new subscription has been confirmed to the client.
     is_subscribed: bool,
-    /// The set that the message was evaluated on; 0: there is none yet.
+    /// The set that the message was evaluated against, or 0 before the publish.
     evaluated_set: u8,
-    /// The message was published after the subscription was answered.
+    /// Whether the message was published after the subscription was confirmed.
     is_late: bool,
-    /// The replicas that voted for the message, that know it, and where it is open for each reader.
+    /// Bitmasks of the replicas that voted for the message, that know it, and on which it is
+    /// pending for each reader.
     votes: u8,
     known: u8,
     pending: [u8; 2],
@@ -27,25 +29,25 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
-    /// The second set comes to a replica.
+    /// The new set reaches a replica.
     UpdateSet(u8),
-    /// The subscription is answered if a majority has the second set.
+    /// Confirms the subscription if a majority has the new set.
     Subscribe,
-    /// A replica evaluates a message on its set, and stores it.
+    /// A replica evaluates a message against its set and stores it.
     Publish(u8),
     Store(u8),
-    /// The first reader is done with the message at a replica.
+    /// The first reader settles the message on a replica.
     Ack(u8),
-    /// One replica tells another what it knows.
+    /// One replica sends its state to another.
     Repair(u8, u8),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Variant {
     Correct,
-    /// A message may be stored that was evaluated on an older set than the replica's.
+    /// A replica accepts a message that was evaluated against an older set than its own.
     AcceptOlderSet,
-    /// A message may be stored that was evaluated on a newer set than the replica's.
+    /// A replica accepts a message that was evaluated against a newer set than its own.
     AcceptNewerSet,
 }
 
@@ -63,7 +65,8 @@ impl Payloads {
         if world.known & bit == 0 {
             world.known |= bit;
             world.pending[0] |= bit;
-            // It is kept for readers that it matches and that are in the replica's own set.
+            // The message is stored for the matching readers that are also in the replica's local
+            // set.
             if world.evaluated_set.min(local_set) == NEW_SET {
                 world.pending[1] |= bit;
             }
@@ -73,12 +76,13 @@ impl Payloads {
 
     fn repair(&self, world: &mut World, from: u8, to: u8) -> Option<()> {
         let (from_bit, to_bit) = (1 << from, 1 << to);
-        // Replicas with different sets of readers tell each other nothing.
+        // Replicas with different subscription sets do not repair from each other.
         if world.sets[from as usize] != world.sets[to as usize] || world.known & from_bit == 0 {
             return None;
         }
         if world.known & to_bit == 0 {
-            // It comes with its payload, for the readers that are not done with it; or as settled.
+            // The message arrives with its payload for the readers that have not settled it, and as
+            // settled for the rest.
             world.known |= to_bit;
             for pending in &mut world.pending {
                 *pending |= if *pending & from_bit != 0 { to_bit } else { 0 };

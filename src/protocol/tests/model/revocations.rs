@@ -1,22 +1,22 @@
-//! A right is revoked at one node while another node uses it [R42, F3, G11]. Both are homes of the record.
-//! The product's own functions say what a majority is, and how many homes a node has to hear from.
+//! A permission is revoked on one node while another node uses it [R42, F3, G11]. Both nodes are
+//! acceptors of the record. The production quorum functions define a majority, and how many
+//! acceptors must respond to a node.
 
 use super::{assert_holds, assert_violates, is_majority, nodes, three_node_view};
 use stateright::{Model, Property};
 use tertulia_protocol::quorum::is_read_quorum;
 
-/// How long a node believes its copy after it has asked, in ticks, and how long a revocation waits for
-/// members that do not answer.
+/// Number of ticks after a query during which a node trusts its cached record. A revocation waits
+/// equally long for unresponsive members.
 const TRUST_TICKS: u8 = 2;
-/// The node that goes on using the right. It asks the other two.
+/// The node that keeps using the permission. It queries the other two nodes.
 const USER_NODE: u8 = 2;
 
-/// A question of the user's node to another.
+/// A query from the user's node to another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Query {
-    /// When it was asked.
     sent_at: u8,
-    /// The answer on its way: whether the right is revoked.
+    /// The response in transit, which is true if the permission is revoked.
     response: Option<bool>,
     is_in_flight: bool,
 }
@@ -26,11 +26,11 @@ struct World {
     now: u8,
     /// The nodes that know of the revocation.
     informed: u8,
-    /// Since when a majority knows of it.
+    /// The tick at which a majority first knew of the revocation.
     decided_at: Option<u8>,
     is_confirmed: bool,
     queries: [Query; 2],
-    /// For each other node: when the last question was asked that it has answered.
+    /// For each other node, the tick at which the last query that it responded to was sent.
     last_contact: [Option<u8>; 2],
 }
 
@@ -39,7 +39,7 @@ enum Action {
     Tick,
     /// The revocation reaches a node.
     Revoke(u8),
-    /// The revocation is answered.
+    /// The revocation is confirmed to the client.
     Confirm,
     Query(u8),
     Respond(u8),
@@ -48,7 +48,8 @@ enum Action {
 
 struct Revocations {
     ticks: u8,
-    /// A revocation waits for every member that does not answer, not only for those that seem alive.
+    /// Whether a revocation waits for every unresponsive member, not only for those that appear to
+    /// be up.
     waits_for_all: bool,
 }
 
@@ -97,14 +98,14 @@ impl Model for Revocations {
         let mut world = last.clone();
         match action {
             Action::Tick => world.now += 1,
-            // The revocation begins at the first node.
+            // The revocation starts on the first node.
             Action::Revoke(node) if node == 0 || world.informed & 1 == 1 => {
                 world.informed |= 1 << node
             }
             Action::Revoke(_) => return None,
             Action::Confirm => {
                 let decided_at = world.decided_at?;
-                // The user's node is thought dead.
+                // The user's node is presumed to be down.
                 let needed = if self.waits_for_all { 0b111 } else { 0b011 };
                 let all_informed = world.informed & needed == needed;
                 if !all_informed && world.now < decided_at + TRUST_TICKS {

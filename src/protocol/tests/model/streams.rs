@@ -1,6 +1,7 @@
-//! Replicas that are the product's own streams. A search copies, compares and counts states by the hundred
-//! thousand, and a stream cannot even be copied. So each state of a stream has a number, which the models
-//! keep, and the list of operations that led to it, which are run again when the stream is needed.
+//! Model replicas backed by the production `Stream`. A search clones, compares and counts hundreds
+//! of thousands of states, but a stream cannot be cloned. Each stream state therefore has an id,
+//! which the models store, and a history of operations, which is replayed when the stream itself is
+//! needed.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -21,32 +22,33 @@ use tertulia_protocol::stream::{LoadedStream, Position, StoreLimits, Stream, Str
 pub(crate) const READER: SubscriptionId = SubscriptionId::QUEUE;
 const HEADER: OpHeader =
     OpHeader { stream: Generation([0; 16]), record_version: 1, view: ViewId::NONE };
-/// Between two readings of the clock. The deduplication window is as long.
+/// Length of one clock tick, and also of the deduplication window.
 pub(crate) const TICK_MS: u64 = 1_000;
-/// A lease is over two ticks after it began, for its holder and for the replicas that granted it.
+/// A lease expires two ticks after it starts, both for its holder and for the replicas that granted
+/// it.
 pub(crate) const LEASE_TICKS: u8 = 2;
 pub(crate) const LEASE_MS: u64 = 1_900;
 
-/// The number of a state.
+/// Identifies one state of a replica's stream.
 pub(crate) type StateId = u16;
-/// The state of a stream that nothing has happened to.
+/// The state of a newly created stream.
 pub(crate) const EMPTY: StateId = 0;
 
-/// An operation of a replica on its stream.
+/// An operation that a replica applies to its stream.
 pub(crate) trait Operation: Copy + Debug + Eq + Hash + Send + 'static {
     type Output: Copy + Send;
 
     fn run(self, stream: &mut Stream, now_ms: u64) -> Self::Output;
 }
 
-/// Every state that the search has reached.
+/// All stream states that the search has reached.
 pub(crate) struct StreamStates<D: Operation> {
     disabled_rule: Option<Rule>,
     cache: Mutex<StateCache<D>>,
 }
 
 struct StateCache<D: Operation> {
-    /// By the debug text of all that a stream has in memory.
+    /// State ids, keyed by the `Debug` output of the stream's in-memory state.
     ids: HashMap<String, StateId>,
     histories: Vec<Vec<(u8, D)>>,
     transitions: HashMap<(StateId, u8, D), (StateId, D::Output)>,
@@ -59,7 +61,7 @@ impl<D: Operation> StreamStates<D> {
         Self { disabled_rule, cache: Mutex::new(cache) }
     }
 
-    /// Runs an operation on a replica, and returns its answer.
+    /// Applies an operation to a replica's state and returns the operation's output.
     pub(crate) fn run(&self, replica: &mut StateId, now: u8, op: D) -> D::Output {
         let mut cache = self.cache.lock().unwrap();
         let key = (*replica, now, op);
@@ -93,7 +95,8 @@ fn run_on<D: Operation>(stream: &mut Stream, now: u8, op: D) -> D::Output {
     let now_ms = u64::from(now) * TICK_MS;
     stream.wake(READER, now_ms);
     let output = op.run(stream, now_ms);
-    // No decision reads this count, and states that differ only in it would be searched twice.
+    // Reset the arrival count. No decision depends on it, and states that differ only in it would
+    // be searched twice.
     stream.arrivals(READER, false);
     output
 }
@@ -110,7 +113,7 @@ fn empty_stream() -> Stream {
     Stream::load(local, StreamKind::Queue, LoadedStream::default(), 0, &|_| rules)
 }
 
-/// A message as it is sent: its content is a byte.
+/// Returns a message whose content is a single byte.
 pub(crate) fn message(position: Position, content: u8) -> Arc<Envelope> {
     let header = Header::new(position, UserId([0; 16]), [content; 32]);
     Arc::new(Envelope { header, nonce: [0; 12], ciphertext: vec![content].into(), original: None })
@@ -122,17 +125,17 @@ pub(crate) fn store(stream: &mut Stream, message: Arc<Envelope>, now_ms: u64) ->
     stream.store(&op, limits, now_ms, false).unwrap().0[0]
 }
 
-/// Counts messages as seen that never came [F16].
+/// Marks the dots in `closed` as seen, although their messages never arrived [F16].
 pub(crate) fn close(stream: &mut Stream, closed: DotSet, now_ms: u64) {
     let limits = StoreLimits { dedup_ms: TICK_MS, bytes_max: 0, keys_max: 9 };
     let op = StoreOp { header: HEADER, envelopes: Vec::new(), closed };
     stream.store(&op, limits, now_ms, false).unwrap();
 }
 
-/// The number of a request, and the counter of its lease.
+/// A request number and its lease counter.
 pub(crate) type Ballot = (u8, u8);
 
-/// Added to a request's number: another try of it.
+/// Added to a request number to identify a retry of that request.
 pub(crate) const RETRY_OFFSET: u8 = 8;
 
 pub(crate) fn requester(request: u8) -> RequesterId {

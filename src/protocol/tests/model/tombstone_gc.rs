@@ -1,5 +1,6 @@
-//! A free name is forgotten by its homes while two nodes want it [F28, G9]. Messages stay on the network:
-//! they arrive late or never, also at homes that have forgotten what they promised.
+//! Acceptors garbage-collect the tombstone of a name while two nodes try to create that
+//! name [F28, G9]. Messages stay in the network, so they may arrive late or never, and may reach
+//! acceptors that have already discarded their promises.
 
 use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
@@ -12,18 +13,19 @@ use tertulia_protocol::register::{
 };
 
 const ACCEPTORS: u8 = 3;
-/// The maker of the record that freed the name, long ago.
+/// Author id of the old record that freed the name.
 const TOMBSTONE_AUTHOR: u8 = 9;
 
-/// A ballot: its counter and its proposer.
+/// A ballot as (counter, proposer).
 type RawBallot = (u8, u8);
-/// A record: its version and the node that made it.
+/// A record as (version, author).
 type RawRecord = (u8, u8);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Message {
     Prepare(RawBallot),
-    /// With the accepted record, and the greatest version that the home has forgotten.
+    /// Includes the accepted record and the highest version that the acceptor has
+    /// garbage-collected.
     Promised(RawBallot, u8, Option<(RawBallot, RawRecord)>, u8),
     Accept(RawBallot, RawRecord),
     Accepted(RawBallot, u8),
@@ -33,9 +35,9 @@ enum Message {
 struct AcceptorState {
     promised: RawBallot,
     accepted: Option<(RawBallot, RawRecord)>,
-    /// The greatest version that it has forgotten.
+    /// The highest version that the acceptor has garbage-collected.
     floor: u8,
-    /// It was asked, and said that the name is free.
+    /// Whether the acceptor has responded to a query that the name is free.
     reported_free: bool,
 }
 
@@ -50,16 +52,16 @@ struct World {
 enum Action {
     Prepare(u8),
     Deliver(u8, Message),
-    /// Builds on what all homes but one have promised.
+    /// Proposes a record based on the promises of all acceptors but one.
     Propose(u8, u8),
-    /// A home is asked whether the name is free.
+    /// Queries an acceptor whether the name is free.
     QueryFree(u8),
-    /// All homes have said that the name is free, and this one forgets it.
+    /// An acceptor garbage-collects the name, once all acceptors have reported it as free.
     Collect(u8),
 }
 
 struct TombstoneGc {
-    /// A home that forgets a name remembers the greatest ballot that it has promised.
+    /// Whether an acceptor retains its highest promised ballot when it garbage-collects a name.
     retains_ballot: bool,
 }
 
@@ -124,7 +126,8 @@ impl World {
         Some(())
     }
 
-    /// A node has the promises of all homes but one, and offers the record that they allow.
+    /// Proposes the record that the promises allow, once all acceptors except `left_out` have
+    /// promised.
     fn propose(&mut self, proposer: u8, left_out: u8) -> Option<()> {
         let ballot = (1, proposer);
         if self
@@ -148,7 +151,7 @@ impl World {
         let prior: Vec<_> = quorum.map(find_promise).collect::<Option<_>>()?;
         let floor = prior.iter().map(|(_, floor)| *floor).max()?;
         let found = latest(prior.into_iter().filter_map(|(prior, _)| prior).map(accepted));
-        // Version 1 freed the name: both nodes want to make version 2.
+        // Version 1 freed the name, so both proposers try to create version 2.
         let own = (2, proposer);
         let next = match plan_create(found.as_ref(), &record(own), floor.into()) {
             ProposerAction::ProposeOwn => own,

@@ -1,47 +1,51 @@
-//! Whether the answers about one name can be put into an order, each at one moment between its invocation and
-//! its return: the search of Wing and Gong, in Lowe's version. When an operation returns, open ones are
-//! placed before it only as far as needed.
+//! Checks that the operations on one name are linearizable, using Lowe's version of the Wing and
+//! Gong search. When an operation returns, pending operations are ordered before it only as far as
+//! necessary.
 
 use super::{Call, NameOp};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How many positions are kept at once; with more the search is given up.
+/// The search is abandoned if it has to track more states than this.
 const STATES_MAX: usize = 100_000;
-/// For how long after its invocation a deletion of unknown outcome can overlap another one: while it is
-/// worked on (10 s), and while a node may believe a copy that does not know of it (5 s).
+/// How long after its invocation a deletion with an unknown outcome can overlap another one: 10 s
+/// for processing, plus 5 s during which a node may trust a cached record that predates it.
 pub const DELETE_OVERLAP_NS: u64 = 15_000_000_000;
-/// How many earlier operations an error message shows.
+/// Maximum number of operations listed in an error message.
 const REPORTED_OPS_MAX: usize = 12;
 
-/// What is under the name.
+/// The current value of the name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum NameState<'a> {
     Absent,
-    /// The creation that was answered with this etag.
+    /// The creation that returned this etag.
     Known(&'a str),
-    /// A creation of unknown outcome, whose etag no answer to a creation named.
+    /// A creation with an unknown outcome, whose etag no creation has returned.
     Unknown,
 }
 
-/// A point in an order, without the count of operations of unknown outcome that it used.
+/// A search state, excluding the number of operations with unknown outcomes that were used to reach
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct State<'a> {
     value: NameState<'a>,
-    /// Open operations that are in the order.
+    /// Pending operations that have already been ordered.
     linearized: BTreeSet<usize>,
-    /// Etags of creations of unknown outcome that were found: once deleted, none of them can be found again.
+    /// Observed etags of creations with unknown outcomes. Once deleted, none of them can be
+    /// observed again.
     found_etags: BTreeSet<&'a str>,
 }
 
-/// How many creations and deletions of unknown outcome took effect. Fewer is better, as more are left to use.
+/// How many creations and deletions with unknown outcomes took effect. Fewer is better, because
+/// more remain available.
 type UnknownCounts = (usize, usize);
 
-/// The points reached. Of several counts at one point only the best are kept.
+/// The states reached so far, each with only its Pareto-optimal counts.
 #[derive(Default)]
 struct StateSet<'a>(BTreeMap<State<'a>, Vec<UnknownCounts>>);
 
 impl<'a> StateSet<'a> {
-    /// Adds a position. Returns false when one at least as good is there already.
+    /// Adds a state. Returns `false` if it is already present with counts that are at least as
+    /// good.
     fn add(&mut self, state: &State<'a>, used: UnknownCounts) -> bool {
         let counts = self.0.entry(state.clone()).or_default();
         if counts.iter().any(|it| it.0 <= used.0 && it.1 <= used.1) {
@@ -59,14 +63,15 @@ impl<'a> StateSet<'a> {
 
 struct Search<'a> {
     calls: &'a [&'a Call],
-    /// Etags in the answers to creations.
+    /// The etags that successful creations returned.
     created_etags: BTreeSet<&'a str>,
     pending: BTreeSet<usize>,
-    /// How many creations and deletions of unknown outcome have begun.
+    /// How many creations and deletions with unknown outcomes have started.
     unknown: UnknownCounts,
 }
 
-/// Whether an order explains the answers; `Ok(false)`: unknown, as there were too many positions.
+/// Returns `Ok(true)` if the calls are linearizable, or `Ok(false)` if the search was abandoned
+/// because of too many states.
 pub fn check(calls: &[&Call]) -> Result<bool, String> {
     let etags = calls.iter().filter_map(|call| match &call.op {
         NameOp::Created(etag) => Some(etag.as_str()),
@@ -97,7 +102,7 @@ pub fn check(calls: &[&Call]) -> Result<bool, String> {
             _ => {}
         }
     }
-    // An operation that begins at the moment when another ends overlaps it.
+    // An operation that starts at the instant when another ends overlaps it.
     events.sort_unstable();
     let mut returned = Vec::new();
     for (_, is_return, index) in events {
@@ -129,7 +134,8 @@ pub fn check(calls: &[&Call]) -> Result<bool, String> {
 }
 
 impl<'a> Search<'a> {
-    /// All positions in which the returning operation is in the order; `None`: too many.
+    /// Returns all states in which the returning operation has been ordered, or `None` if there are
+    /// too many.
     fn advance(&self, from: &StateSet<'a>, returning: usize) -> Option<StateSet<'a>> {
         let (mut reached, mut visited) = (StateSet::default(), StateSet::default());
         let entries = from.0.iter();
@@ -151,7 +157,7 @@ impl<'a> Search<'a> {
         Some(reached)
     }
 
-    /// All positions that can follow this one.
+    /// Appends all states that can follow this one.
     fn successors(
         &self,
         state: &State<'a>,
@@ -173,7 +179,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether a deletion overlaps another one.
+    /// Returns whether a deletion overlaps another one.
     fn overlaps_deletion(&self, index: usize) -> bool {
         let deletion = self.calls[index];
         let overlaps = |(other, call): (usize, &&Call)| {
@@ -189,14 +195,15 @@ impl<'a> Search<'a> {
         self.calls.iter().enumerate().any(overlaps)
     }
 
-    /// The position after an operation, if that can come next.
+    /// Returns the state after an operation, or `None` if the operation cannot come next.
     fn try_apply(&self, state: &State<'a>, index: usize) -> Option<State<'a>> {
         let op = &self.calls[index].op;
         let with_value = |value: NameState<'a>| Some(State { value, ..state.clone() });
         match (op, &state.value) {
             (NameOp::Created(etag), NameState::Absent) => with_value(NameState::Known(etag)),
             (NameOp::Found(etag), NameState::Known(it)) if it == etag => Some(state.clone()),
-            // A creation of unknown outcome, or the client's own, if its node did not see an earlier try end.
+            // The etag is from a creation with an unknown outcome, or from this call if its node
+            // did not see an earlier attempt finish.
             (NameOp::Found(etag), NameState::Unknown | NameState::Absent)
                 if !self.created_etags.contains(etag.as_str())
                     && !state.found_etags.contains(etag.as_str()) =>

@@ -1,4 +1,4 @@
-//! The mutation gate of names, rights and credentials.
+//! The mutation gate for the rules on metadata, permissions and credentials.
 
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
@@ -16,7 +16,7 @@ const TESTS: [Mutant; 8] = [
 
 #[test]
 fn metadata_mutants_are_caught() {
-    // Two at once: each is three whole nodes.
+    // Run only two at a time, because each test starts three full nodes.
     let caught = assert_caught("metadata", &TESTS, 2);
     println!("mutants of names {}, caught {caught}", TESTS.len());
     assert_eq!(caught, TESTS.len());

@@ -1,4 +1,5 @@
-//! What whole nodes do wrong when one of the rules of names, rights and credentials is taken out.
+//! Tests on full nodes that fail when one of the rules for metadata, permissions or credentials is
+//! disabled.
 
 use super::{queue_key, text};
 use crate::common::node_cluster::Cluster;
@@ -15,7 +16,7 @@ use tertulia_protocol::register::Acceptor;
 use tertulia_store::{RowOp, Table, WriteClass};
 use tokio::sync::Notify;
 
-/// Otherwise a node that knows the deleted queue would keep its old record for ever.
+/// Otherwise a node that has the deleted queue's record would keep it forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f8_recreated_queue_has_higher_version() {
     let cluster = Cluster::start().await;
@@ -33,7 +34,7 @@ async fn f8_recreated_queue_has_higher_version() {
         assert!(result.0, "the queue should be new");
         let record = result.1.record;
         assert!(record.version > last, "version {} is not greater than {last}", record.version);
-        // Its deletion takes two more versions: sealed, and free.
+        // The deletion uses two more versions: sealed and free.
         last = record.version + 2;
         for other in 0..3 {
             let has_record = async |broker: &Broker| {
@@ -50,8 +51,8 @@ async fn f8_recreated_queue_has_higher_version() {
     }
 }
 
-/// A cluster that had grown from one node once took its queues for deleted, as their homes had promised
-/// nothing about them, and dropped their messages.
+/// Regression test. A cluster that had grown from a single node treated its queues as deleted
+/// because their acceptors had no state for them, and dropped their messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f28_queue_unknown_to_acceptors_is_not_deleted() {
     let cluster = Cluster::start().await;
@@ -66,7 +67,8 @@ async fn f28_queue_unknown_to_acceptors_is_not_deleted() {
             let rows = store.keys(Table::Acceptors, Bound::Unbounded, Bound::Unbounded, 100);
             rows.unwrap().into_iter().map(|(key, _)| key).find(|key| key.ends_with(b"precious"))
         };
-        // Two homes decide: the third may have only promised so far, and would write the row again.
+        // Two acceptors are enough to decide. The third may only have promised so far, and would
+        // write the row again.
         let has_accepted = |key: Vec<u8>| {
             let row = store.get(Table::Acceptors, &key).unwrap().unwrap();
             postcard::from_bytes::<Acceptor>(&row.bytes).unwrap().accepted.is_some()
@@ -100,7 +102,7 @@ async fn f21_password_change_invalidates_cached_password() {
     basic("another horse battery").await.unwrap();
 }
 
-/// [H48] The node comes back with messages of the old queue, and its name is in use again.
+/// [H48] The node returns with messages of the old queue after the name has been reused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     let mut cluster = Cluster::start().await;
@@ -109,7 +111,7 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     let caller = cluster.authenticate(0, &token).await.unwrap();
     let old =
         cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap().1;
-    // Sent through the node that will be away, so that it has the message for certain.
+    // Send through the node that will go offline, so that it is certain to have the message.
     cluster.send(2, &token, "q").await.unwrap();
     cluster.stop_node(2).await;
     let deleted =
@@ -117,7 +119,7 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     assert_eq!(deleted, Ok(DeletionOutcome::Deleted));
     let new =
         cluster.broker(1).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap().1;
-    // All data is stored under the generation.
+    // All data is keyed by generation.
     assert_ne!(new.record.generation, old.record.generation);
     cluster.start_node(2).await;
     cluster.wait_for_peers(cluster.node(2)).await;
@@ -132,7 +134,7 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     assert!(deliveries.is_empty(), "{}", text(&deliveries[0].content.body));
 }
 
-/// [H52] No change of the rights overwrites another one.
+/// [H52] Concurrent permission changes do not overwrite each other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r43_h52_concurrent_grant_changes_all_apply() {
     let cluster = Cluster::start().await;
@@ -161,7 +163,7 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
     let results: Result<Vec<()>, BrokerError> = join_all(changes).await.into_iter().collect();
     results.unwrap();
     for node in 0..3 {
-        // A grant is answered without waiting long for a slow node.
+        // A grant request returns without waiting long for a slow node.
         cluster.node(node).registers().confirm(&queue_key("q")).await.unwrap();
         let grants =
             cluster.broker(node).objects.list_grants(&caller, "q", None, 100).await.unwrap().items;
@@ -170,7 +172,7 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
     }
 }
 
-/// [H54] The session ends while its receive request waits, and then a message comes.
+/// [H54] The session is revoked during a long poll, and then a message arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r45_h54_long_poll_fails_after_logout_on_another_node() {
     let cluster = Cluster::start().await;
@@ -193,8 +195,8 @@ async fn r45_h54_long_poll_fails_after_logout_on_another_node() {
     assert_eq!(received.err(), Some(BrokerError::Unauthenticated));
 }
 
-/// Each finds the other administrator there when it begins: if it did not look again once its change is
-/// decided, none would be left.
+/// Each request sees the other administrator when it starts. Unless it checks again after its
+/// change is decided, no administrator is left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_admins_removing_each_other_leaves_one() {
     let (cluster, names) = (Cluster::start().await, ["ana", "eva"]);
@@ -207,7 +209,7 @@ async fn two_admins_removing_each_other_leaves_one() {
     for round in 0..10 {
         let [ana, eva] = [0, 1].map(|node| cluster.authenticate(node, &tokens[node]));
         let callers = [ana.await.unwrap(), eva.await.unwrap()];
-        // The administrator that is left gives the right back to the other one.
+        // The remaining administrator promotes the other user again.
         let is_admin = async |broker: &Broker| {
             broker
                 .access
@@ -255,10 +257,10 @@ async fn two_admins_removing_each_other_leaves_one() {
     }
 }
 
-/// The queue would stay, without an owner.
+/// Otherwise the queue would be left without an owner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn returning_node_syncs_ownership_before_deleting_user() {
-    // A node hears of names in the order of their hashes: of this one last.
+    // Records sync in the order of their name hashes, and this name comes last.
     let (mut cluster, jobs) = (Cluster::start().await, "jobs228");
     cluster.register(0, "ana").await;
     cluster.register(0, "eva").await;

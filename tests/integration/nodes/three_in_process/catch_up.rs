@@ -1,4 +1,4 @@
-//! A replica that was away for long takes in much, and holds up no other replica meanwhile.
+//! Tests that a replica catches up after a long outage without blocking other replicas.
 
 use super::{ReplicaCluster, content, eventually, keyed};
 use std::time::Duration;
@@ -16,7 +16,7 @@ async fn s2_keyed_messages_are_requested_in_bounded_batches() {
     cluster.revive(2).await;
     cluster.catch_up(2, 0).await;
     assert_eq!(cluster.count(2).await, MESSAGES as u64);
-    // 2,048 names of 16 bytes, and which stream.
+    // The request holds 2,048 message ids of 16 bytes each, plus the stream id.
     let largest = cluster.max_repair_bytes(2, 0);
     assert!(largest <= 2_048 * 16 + 64, "the largest request has {largest} bytes");
 }
@@ -30,7 +30,7 @@ async fn unresponsive_peer_does_not_block_repair_with_other_peers() {
     let outcome = cluster.send_at(1, NewMessage::new(content("one")), false).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
     cluster.wait_for_repair_request(0, 2).await;
-    // Node 2 does not answer until the end; node 1 can be reached again.
+    // Node 2 never responds, but node 1 becomes reachable again.
     cluster.revive(0).await;
     let has_message = async || cluster.count(0).await > 0;
     eventually("node 0 has pulled the message from node 1", Duration::from_secs(15), has_message)
@@ -53,7 +53,8 @@ async fn replica_that_learns_of_queue_late_gets_earlier_messages() {
         .await;
     }
     cluster.add_record(2).await;
-    // Nothing changes, and no client waits: only the digests of their slots tell that they differ.
+    // There are no further writes and no waiting consumers, so only the slot digests reveal the
+    // difference.
     let has_message = async || cluster.count(2).await > 0;
     eventually("node 2 has the message", Duration::from_secs(30), has_message).await;
 }

@@ -1,4 +1,4 @@
-//! Requests that are decided together keep their own senders and outcomes.
+//! Tests that coalesced requests keep their own senders and outcomes.
 
 use super::*;
 use futures_util::FutureExt as _;
@@ -10,7 +10,8 @@ use tertulia_protocol::op::{ReplicaError, SettleItem};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g1_g8_coalesced_sends_keep_senders_keys_and_outcomes() {
     let cluster = ReplicaCluster::start().await;
-    // The last two repeat a key from the middle: one with its content, one with another.
+    // The last two sends reuse an earlier key, one with the same content and one with different
+    // content.
     let sends = (0..20).map(|user| (user, user)).chain([(10, 10), (10, 99)]);
     let send = |(user, text): (u8, u8)| {
         let message = NewMessage::new(content(&format!("user-{text}")));
@@ -22,7 +23,8 @@ async fn g1_g8_coalesced_sends_keep_senders_keys_and_outcomes() {
     assert!(stored[..20].iter().all(is_new), "{stored:?}");
     assert!(matches!(stored[20], StoreOutcome::Done { is_duplicate: true, .. }), "{stored:?}");
     assert_eq!(stored[21], StoreOutcome::NotStored(ReplicaError::ContentConflict));
-    // The dispatcher may be the replica that no send waited for. Only an empty answer says that nothing is left [R26].
+    // The dispatcher may be the replica that no send waited for. Only an empty response proves that
+    // the queue is drained [R26].
     let mut deliveries = Vec::new();
     while let Some(batch) =
         Some(cluster.receive(100, LEASE_MS).await.unwrap()).filter(|it| !it.is_empty())
@@ -33,7 +35,8 @@ async fn g1_g8_coalesced_sends_keep_senders_keys_and_outcomes() {
     assert!(deliveries.iter().all(|it| it.content == content(&it.header.sender_name)));
 }
 
-/// The two others are a majority. If they answered first, a redrive would count its messages as still dead.
+/// The other two replicas form a majority. If they responded first, a redrive would count its
+/// messages as still dead.
 #[tokio::test]
 async fn local_replica_decides_before_peers_respond() {
     let cluster = ReplicaCluster::start().await;
@@ -43,12 +46,12 @@ async fn local_replica_decides_before_peers_respond() {
     let mut ack =
         Box::pin(cluster.settle(deliveries[0].lease.to_settle_item(SettleAction::Ack), false));
     assert_eq!(ack.as_mut().now_or_never(), None);
-    // The runtime has one thread, so no task runs until the replica has counted.
+    // The runtime is single-threaded, so no other task runs before the replica has counted.
     assert_eq!(cluster.count(0).await, 0);
     assert_eq!(ack.await, SettleOutcome::Done);
 }
 
-/// That a lease is lost needs the word of every replica, and one is silent.
+/// Declaring a lease lost requires a response from every replica, and one replica is unresponsive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_ack_does_not_wait_for_lost_lease_in_its_batch() {
     let cluster = ReplicaCluster::start().await;
@@ -69,7 +72,8 @@ async fn g19_ack_does_not_wait_for_lost_lease_in_its_batch() {
     assert_eq!((valid, lost.await), (vec![SettleOutcome::Done; 9], SettleOutcome::Lost));
 }
 
-/// A replica knows another content under one key, so that send needs the word of the third, which is silent.
+/// One replica has different content under one key, so that send needs a response from the third
+/// replica, which is unresponsive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_send_does_not_wait_for_conflicting_send_in_its_batch() {
     let cluster = ReplicaCluster::start().await;
@@ -101,7 +105,7 @@ async fn g3_concurrent_receives_share_a_round_but_not_messages() {
         for _ in 0..25 {
             cluster.send("one", true).await;
         }
-        // Those that want another duration must not get this one.
+        // Receives that request different lease durations must each get their own.
         let receive = |n: u64| cluster.receive_at(node, 1, LEASE_MS + n % 2);
         let deliveries: Vec<_> =
             join_all((0..30).map(receive)).await.into_iter().map(Result::unwrap).collect();
@@ -121,7 +125,8 @@ async fn g3_concurrent_receives_share_a_round_but_not_messages() {
     }
 }
 
-/// A batch gets at most the bytes of one receive: those that it leaves out look again.
+/// A batch returns at most the byte limit of a single receive. Receives that are left without a
+/// message try again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r26_receive_left_out_of_batch_does_not_return_empty() {
     let cluster = ReplicaCluster::start().await;

@@ -1,4 +1,5 @@
-//! A disk that has lost rows, or has no room: the others go on at once, and the replica comes back by itself.
+//! Tests disks that are corrupt or full. The other replicas continue without interruption, and the
+//! affected replica recovers automatically.
 
 use super::{LEASE_MS, ReplicaCluster, content, eventually};
 use std::time::Duration;
@@ -10,8 +11,9 @@ use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_store::Table;
 
-/// Two of three replicas have granted a lease, and one of them loses the record of that. With the third,
-/// which was away, it would be a majority that does not know the lease.
+/// Two of three replicas grant a lease, and one of them loses its record of the grant. Together
+/// with the third replica, which was offline, it would form a majority that is unaware of the
+/// lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_replica_that_lost_grants_votes_only_after_resync() {
     let cluster = ReplicaCluster::start().await;
@@ -38,7 +40,7 @@ async fn r8_replica_that_lost_grants_votes_only_after_resync() {
     );
 }
 
-/// Whichever table is damaged, clients can send and receive through any node.
+/// Clients can send and receive through any node, whichever table is corrupt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_queue_stays_available_with_corrupt_row_in_any_table() {
     let tables =
@@ -51,13 +53,13 @@ async fn g19_queue_stays_available_with_corrupt_row_in_any_table() {
         let keyed_message = super::keyed("k", "named");
         let plain = NewMessage::new(content("plain"));
         cluster.send_all_at(dispatcher, vec![keyed_message, plain, delayed]).await;
-        // One message is leased, and one has failed.
+        // Leave one message leased and one failed.
         let first = cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().remove(0);
         assert_eq!(cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().len(), 1);
         let action = SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: None };
         let failed = first.lease.to_settle_item(action);
         cluster.settle_at(dispatcher, failed, false).await;
-        // The answer may come before the dispatcher has written its own row.
+        // The response may arrive before the dispatcher has written its own row.
         let has_corrupted_rows = async || cluster.corrupt_and_unload(dispatcher, table).await;
         eventually("the table has rows", Duration::from_secs(10), has_corrupted_rows).await;
         for node in 0..3 {
@@ -85,7 +87,7 @@ async fn g19_queue_stays_available_with_corrupt_row_in_any_table() {
     }
 }
 
-/// The receive that runs into the error succeeds too, whether it was forwarded or not.
+/// Even the receive that hits the read error succeeds, whether or not it was forwarded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_queue_stays_available_after_dispatcher_read_error() {
     for entry in 0..2 {
@@ -109,7 +111,7 @@ async fn g19_queue_stays_available_after_dispatcher_read_error() {
     }
 }
 
-/// The dispatcher can store nothing, and so lacks new messages.
+/// The dispatcher cannot store anything, so it misses new messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_queue_stays_available_with_one_full_disk() {
     let cluster = ReplicaCluster::start().await;
@@ -130,7 +132,8 @@ async fn g19_queue_stays_available_with_one_full_disk() {
     cluster.set_disk_full(dispatcher, false);
 }
 
-/// A message is stored at two replicas. One has lost it, the other is away: the queue is not empty.
+/// A message is stored on two replicas. One has lost it and the other is offline, so the queue must
+/// not be reported as empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_f27_corrupt_peer_does_not_confirm_empty_queue() {
     let cluster = ReplicaCluster::start().await;
@@ -158,7 +161,8 @@ async fn g19_grouped_sends_succeed_while_dispatcher_is_corrupt() {
     }
 }
 
-/// A message is stored at two replicas. The dispatcher has lost it, the other one is away.
+/// A message is stored on two replicas. The dispatcher has lost it and the other replica is
+/// offline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_f27_corrupt_dispatcher_does_not_count_its_own_vote() {
     let cluster = ReplicaCluster::start().await;
@@ -171,8 +175,8 @@ async fn r13_f27_corrupt_dispatcher_does_not_count_its_own_vote() {
     assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
 }
 
-/// A message is stored at two replicas and damaged at one of them. A copy from the damaged replica and the
-/// third one is a copy from a majority, and lacks the message.
+/// A message is stored on two replicas and is corrupt on one of them. Copying from the corrupt
+/// replica and the third one covers a majority but misses the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_r13_copy_from_corrupt_replica_does_not_complete_handoff() {
     let cluster = ReplicaCluster::start().await;
@@ -187,7 +191,7 @@ async fn r2_r13_copy_from_corrupt_replica_does_not_complete_handoff() {
     assert_eq!(cluster.count(a).await, 1);
 }
 
-/// The only intact copy of a message is at the replica whose other rows are damaged.
+/// The only intact copy of a message is on the replica whose other rows are corrupt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_g18_repairing_a_queue_keeps_its_intact_messages() {
     let cluster = ReplicaCluster::start().await;
@@ -202,7 +206,8 @@ async fn r13_g18_repairing_a_queue_keeps_its_intact_messages() {
     assert_eq!(deliveries.into_iter().map(|it| it.content).collect::<Vec<_>>(), [content("one")]);
 }
 
-/// The damaged replica has missed an acknowledgement of one subscription, and loses the rows of the other.
+/// The corrupt replica missed an ack for one subscription and loses the rows of the other
+/// subscription.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
     let readers @ [acked, pending] = [1, 2].map(|id| SubscriptionId([id; 16]));
@@ -223,7 +228,8 @@ async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
     assert_eq!(cluster.read_at(b, pending).await.len(), 1);
 }
 
-/// A replica that stays has unread damage. The one that leaves may hold the last intact copy.
+/// A remaining replica has undetected corruption, so the departing replica may hold the last intact
+/// copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_g18_verification_detects_corruption_on_peer() {
     let cluster = ReplicaCluster::start().await;

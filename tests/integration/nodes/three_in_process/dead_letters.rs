@@ -1,4 +1,4 @@
-//! Messages that have failed too often.
+//! Tests messages that exceed their failure limit.
 
 use super::{LEASE_MS, ReplicaCluster, id_of};
 use std::time::Duration;
@@ -7,10 +7,10 @@ use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_protocol::stream::{MessageId, MessageState};
 use tertulia_replication::operations::settle::SettleOutcome;
 
-/// Longer than any pause after a failure.
+/// Longer than any retry backoff.
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// No worker declares messages dead here: only the redrive itself does.
+/// No background task dead-letters messages in this test, so the redrive has to do it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f18_any_node_redrives_message_right_after_final_failure() {
     let cluster = ReplicaCluster::start().await;
@@ -35,7 +35,7 @@ async fn f18_any_node_redrives_message_right_after_final_failure() {
     );
 }
 
-/// A message is sent, and dies a day later, while node 2 is away.
+/// Sends a message and dead-letters it a day later, while node 2 is offline.
 async fn dead_letter_while_offline(cluster: &ReplicaCluster) -> MessageId {
     cluster.kill(2);
     let id = id_of(&cluster.send("poison", false).await);
@@ -64,7 +64,7 @@ async fn g21_repaired_dead_letter_keeps_retention_start() {
     let cluster = ReplicaCluster::start().await;
     let dot = dead_letter_while_offline(&cluster).await.dot();
     cluster.advance_time(DAY);
-    // By the wall clock alone, the retention would now be over.
+    // By the wall clock alone, the retention period would now have expired.
     cluster.step_wall_clocks(30 * DAY);
     cluster.revive(2).await;
     cluster.catch_up(2, 0).await;

@@ -1,11 +1,12 @@
-//! A manager ends a lease through a node that has missed it.
+//! Tests force-releasing a lease through a node that missed it.
 
 use super::*;
 use tertulia_base::rules::{Rule, without};
 use tertulia_protocol::op::{ReleaseOutcome, SettleItem};
 
-/// Two replicas grant a lease; the third has granted another one, which no majority did. The manager asks the third.
-/// Returns whether the consumer's lease has ended.
+/// Two replicas grant a lease, and the third grants a different one that never reaches a majority.
+/// A manager force-releases the message through the third replica. Returns whether the consumer
+/// lost its lease.
 fn force_release_revokes_lease() -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -35,7 +36,7 @@ fn r57_force_release_works_through_node_that_missed_lease() {
     assert!(!without(Rule::ForceReleaseRequiresMajority, force_release_revokes_lease));
 }
 
-/// Ending it would count a failure for a message that no consumer has seen [R28].
+/// Releasing such a lease would count a failure for a message that no consumer has seen [R28].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r57_minority_lease_is_ignored_unless_unresponsive_replica_may_have_it() {
     let cluster = ReplicaCluster::start().await;

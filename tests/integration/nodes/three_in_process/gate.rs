@@ -1,4 +1,4 @@
-//! The mutation gate of the rules that coordinators follow.
+//! The mutation gate for the coordinator rules.
 
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;

@@ -1,4 +1,4 @@
-//! Sends that race for one key, and sends that reuse it.
+//! Tests sends that race for the same deduplication key, and sends that reuse a key.
 
 use super::{LEASE_MS, ReplicaCluster, content, id_of, keyed};
 use futures_util::future::join_all;
@@ -7,7 +7,8 @@ use tertulia_protocol::op::{ReplicaError, SettleAction};
 use tertulia_replication::operations::send::StoreOutcome;
 use tertulia_replication::operations::settle::SettleOutcome;
 
-/// "yes" is acknowledged by nodes 0 and 1, "no" is at node 2 alone.
+/// Returns a cluster with conflicting messages under one key: "yes" is acknowledged by nodes 0 and
+/// 1, and "no" is stored only on node 2.
 async fn setup_conflict() -> ReplicaCluster {
     let cluster = ReplicaCluster::start().await;
     cluster.kill(2);
@@ -21,7 +22,7 @@ async fn setup_conflict() -> ReplicaCluster {
     cluster
 }
 
-/// Nodes 1 and 2 cannot tell which of the two was acknowledged.
+/// Nodes 1 and 2 cannot determine which of the two messages was acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f2_both_conflicting_messages_are_delivered_with_replica_offline() {
     let cluster = setup_conflict().await;
@@ -94,7 +95,7 @@ async fn f1_repair_replaces_losing_message_with_winner() {
         digests.iter().all(|digest| *digest == digests[0]),
         "differing digests would trigger repair forever"
     );
-    // Any two of the three replicas are enough again.
+    // Any two of the three replicas form a quorum again.
     cluster.kill(0);
     let deliveries = cluster.receive_at(2, 1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries[0].content, content("yes"));

@@ -1,4 +1,4 @@
-//! Only the replicas of a stream vote on it and give evidence about it.
+//! Tests that only the replicas of a stream vote on it and provide repair data for it.
 
 use super::{LEASE_MS, keyed};
 use crate::common::eventually::eventually;
@@ -27,7 +27,7 @@ async fn r1_f15_non_replica_neither_votes_nor_gives_evidence() {
     assert_eq!(cluster.stats_at(non_replica).await, NOT_MEMBER);
     assert_eq!(cluster.store_only_at(non_replica, dot_from(replica)).await, NOT_MEMBER);
     assert_eq!(cluster.count(non_replica).await, 0);
-    // Its empty context would say that the messages which a replica has open are settled.
+    // The non-replica's empty context would imply that a replica's pending messages are settled.
     let responses = cluster.repair_responses(replica, non_replica).await;
     let is_empty = |response: &RepairResponse| match response {
         RepairResponse::Differing(streams) => streams.is_empty(),
@@ -44,14 +44,16 @@ async fn r17_dot_not_allocated_by_a_replica_is_rejected() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     assert_eq!(cluster.store_only_at(replicas[0], dot_from(others[0])).await, NOT_MEMBER);
-    // Nor can a node that is in no layout have drawn it: a member whose folder was wiped.
+    // A node that is not in any layout, such as a member whose data directory was wiped, cannot
+    // have allocated the dot either.
     assert_eq!(cluster.store_only_at(replicas[0], dot_from(99)).await, NOT_MEMBER);
     assert_eq!(cluster.count(replicas[0]).await, 0);
     let response = cluster.store_only_at(replicas[0], dot_from(replicas[1])).await;
     assert_eq!(response, Response::Stored(vec![StoreVote::Stored]));
 }
 
-/// H16: its old data could bring back what the others have forgotten since, if it became a replica again.
+/// H16: if the node became a replica again, its old data could resurrect messages that the other
+/// replicas have since forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r15_r10_former_replica_drops_data_and_never_reuses_sequences() {
     let cluster = ReplicaCluster::with_nodes(5).await;
@@ -59,7 +61,7 @@ async fn r15_r10_former_replica_drops_data_and_never_reuses_sequences() {
     let node = replicas[0];
     let (first, second) = (send_one(&cluster, node).await, send_one(&cluster, node).await);
     assert!(first < second && cluster.is_known(node, second).await);
-    // The stream is in use all the time.
+    // The stream stays in use throughout.
     assert_eq!(cluster.drop_as_removed(node).await, 1);
     assert!(!cluster.is_known(node, first).await && !cluster.is_known(node, second).await);
     assert_eq!((cluster.count(node).await, cluster.count(replicas[1]).await), (0, 2));
@@ -77,8 +79,8 @@ async fn send_one(cluster: &ReplicaCluster, node: usize) -> Dot {
     }
 }
 
-/// A node that was away for long may not know yet that it is no replica any more. What it has is old, and
-/// may be settled and forgotten [F1].
+/// A node that was offline for a long time may not know yet that it is no longer a replica. Its
+/// messages are stale, and may have been settled and forgotten [F1].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r1_repair_does_not_pull_from_non_replica() {
     let cluster = ReplicaCluster::with_nodes(5).await;
@@ -95,8 +97,8 @@ async fn r1_repair_does_not_pull_from_non_replica() {
     assert_eq!(cluster.count(replicas[0]).await, 0);
 }
 
-/// A member that rested is back: the others may have forgotten keys since, but no numbers. A topic may have
-/// given its messages to readers that came later.
+/// An excluded member rejoins. Its peers may have forgotten keys in the meantime, but not sequence
+/// numbers. A topic may have backfilled its messages to newer subscriptions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r15_f1_rejoining_replica_keeps_sequenced_messages_and_recopies_keyed_ones() {
     let cluster = ReplicaCluster::start().await;
@@ -108,6 +110,7 @@ async fn r15_f1_rejoining_replica_keeps_sequenced_messages_and_recopies_keyed_on
     assert!(cluster.is_known(1, plain).await && cluster.is_known(1, other).await);
     cluster.catch_up(1, 0).await;
     assert_eq!(cluster.count(1).await, 3);
-    // A second time gives the same result: nothing is left behind of what was removed.
+    // Repeating the cleanup gives the same result, because the removed messages leave nothing
+    // behind.
     assert_eq!((cluster.drop_as_rejoining(1).await, cluster.count(1).await), (1, 2));
 }

@@ -1,5 +1,5 @@
-//! A node was away, and its replica does not know what became of messages since. It is the first of the
-//! stream's replicas, so that it dispatches again as soon as it is back.
+//! Tests a replica that was offline and missed lease changes and settlements. It is the stream's
+//! first replica, so it resumes dispatching as soon as it returns.
 
 use super::{LEASE_MS, NewMessage, SettleOutcome};
 use crate::common::replica_cluster::{ReplicaCluster, content};
@@ -7,11 +7,12 @@ use std::time::Duration;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_replication::operations::receive::Delivery;
 
-/// More messages than one receive request tries one after another.
+/// More messages than a single receive tries in sequence.
 const MISSED: usize = 40;
 
-/// The cluster, the node that was away, another node, and the messages that were received through that one
-/// meanwhile: all but a last one.
+/// Takes the first replica offline, leases `MISSED` messages through another node, brings the
+/// replica back and sends one more message. Returns the cluster, the returning node, the other node
+/// and the deliveries.
 async fn setup_returning_replica() -> (ReplicaCluster, usize, usize, Vec<Delivery>) {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
@@ -51,7 +52,7 @@ async fn r26_messages_settled_elsewhere_do_not_hide_later_ones() {
 async fn long_poll_rechecks_message_leased_through_another_node() {
     let (cluster, returning, _, _) = setup_returning_replica().await;
     let listener = cluster.listen_at(returning).await;
-    // The holder may give the message back without this node hearing of it.
+    // The lease holder may release the message without this node being notified.
     let notified = listener.notify().notified();
     cluster.start_repair();
     tokio::time::timeout(Duration::from_secs(20), notified)
@@ -73,7 +74,7 @@ async fn r26_messages_delayed_elsewhere_do_not_hide_later_ones() {
     assert_eq!(deliveries[0].content, content("last"));
 }
 
-/// Otherwise the message stays hidden until its lease ends, which may be in twelve hours.
+/// Otherwise the message stays hidden until its lease expires, which can take twelve hours.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f10_node_discovers_missed_release() {
     let cluster = ReplicaCluster::start().await;

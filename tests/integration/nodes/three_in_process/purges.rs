@@ -1,16 +1,17 @@
-//! A purge takes out what a majority has seen, while others go on.
+//! Tests purges, which remove the messages that a majority has seen while other operations
+//! continue.
 
 use super::id_of;
 use super::{ReplicaCluster, eventually, keyed};
 use std::time::Duration;
 use tertulia_replication::operations::settle::SettleOutcome;
 
-/// A message that is settled and forgotten after the purge has looked can no longer be settled by it.
+/// The purge cannot settle a message that was settled and forgotten after the purge listed it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f1_purge_does_not_wait_for_concurrently_collected_key() {
     let cluster = ReplicaCluster::with_dedup_window(3, 0).await;
 
-    // Sent through node 1, so that the first requests of node 0 are those of the purge.
+    // Send through node 1, so that node 0's first requests are those of the purge.
     let id = id_of(&cluster.send_at(1, keyed("k", "one"), true).await);
     let dot = id.dot();
     cluster.advance_time(Duration::from_secs(12));
@@ -35,7 +36,7 @@ async fn f1_purge_does_not_wait_for_concurrently_collected_key() {
     assert_eq!(purged, Ok(Some(0)), "the purge listed the message, but it was already removed");
 }
 
-/// One replica purges, one rejects the request, and one is down. Repair will spread the purge.
+/// One replica applies the purge, one rejects it, and one is down. Repair will propagate the purge.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r30_purge_applied_by_one_replica_is_not_reported_as_rejected() {
     let reader = tertulia_base::ids::SubscriptionId([1; 16]);

@@ -1,4 +1,4 @@
-//! Reads that deliver nothing report damage too [G18].
+//! Tests that reads other than deliveries also report corruption [G18].
 
 use super::{LEASE_MS, ReplicaCluster, id_of};
 use tertulia_base::ids::{RequesterId, SubscriptionId};
@@ -17,8 +17,8 @@ enum Read {
     ExpirySweep,
 }
 
-/// Has the dispatcher read its only message after `fault`. Returns whether its copy of the queue is marked as
-/// damaged then, and its number of holes.
+/// Injects `fault`, then makes the dispatcher read its only message. Returns whether its replica of
+/// the queue is marked corrupt, and its number of corrupt messages.
 async fn read_after(fault: impl AsyncFn(&ReplicaCluster, usize), read: Read) -> (bool, usize) {
     let cluster = ReplicaCluster::start().await;
     let node = cluster.replicas_and_others().0[0];

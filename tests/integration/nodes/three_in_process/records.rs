@@ -1,4 +1,4 @@
-//! Replicas that know less of a stream's record than others do, or nothing.
+//! Tests replicas whose record of a stream is outdated or missing.
 
 use crate::common::replica_cluster::ReplicaCluster;
 use tertulia_base::ids::{Incarnation, NodeId};
@@ -6,7 +6,8 @@ use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{ReplicaError, Response};
 use tertulia_replication::operations::send::StoreOutcome;
 
-/// A deletion was begun and refused: the record that lifts its seal has not reached all nodes yet.
+/// A deletion was started and then aborted. The record that lifts its seal has not reached all
+/// nodes yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f20_node_does_not_use_record_older_than_request() {
     let cluster = ReplicaCluster::with_nodes(5).await;
@@ -27,7 +28,7 @@ async fn f20_node_does_not_use_record_older_than_request() {
     );
 }
 
-/// [H49] A node that was away while a queue was deleted comes back with its messages.
+/// [H49] A node that was offline while a queue was deleted returns with the queue's messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r40_h49_stream_without_record_stores_nothing() {
     let cluster = ReplicaCluster::start().await;

@@ -1,4 +1,4 @@
-//! The numbers that messages get.
+//! Tests message sequence numbers.
 
 use super::{LEASE_MS, ReplicaCluster, content, eventually};
 use std::time::Duration;
@@ -7,8 +7,8 @@ use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::Response;
 use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 
-/// By a bug, or a forged message, two nodes believe that they know a thousand messages that node 0 has not
-/// sent yet [H15].
+/// Because of a bug or a forged request, two nodes claim to know a thousand messages that node 0
+/// has not sent yet [H15].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r14_replica_claiming_unallocated_sequences_has_no_vote() {
     let cluster = ReplicaCluster::start().await;
@@ -17,13 +17,13 @@ async fn r14_replica_claiming_unallocated_sequences_has_no_vote() {
         cluster.mark_settled(node, (0, 1), 1_000).await;
     }
     assert_eq!(cluster.send("ignored by peers", false).await, StoreOutcome::Unknown);
-    // Node 0 skips these numbers from then on.
+    // From now on, node 0 skips these sequence numbers.
     let outcome = cluster.send_at(0, NewMessage::new(content("after")), true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
     assert_eq!((cluster.count(1).await, cluster.count(2).await), (2, 2));
 }
 
-/// A node that is restarted each week must not leave an entry for each boot in a stream.
+/// A node that restarts every week must not leave one entry per incarnation in a stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f16_fully_settled_incarnations_are_pruned() {
     let cluster = ReplicaCluster::start().await;
@@ -41,7 +41,7 @@ async fn f16_fully_settled_incarnations_are_pruned() {
     cluster.revive(2).await;
     cluster.prune_incarnations_at(0).await.unwrap();
     assert_eq!(cluster.origin_counts().await, [1; 3]);
-    // One replica alone has a message of the next boot.
+    // Only one replica has a message from the next incarnation.
     let dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(10), seq: 1 };
     assert!(matches!(cluster.store_only_at(2, dot).await, Response::Stored(_)));
     add_incarnations(11..=14).await;
@@ -51,14 +51,14 @@ async fn f16_fully_settled_incarnations_are_pruned() {
     assert_eq!(cluster.count(2).await, 1, "the message should still be pending");
 }
 
-/// [R13] Found by the simulation: a send reached one disk alone, and was damaged there. No other replica
-/// could give it, and it held up its group for ever.
+/// [R13] Regression test for a bug found by the simulation. A send reached only one disk and was
+/// corrupted there. No other replica could supply the message, so it blocked its group forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_corrupt_message_without_other_copies_is_dropped() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
-    // The payload that is stored here does not open.
+    // The payload stored here cannot be decrypted.
     assert!(matches!(cluster.store_only_at(dispatcher, dot).await, Response::Stored(_)));
     assert!(cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().is_empty());
     assert_eq!((cluster.count(dispatcher).await, cluster.corrupt_count(dispatcher).await), (1, 1));
@@ -67,8 +67,8 @@ async fn r13_corrupt_message_without_other_copies_is_dropped() {
     eventually("the message is dropped", Duration::from_secs(60), is_dropped).await;
 }
 
-/// [R13] Found by the simulation: a dead letter that was damaged at its dispatcher never left its queue, as
-/// the link took a message that does not open for nothing to move.
+/// [R13] Regression test for a bug found by the simulation. A dead letter that was corrupt on its
+/// dispatcher never left its queue, because the link skipped messages that it could not decrypt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_link_marks_corrupt_message_for_repair() {
     let cluster = ReplicaCluster::start().await;
@@ -77,7 +77,7 @@ async fn r13_link_marks_corrupt_message_for_repair() {
     assert_eq!((cluster.forward_at(0).await, cluster.corrupt_count(0).await), (Ok(0), 1));
 }
 
-/// Browsing a queue left out the damaged message, and the damage was not noted.
+/// Regression test. Browsing a queue omitted a corrupt message without recording the corruption.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_browse_marks_corrupt_message_for_repair() {
     let cluster = ReplicaCluster::start().await;

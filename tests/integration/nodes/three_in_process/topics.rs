@@ -1,4 +1,4 @@
-//! Subscriptions, and the copies that links make, while a node is away.
+//! Tests subscriptions and link copies while a node is offline.
 
 use super::{LEASE_MS, ReplicaCluster, content, eventually, keyed};
 use std::time::Duration;
@@ -10,9 +10,10 @@ use tertulia_replication::operations::settle::SettleOutcome;
 const OLD: SubscriptionId = SubscriptionId([1; 16]);
 const NEW: SubscriptionId = SubscriptionId([2; 16]);
 
-/// Node 0 misses that NEW subscribes, and then takes the first attempt at a publish. With its old set it
-/// would keep the message for OLD alone, the others would refuse it, and its copy would spread by repair.
-/// The repeated publish would then count as known, and never reach NEW.
+/// Node 0 misses the subscription NEW and then coordinates the first attempt of a publish. With its
+/// outdated set it would store the message for OLD only. The other replicas would reject it, but
+/// repair would spread node 0's copy. The retried publish would then count as a duplicate and never
+/// reach NEW.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r36_keyed_publish_reaches_subscription_unknown_to_coordinator() {
     let cluster = ReplicaCluster::with_topic().await;
@@ -33,14 +34,15 @@ async fn r36_keyed_publish_reaches_subscription_unknown_to_coordinator() {
     assert_eq!(cluster.read_at(2, NEW).await.len(), 1, "NEW existed before the first attempt");
 }
 
-/// The first node's copy reaches no other replica; they hear of it after another node has made one.
+/// The first node's copy reaches no other replica. They learn of it only after another node has
+/// copied the same message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f17_copy_repeated_by_another_node_is_deduplicated() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     cluster.kill(0);
     assert!(cluster.forward_at(0).await.is_err(), "no majority has the copy");
-    // Node 0's own disk may answer after the outcome is known.
+    // Node 0's local write may complete after the outcome is known.
     let has_both = async || cluster.count(0).await == 2;
     eventually("node 0 has the message and its copy", Duration::from_secs(20), has_both).await;
     assert_eq!(cluster.forward_at(1).await, Ok(1));
@@ -51,7 +53,7 @@ async fn f17_copy_repeated_by_another_node_is_deduplicated() {
     assert_eq!(cluster.receive_at(1, 10, 5_000).await.unwrap().len(), 1);
 }
 
-/// Each of the two copies misses another replica.
+/// Each of the two copies is missed by a different replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f16_copy_missed_by_one_replica_is_not_a_gap() {
     let cluster = ReplicaCluster::start().await;
@@ -72,7 +74,8 @@ async fn f16_copy_missed_by_one_replica_is_not_a_gap() {
     assert_eq!(cluster.receive_at(node, 10, 5_000).await.unwrap().len(), 2);
 }
 
-/// A link that takes every second message: its target would remember the number of each copy by itself.
+/// The link copies every second message. Unless the gaps are closed, the target would have to track
+/// each copy's sequence number separately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f16_gaps_between_copies_are_closed() {
     let cluster = ReplicaCluster::start().await;
@@ -86,7 +89,7 @@ async fn f16_gaps_between_copies_are_closed() {
         );
     }
     assert_eq!(cluster.forward_at(0).await, Ok(20));
-    // Gaps are closed along with the next copies. What lies behind the last copy is the only gap left.
+    // Gaps are closed along with the next copies. Only the open range after the last copy remains.
     let mut copied = 20;
     let are_gaps_closed = async || {
         cluster.send("more", false).await;
@@ -97,7 +100,8 @@ async fn f16_gaps_between_copies_are_closed() {
     assert_eq!(cluster.receive(10 * copied, 5_000).await.unwrap().len(), copied);
 }
 
-/// A replica of the source that does not answer may still have the message open, and copy it again.
+/// An unreachable replica of the source may still have the message pending, and could copy it
+/// again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f17_copy_is_forgotten_once_it_cannot_be_repeated() {
     let cluster = ReplicaCluster::start().await;
@@ -109,7 +113,7 @@ async fn f17_copy_is_forgotten_once_it_cannot_be_repeated() {
         cluster.settle(copy.lease.to_settle_item(SettleAction::Ack), true).await,
         SettleOutcome::Done
     );
-    // The last replica may record that after the answer.
+    // The last replica may record the ack after the response.
     let is_settled = async || {
         let mut is_settled_everywhere = true;
         for node in 0..3 {

@@ -1,4 +1,4 @@
-//! Whole nodes whose files are damaged while they are stopped.
+//! Tests full nodes whose files are corrupted while they are stopped.
 
 use super::{Cluster, STREAM};
 use crate::common::eventually::eventually;
@@ -26,7 +26,7 @@ use tertulia_store::{Store, Table};
 const MESSAGES: usize = 10;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A cluster of `count` nodes, each of which has all messages of the queue.
+/// Starts a cluster of `count` nodes, each of which stores all messages of the queue.
 async fn with_messages(count: usize) -> Cluster {
     let inner = BaseCluster::with_nodes(count).await;
     let keys = Keys::derive(&inner.secret(), &Settings::default().cluster.name);
@@ -39,8 +39,8 @@ async fn with_messages(count: usize) -> Cluster {
     cluster
 }
 
-/// Flips a bit near the value of a table's first row, in each copy of its page. `shift` 0 hits the value, and -1 the
-/// last key of the page.
+/// Flips a bit near the value of a table's first row, in every copy of its page. A `shift` of 0
+/// hits the value, and -1 hits the last key of the page.
 fn flip_bit(disk: &FaultDisk, table: Table, shift: isize) {
     let image = disk.image();
     for offset in offsets_of(&image, &stored_rows(&image, table)[0]) {
@@ -48,7 +48,7 @@ fn flip_bit(disk: &FaultDisk, table: Table, shift: isize) {
     }
 }
 
-/// Damages a page of a node, and lets the node run into it.
+/// Corrupts a page on a node and makes the node read it.
 async fn lose_page(cluster: &mut Cluster, node: usize, table: Table) {
     cluster.stop_node(node).await;
     flip_bit(&cluster.disks[node], table, -1);
@@ -58,7 +58,8 @@ async fn lose_page(cluster: &mut Cluster, node: usize, table: Table) {
     assert_eq!(coordinator.health().corrupt_streams, 1);
 }
 
-/// Without its sizes, a replica would take all messages for settled, and tell the others.
+/// Without its size rows, a replica would treat all messages as settled and propagate that to its
+/// peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_g18_queue_with_lost_page_is_resynced() {
     let mut cluster = with_messages(3).await;
@@ -78,7 +79,7 @@ async fn r8_g18_queue_with_lost_page_is_resynced_after_startup_rebuild() {
     assert_resynced(cluster).await;
 }
 
-/// Node 2 does not vote until it has all messages again.
+/// Checks that node 2 does not vote until it has all messages again.
 async fn assert_resynced(mut cluster: Cluster) {
     assert!(cluster.node(2).replication().coordinator.health().had_corrupt_metadata);
     let replica = cluster.node(2).replication().coordinator.replica().clone();
@@ -144,7 +145,8 @@ async fn r2_g1_drain_repairs_latent_corruption_before_intact_replica_leaves() {
     assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGES);
 }
 
-/// A joining node needs every vote, and by then the old member can no longer repair one on its own.
+/// A joining node needs every vote, and by that time the old member can no longer repair a vote on
+/// its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_single_node_rewrites_corrupt_and_lost_votes_at_startup() {
     let mut cluster = with_messages(1).await;
@@ -171,11 +173,12 @@ async fn g18_scrubber_repairs_unread_message() {
     eventually("the message is repaired", WAIT_TIMEOUT, async || intact() == MESSAGES).await;
 }
 
-/// A scrub reads one table after the other, so it sees messages that are newer than the context it has read.
+/// A scrub reads the tables one after another, so it can see messages that are newer than the
+/// context it has read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_scrubbing_busy_queue_finds_no_corruption() {
     let cluster = with_messages(1).await;
-    // Reading their timers takes long enough for sends to come in between.
+    // Reading the timers of these messages takes long enough for sends to interleave.
     let delayed = NewMessage { delay_ms: 600_000, ..NewMessage::new(content("later")) };
     let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
     let (operations, stream) =

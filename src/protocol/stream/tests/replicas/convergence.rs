@@ -1,16 +1,17 @@
-//! What has to happen when nothing fails any more: replicas agree, and the queue runs empty.
+//! Checks that once faults stop, the replicas converge and the queue drains.
 use super::*;
 use crate::op::StoreOp;
 
 impl Cluster {
-    /// Each replica repairs from every other one, twice.
+    /// Repairs each replica from every other replica, twice.
     pub(super) fn repair_all(&mut self) {
         for (node, peer) in [(0, 1), (1, 2), (2, 0), (0, 2), (2, 1), (1, 0)].repeat(2) {
             self.repair(node, peer);
         }
     }
 
-    /// All replicas hear from each other: they agree, and what is there is delivered and settled.
+    /// Repairs all replicas, then asserts that they agree and that every remaining message can be
+    /// delivered and settled.
     pub(super) fn converge(&mut self) {
         self.now_ms += 30 * LEASE_MS;
         self.repair_all();
@@ -46,7 +47,7 @@ impl Cluster {
         }
     }
 
-    /// Ends the boots of nodes of which all replicas have said that no message is left.
+    /// Retires the incarnations for which all replicas have reported that no message remains.
     pub(super) fn retire_incarnations(&mut self, mask: u8) {
         let reports: Option<Vec<IncarnationRanges>> =
             self.incarnation_reports.clone().into_iter().collect();

@@ -1,4 +1,5 @@
-//! The mutation gate: each rule has a schedule that breaks a law when the rule is taken out.
+//! The mutation gate: each rule has a schedule that violates an invariant when the rule is
+//! disabled.
 use super::key_conflicts::h39_key_reused_while_replica_offline;
 use super::moves::h56_expired_lease_acked_after_move;
 use super::redrives::h28_repair_copies_active_lease;
@@ -12,7 +13,7 @@ use crate::register::tests::h43_late_accept;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tertulia_base::rules::{Rule, without};
 
-/// The replicas in a mask.
+/// The mask bit of each replica.
 const A: u8 = 0b001;
 const B: u8 = 0b010;
 const C: u8 = 0b100;
@@ -63,7 +64,8 @@ struct LeaseRequest {
 }
 
 impl Cluster {
-    /// A message that some replicas have; it was sent through the first of them.
+    /// Sends a message through replica `node` to the replicas in `mask`. Returns the position of
+    /// the first message on `node`.
     fn send(&mut self, node: usize, mask: u8) -> Position {
         let dot = self.replicas[node].stream.next_dot(0);
         self.store(node, dot, mask);
@@ -113,7 +115,7 @@ fn h13_context_without_payload() {
     let mut cluster = Cluster::new();
     let (_, dot) = cluster.send(0, A | B);
     let now_ms = cluster.now_ms;
-    // C merges what A knows, and crashes before it has the payloads.
+    // C merges A's summary and crashes before it fetches the payloads.
     let summary = cluster.replicas[0].stream.summary(now_ms);
     let changes = cluster.replicas[2].stream.merge_settled(&summary, now_ms);
     cluster.replicas[2].commit(changes);
@@ -126,7 +128,7 @@ fn h13_context_without_payload() {
 fn h14_repair_from_corrupt_replica() {
     let mut cluster = Cluster::new();
     let (_, dot) = cluster.send(0, A | B | C);
-    // C's disk loses the row, with the name of the message.
+    // C's disk loses the row, including the message id.
     cluster.replicas[2].messages.clear();
     cluster.replicas[2].meta = cluster.replicas[2].meta.clone().after_corruption(&DotSet::new());
     cluster.apply(Step::Restart { node: 2 });
@@ -200,7 +202,7 @@ fn h06_ack_races_with_lease() {
     cluster.send_request(&mut x, 2);
     cluster.now_ms += LEASE_MS - 10;
     cluster.send_request(&mut y, 1);
-    // The ack comes within its lease.
+    // The ack arrives before its lease expires.
     cluster.settle(0, 0, B | C);
     cluster.now_ms += LEASE_MS / 2;
     cluster.send_request(&mut y, 0);
@@ -234,7 +236,7 @@ fn h27_abandoned_grant_completes() {
     cluster.replicas[0].commit(changes);
     cluster.send_request(&mut y, 0);
     cluster.send_request(&mut y, 2);
-    // The request of X was on its way to B all the time.
+    // X's request to B has been in flight all along.
     cluster.send_request(&mut x, 1);
 }
 
@@ -254,7 +256,7 @@ fn h12_sequence_number_reused() {
     let position = cluster.send(0, A | B | C);
     cluster.lease(1, Purpose::Deliver, position, B | C, 0);
     cluster.settle(0, 0, B | C);
-    // A loses its power before anything of this is on its disk.
+    // A loses power before any of this reaches its disk.
     cluster.replicas[0].messages.clear();
     cluster.replicas[0].meta = StreamMeta::default();
     cluster.apply(Step::Restart { node: 0 });
@@ -270,12 +272,13 @@ fn h12_late_store_from_old_incarnation() {
     let mut cluster = Cluster::new();
     let (wall_ms, dot) = (1, cluster.replicas[0].stream.next_dot(0));
     let late = envelope(dot, wall_ms);
-    // A comes back without the message, and closes the numbers of its earlier boot.
+    // A restarts without the message and closes the unused sequence numbers of its previous
+    // incarnation.
     cluster.apply(Step::Restart { node: 0 });
     let new_dot = cluster.replicas[0].stream.next_dot(0);
     let mut op = store_op(vec![envelope(new_dot, 20)]);
     for n in [1, 2] {
-        // Only B hears that they are closed.
+        // Only B learns that they are closed.
         op.closed = if n == 1 { DotSet::from_iter([dot]) } else { DotSet::new() };
         let (_, changes) = cluster.replicas[n].stream.store(&op, LIMITS, 10, true).unwrap();
         cluster.replicas[n].commit(changes);
@@ -310,7 +313,7 @@ fn h30_delivery_from_single_replica() {
     let position = cluster.send(0, A);
     cluster.lease(0, Purpose::Deliver, position, A | B, 0);
     assert!(cluster.leases.len() == 1, "no message was received");
-    // A never comes back.
+    // A fails permanently.
     let is_pending = |n: usize| cluster.replicas[n].stream.is_pending(Q, position.1);
     assert!(is_pending(1) || is_pending(2), "G1: {} was delivered and then lost", position.1);
 }
@@ -336,7 +339,7 @@ fn h25_late_withdrawal() {
     let counter = cluster.replicas[0].stream.allocate_counter(Q, 0);
     let mut first = cluster.new_request(position, counter);
     cluster.send_request(&mut first, 1);
-    // The request tries again, and wins before the first ballot is withdrawn.
+    // The request is retried and succeeds before the first ballot is withdrawn.
     let counter = cluster.replicas[0].stream.allocate_counter(Q, 0);
     let mut second = LeaseRequest { item: SettleItem { counter, ..first.item }, votes: 0 };
     cluster.send_request(&mut second, 0);
@@ -354,7 +357,7 @@ fn h26_duplicate_request() {
     let mut first = cluster.new_request(position, 1);
     cluster.send_request(&mut first, 0);
     cluster.send_request(&mut first, 1);
-    // Its dispatcher has crashed, and another one runs the same request anew.
+    // The dispatcher crashes, and another one runs the same request again.
     let mut retry = LeaseRequest { votes: 0, ..first };
     retry.item.counter = 2;
     cluster.send_request(&mut retry, 0);
@@ -368,7 +371,8 @@ fn h22_fast_replica_clocks() {
         (cluster.new_request(position, 1), cluster.new_request(position, 5));
     cluster.send_request(&mut first, 0);
     cluster.send_request(&mut first, 1);
-    // They are 1 % fast: to the replicas the lease is over, and its holder's clock has some of it left.
+    // The replicas' clocks run 1% fast, so they consider the lease expired while its holder still
+    // has time left.
     cluster.now_ms += LEASE_MS + LEASE_MS / 100;
     cluster.leases[0].until_ms = cluster.now_ms + LEASE_MS / 100;
     cluster.send_request(&mut second, 0);
@@ -469,7 +473,7 @@ fn h29_dispatcher_lacks_oldest_message() {
             cluster.replicas[n].commit(changes);
         }
     }
-    // B lacks the first of the group, and begins with the second.
+    // B lacks the first message of the group and starts with the second.
     let second = cluster.first_position(1);
     cluster.lease(1, Purpose::Deliver, second, B | C, B | C);
     assert!(cluster.leases.is_empty(), "G2: {} overtook the first message of its group", second.1);
@@ -494,7 +498,7 @@ fn h57_all_stores_corrupt() {
     );
 }
 
-/// The text with which a schedule panics, if it does.
+/// Runs a schedule and returns its panic message, or `None` if it does not panic.
 fn panic_message(run: impl FnOnce()) -> Option<String> {
     let panic = catch_unwind(AssertUnwindSafe(run)).err()?;
     let text = panic.downcast_ref::<String>().cloned();
@@ -511,7 +515,7 @@ fn mutants() {
         {
             assert_eq!(panic_message(run), None, "{name} failed with all rules enabled");
             let violation = without(rule, || panic_message(run)).unwrap_or_default();
-            // It has to be a law of the history, not another assertion or an accident.
+            // The panic must report a violated guarantee, not an unrelated assertion failure.
             let is_violation = violation.starts_with('G') && violation.contains(": ");
             assert!(is_violation, "{name} did not detect that {rule:?} is disabled: {violation:?}");
             println!("{rule:?}: {name}: {violation}");

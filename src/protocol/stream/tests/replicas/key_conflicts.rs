@@ -1,4 +1,4 @@
-//! Sends that compete for one key, and sends that reuse it [F1, F2, R11, R31].
+//! Tests for sends that compete for a key or reuse it [F1, F2, R11, R31].
 
 use super::*;
 use crate::layout::view::{View, ViewId};
@@ -19,7 +19,7 @@ impl Cluster {
         }
     }
 
-    /// Asks some replicas to store a message. Returns whether a majority has it.
+    /// Sends a message to the selected replicas. Returns whether a majority has it.
     pub(super) fn try_store(&mut self, message: &Arc<Envelope>, mask: u8) -> bool {
         let (dot, now_ms) = (message.header.dot, self.now_ms);
         self.attempted.insert(dot);
@@ -28,7 +28,7 @@ impl Cluster {
         votes.filter(|vote| !matches!(vote, StoreVote::KeyInUse { .. })).count() >= MAJORITY
     }
 
-    /// A cluster in which each replica has got one of these messages.
+    /// Returns a cluster in which replica `n` has stored `messages[n]`.
     fn with_race(messages: [&Arc<Envelope>; 3]) -> Self {
         let mut cluster = Self { now_ms: 990, ..Self::new() };
         for (n, message) in messages.into_iter().enumerate() {
@@ -37,7 +37,7 @@ impl Cluster {
         cluster
     }
 
-    /// The replicas that have a message open, as a mask.
+    /// Returns a bit mask of the replicas on which the message is pending.
     fn pending_mask(&self, message: &Envelope) -> u8 {
         (0..3)
             .map(|n| u8::from(self.replicas[n].stream.is_pending(Q, message.header.dot)) << n)
@@ -50,7 +50,8 @@ impl Cluster {
     }
 }
 
-/// C sleeps through the end of the first message and the second send, and reports the first as settled.
+/// C misses both the settlement of the first message and the second send, and later reports the
+/// first message as settled.
 pub(super) fn h39_key_reused_while_replica_offline() {
     let mut cluster = Cluster::new();
     let first = keyed_envelope(7, 1, cluster.now_ms);
@@ -93,7 +94,7 @@ fn r31_window_starts_at_first_attempt_on_all_replicas() {
 
 #[test]
 fn f2_minority_message_yields_to_majority() {
-    // Another content, and the same content in the next period.
+    // The loser has either different content or the same content in the next period.
     for loser in [keyed_envelope(7, 2, 980), keyed_envelope(7, 1, 1_005)] {
         let winner = keyed_envelope(7, 1, 990);
         let mut cluster = Cluster::with_race([&winner, &winner, &loser]);

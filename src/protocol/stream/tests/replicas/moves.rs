@@ -1,9 +1,9 @@
-//! Leases by which the broker moves or reschedules a message [F18, R58].
+//! Tests for the leases that the broker takes to move or reschedule a message [F18, R58].
 
 use super::*;
 
 impl Cluster {
-    /// One message on all replicas, with this delay.
+    /// Returns a cluster with one message, delayed by `delay_ms`, on all replicas.
     fn with_message(delay_ms: u64) -> (Self, Position) {
         let mut cluster = Self::new();
         let dot = cluster.replicas[0].stream.next_dot(0);
@@ -13,7 +13,7 @@ impl Cluster {
         (cluster, (message.header.hlc, dot))
     }
 
-    /// Leases a message to the broker at A and B, and ends that lease there.
+    /// Leases a message to the broker on A and B, then settles the lease there with `action`.
     fn lease_and_settle(&mut self, position: Position, action: SettleAction) {
         for replica in &mut self.replicas[..2] {
             let leases = replica.lease(Q, vec![position], Purpose::Move, LEASE_MS, self.now_ms);
@@ -21,7 +21,7 @@ impl Cluster {
         }
     }
 
-    /// A message whose lease has expired, and which was then moved away.
+    /// Returns a cluster whose message was moved to another queue after its lease expired.
     fn with_moved_message() -> Self {
         let (mut cluster, position) = Self::with_message(0);
         cluster.lease(0, Purpose::Deliver, position, 0b111, 0);

@@ -1,7 +1,7 @@
-//! A redrive that only some replicas know of ends no running lease [R29].
+//! Tests that a redrive known to only some replicas does not release an active lease [R29].
 use super::*;
 
-/// A message that is dead at all replicas.
+/// Returns a cluster with a message that is dead on all replicas.
 fn with_dead_letter() -> (Cluster, Position) {
     let mut cluster = Cluster::new();
     cluster.apply(Step::Send { node: 0, mask: 7 });
@@ -14,7 +14,8 @@ fn with_dead_letter() -> (Cluster, Position) {
     (cluster, position)
 }
 
-/// A and B redrive a message and lease it. C misses both, and learns of the redrive by repair.
+/// Returns a cluster in which A and B redrove and leased a message. C missed both and learned of
+/// the redrive through repair.
 fn with_missed_redrive() -> (Cluster, SettleItem) {
     let (mut cluster, position) = with_dead_letter();
     cluster.apply(Step::Redrive { node: 0, mask: 3 });
@@ -38,7 +39,8 @@ fn r29_replica_that_copied_redrive_accepts_ack_of_active_lease() {
     assert_eq!(cluster.settle_at(2, ack), SettleVote::Accepted);
 }
 
-/// A consumer holds a dead letter. C misses the extension of the lease, and so counts a redrive.
+/// A consumer has leased a dead letter. C misses the lease extension and therefore accepts a
+/// redrive.
 #[test]
 fn r29_redrive_after_missed_extension_keeps_lease() {
     let (mut cluster, position) = with_dead_letter();

@@ -1,4 +1,5 @@
-//! A request that only a minority granted leaves nothing behind that hinders the holder of a lease.
+//! Tests that a request granted by only a minority leaves no state that affects the actual lease
+//! holder.
 use super::*;
 
 fn lease_op(item: SettleItem) -> LeaseOp {
@@ -16,7 +17,7 @@ fn lease_op(item: SettleItem) -> LeaseOp {
     }
 }
 
-/// A request asks these replicas for a message.
+/// Sends a lease request for a message to the given replicas.
 fn request_lease(
     cluster: &mut Cluster,
     position: Position,
@@ -51,14 +52,15 @@ fn with_one_message() -> (Cluster, Position) {
     (cluster, position)
 }
 
-/// X holds a message by grants of A and B. Y asks for it, is granted it by C alone, and withdraws. A goes
-/// away, and X acknowledges within its lease: B and C are a majority.
+/// X has a lease granted by A and B. Y requests the same message, gets a grant only from C, and
+/// withdraws. A goes offline, and X acknowledges within its lease, so B and C must form the
+/// majority.
 #[test]
 fn b5_withdrawn_grant_does_not_block_ack_of_active_lease() {
     for reaches_c in [true, false] {
         let (mut cluster, position) = with_one_message();
         let x = request_lease(&mut cluster, position, 1, &[0, 1]);
-        // Y's request reaches C before its withdrawal, or never.
+        // Y's request reaches C either before its withdrawal or not at all.
         let y =
             request_lease(&mut cluster, position, 2, if reaches_c { &[0, 1, 2] } else { &[0, 1] });
         settle_on(&mut cluster, y, SettleAction::Withdraw, &[0, 1, 2]);
@@ -75,9 +77,9 @@ fn r25_request_arriving_after_its_withdrawal_is_rejected() {
     assert_eq!(cluster.lease_at(2, &lease_op(late)), LeaseVote::LowBallot { above: 2 });
 }
 
-/// X held a message by grants of A and B until its lease ran out; W has held it since, by B and C, and gave
-/// it back as failed. Y is granted it by C alone, and withdraws. X's acknowledgement comes far too late: A
-/// knows of no other lease, and C has to remember W's.
+/// X had a lease from A and B that expired. W then leased the message from B and C and released it
+/// as failed. Y gets a grant only from C and withdraws. When X's acknowledgement finally arrives, A
+/// knows of no later lease, so C must remember W's.
 #[test]
 fn b5_withdrawal_restores_previous_lease() {
     let (mut cluster, position) = with_one_message();
@@ -96,8 +98,8 @@ fn b5_withdrawal_restores_previous_lease() {
     assert_eq!(failures, (0, 1), "that consumer's failure should still count");
 }
 
-/// X holds a message by grants of A and B. C is new, and has granted it to Y when it copies their leases;
-/// no other replica did, and Y withdraws.
+/// X has a lease granted by A and B. C is a new replica and has already granted the message to Y
+/// when it copies their leases. No other replica grants Y's request, so Y withdraws.
 #[test]
 fn r49_copied_lease_survives_withdrawal_of_local_grant() {
     for should_restart in [false, true] {
