@@ -7,7 +7,7 @@ use super::clock::Clock;
 use super::ids::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The smallest offset that is reported as skew. Clocks synchronized by NTP differ by far less.
@@ -15,6 +15,12 @@ const SKEW_SECONDS_MIN: u64 = 5;
 /// The start of 2026. A clock that shows an earlier time was never set, and is left out of the
 /// median.
 const VALID_WALL_MS_MIN: u64 = 1_767_225_600_000;
+
+/// How long a clock that steps away from the cluster time keeps its previous vote. Members read
+/// each other's clocks every second.
+const STEP_DELAY_MS: u64 = 3_000;
+/// Marks an offset or a time that is not set.
+const UNSET: i64 = i64::MAX;
 
 /// A [`Clock`] that replaces the local wall time with the cluster's.
 ///
@@ -27,26 +33,89 @@ pub struct ClusterClock {
     /// The median is the local wall clock's offset, clamped to `low..=high`.
     low: AtomicI64,
     high: AtomicI64,
-    /// The median of the peer offsets, used when the local clock is left out. `i64::MAX` if there
-    /// are none.
+    /// The median of the peer offsets, used when the local clock is left out.
     peer_median: AtomicI64,
     /// Whether the other members include the local clock in their median.
     is_member: AtomicBool,
+    /// The offset that the local clock votes for.
+    vote: AtomicI64,
+    /// The boottime at which a step of the local clock was detected, while its vote is delayed.
+    stepped_at_ms: AtomicI64,
+    /// The number of other members, whether or not their clocks are known.
+    peer_count: AtomicUsize,
+    /// A lower bound of the cluster time, as an offset. See [`Self::set_floor`].
+    floor: AtomicI64,
+    /// While the known clocks are an even number and others are missing, the upper median is the
+    /// local clock's offset, clamped to `high..=tie_high`. `i64::MIN` otherwise.
+    tie_high: AtomicI64,
 }
 
 impl ClusterClock {
     /// Creates a clock that follows the local wall clock until a peer's clock is observed.
     #[must_use]
     pub fn new(local: Arc<dyn Clock>) -> Arc<Self> {
-        let (low, high) = (AtomicI64::new(i64::MIN), AtomicI64::new(i64::MAX));
-        let (peer_median, is_member) = (AtomicI64::new(i64::MAX), AtomicBool::new(true));
-        Arc::new(Self { local, peer_offsets: Mutex::default(), low, high, peer_median, is_member })
+        Arc::new(Self {
+            local,
+            peer_offsets: Mutex::default(),
+            low: AtomicI64::new(i64::MIN),
+            high: AtomicI64::new(i64::MAX),
+            peer_median: AtomicI64::new(UNSET),
+            is_member: AtomicBool::new(true),
+            vote: AtomicI64::new(UNSET),
+            stepped_at_ms: AtomicI64::new(UNSET),
+            peer_count: AtomicUsize::new(0),
+            floor: AtomicI64::new(i64::MIN),
+            tie_high: AtomicI64::new(i64::MIN),
+        })
     }
 
-    /// Returns the local wall time, which is the value reported to other members.
+    /// Returns the local clock's vote, in ms. This is the value reported to other members.
     #[must_use]
     pub fn local_wall_ms(&self) -> u64 {
-        self.local.wall_ms()
+        self.local_vote_ms(self.boottime_ms())
+    }
+
+    /// Returns the local wall time, except that a step away from the cluster time takes effect only
+    /// after [`STEP_DELAY_MS`]. Otherwise it could form a majority with an outdated reading of
+    /// another clock that has just been corrected [F24].
+    fn local_vote_ms(&self, boottime_ms: u64) -> u64 {
+        let wall_ms = self.local.wall_ms();
+        let (offset, vote) = (diff_ms(wall_ms, boottime_ms), self.vote.load(Ordering::Relaxed));
+        let has_peers = self.peer_median.load(Ordering::Relaxed) != UNSET;
+        if has_peers
+            && vote != UNSET
+            && is_skewed(offset, vote)
+            && !is_skewed(vote, self.median(vote))
+        {
+            let now_ms = boottime_ms.cast_signed();
+            let stepped_at_ms = self.stepped_at_ms.fetch_min(now_ms, Ordering::Relaxed).min(now_ms);
+            if now_ms.abs_diff(stepped_at_ms) < STEP_DELAY_MS {
+                return boottime_ms.saturating_add_signed(vote);
+            }
+        }
+        self.vote.store(offset, Ordering::Relaxed);
+        self.stepped_at_ms.store(UNSET, Ordering::Relaxed);
+        wall_ms
+    }
+
+    /// Sets a cluster time, in ms, that this node stored before it restarted.
+    ///
+    /// A restarted node may know only two of three clocks, and one of them may be wrong. It then
+    /// takes the earlier one, unless only the later one is past this time [F24].
+    pub fn set_floor(&self, wall_ms: u64) {
+        self.floor.store(diff_ms(wall_ms, self.boottime_ms()), Ordering::Relaxed);
+    }
+
+    /// Returns the median of the peers' offsets and the given local one.
+    fn median(&self, local_offset: i64) -> i64 {
+        // `clamp` would panic if the bounds were out of order, which can happen while another
+        // thread is updating them.
+        let high = self.high.load(Ordering::Relaxed);
+        let lower = local_offset.max(self.low.load(Ordering::Relaxed)).min(high);
+        let upper = local_offset.max(high).min(self.tie_high.load(Ordering::Relaxed));
+        let floor = self.floor.load(Ordering::Relaxed);
+        let is_too_early = |offset| offset < floor && is_skewed(offset, floor);
+        if is_too_early(lower) && !is_too_early(upper) { upper } else { lower }
     }
 
     /// Records a member's wall time, which was read at some local boottime within `read_at` (in
@@ -88,6 +157,7 @@ impl ClusterClock {
 
     /// Forgets the clocks of all nodes that are not in `members`.
     pub fn retain_members(&self, members: &BTreeSet<NodeId>) {
+        self.peer_count.store(members.len(), Ordering::Relaxed);
         self.update(|offsets| offsets.retain(|member, _| members.contains(member)));
     }
 
@@ -102,7 +172,7 @@ impl ClusterClock {
     /// less than five seconds.
     #[must_use]
     pub fn offset_seconds(&self) -> i64 {
-        let offset = diff_ms(self.local_wall_ms(), self.wall_ms()) / 1_000;
+        let offset = diff_ms(self.local.wall_ms(), self.wall_ms()) / 1_000;
         if offset.unsigned_abs() < SKEW_SECONDS_MIN { 0 } else { offset }
     }
 
@@ -116,10 +186,14 @@ impl ClusterClock {
         sorted.sort_unstable();
         let middle = sorted.len() / 2;
         let peer_median = sorted.get(sorted.len().saturating_sub(1) / 2);
-        self.peer_median.store(peer_median.copied().unwrap_or(i64::MAX), Ordering::Relaxed);
+        self.peer_median.store(peer_median.copied().unwrap_or(UNSET), Ordering::Relaxed);
         let low = middle.checked_sub(1).and_then(|below| sorted.get(below));
         self.low.store(low.copied().unwrap_or(i64::MIN), Ordering::Relaxed);
         self.high.store(sorted.get(middle).copied().unwrap_or(i64::MAX), Ordering::Relaxed);
+        let is_tied =
+            sorted.len() % 2 == 1 && sorted.len() < self.peer_count.load(Ordering::Relaxed);
+        let above = sorted.get(middle + 1).copied().unwrap_or(i64::MAX);
+        self.tie_high.store(if is_tied { above } else { i64::MIN }, Ordering::Relaxed);
     }
 }
 
@@ -129,6 +203,11 @@ fn offset_bounds(wall_ms: u64, read_at: &RangeInclusive<u64>) -> (i64, i64) {
     (earliest, diff_ms(wall_ms, *read_at.start()).max(earliest))
 }
 
+/// Returns whether two offsets differ by enough to count as skew.
+fn is_skewed(a: i64, b: i64) -> bool {
+    a.abs_diff(b) >= SKEW_SECONDS_MIN * 1_000
+}
+
 /// Returns `a - b` as a signed value.
 fn diff_ms(a: u64, b: u64) -> i64 {
     a.cast_signed().saturating_sub(b.cast_signed())
@@ -136,18 +215,15 @@ fn diff_ms(a: u64, b: u64) -> i64 {
 
 impl Clock for ClusterClock {
     fn wall_ms(&self) -> u64 {
-        let (boottime_ms, local_ms) = (self.boottime_ms(), self.local_wall_ms());
+        let boottime_ms = self.boottime_ms();
+        let local_ms = self.local_vote_ms(boottime_ms);
         if local_ms < VALID_WALL_MS_MIN || !self.is_member.load(Ordering::Relaxed) {
             return match self.peer_median.load(Ordering::Relaxed) {
-                i64::MAX => local_ms,
+                UNSET => local_ms,
                 offset => boottime_ms.saturating_add_signed(offset),
             };
         }
-        let local_offset = diff_ms(local_ms, boottime_ms);
-        // `clamp` would panic if the bounds were out of order, which can happen while another
-        // thread is updating them.
-        let low = local_offset.max(self.low.load(Ordering::Relaxed));
-        boottime_ms.saturating_add_signed(low.min(self.high.load(Ordering::Relaxed)))
+        boottime_ms.saturating_add_signed(self.median(diff_ms(local_ms, boottime_ms)))
     }
 
     fn boottime_ms(&self) -> u64 {
@@ -167,14 +243,29 @@ mod tests {
     const NOW: u64 = 1_780_000_000_000;
     const DAY: u64 = 86_400_000;
 
-    /// A wall clock that the test sets. Its boottime is fixed at one second.
-    struct ManualClock(AtomicU64);
+    /// A wall clock that the test sets. Its boottime starts at one second.
+    struct ManualClock {
+        wall_ms: AtomicU64,
+        boottime_ms: AtomicU64,
+    }
+
+    impl ManualClock {
+        fn new(wall_ms: u64) -> Arc<Self> {
+            Arc::new(Self { wall_ms: wall_ms.into(), boottime_ms: 1_000.into() })
+        }
+
+        fn advance(&self, ms: u64) {
+            self.wall_ms.fetch_add(ms, Ordering::Relaxed);
+            self.boottime_ms.fetch_add(ms, Ordering::Relaxed);
+        }
+    }
+
     impl Clock for ManualClock {
         fn wall_ms(&self) -> u64 {
-            self.0.load(Ordering::Relaxed)
+            self.wall_ms.load(Ordering::Relaxed)
         }
         fn boottime_ms(&self) -> u64 {
-            1_000
+            self.boottime_ms.load(Ordering::Relaxed)
         }
         fn kernel_boot_id(&self) -> u64 {
             0
@@ -184,7 +275,7 @@ mod tests {
     /// Returns the cluster time on a member whose clock shows `walls[0]` and that has observed the
     /// remaining values on its peers.
     fn median(walls: &[u64]) -> u64 {
-        let clock = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(walls[0]))));
+        let clock = ClusterClock::new(ManualClock::new(walls[0]));
         for (index, wall_ms) in walls.iter().enumerate().skip(1) {
             clock.observe(NodeId(index as u64), *wall_ms, &(1_000..=1_000));
         }
@@ -217,7 +308,7 @@ mod tests {
     #[test]
     fn f24_non_member_uses_member_clocks_only() {
         let walls = [NOW - DAY, NOW, NOW + 1];
-        let clock = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(NOW - DAY))));
+        let clock = ClusterClock::new(ManualClock::new(NOW - DAY));
         for (member, wall_ms) in (1..).zip(walls) {
             clock.observe(NodeId(member), wall_ms, &(1_000..=1_000));
         }
@@ -228,22 +319,62 @@ mod tests {
 
     #[test]
     fn local_clock_jump_is_outvoted_and_reported() {
-        let local = Arc::new(ManualClock(AtomicU64::new(NOW)));
+        let local = ManualClock::new(NOW);
         let clock = ClusterClock::new(local.clone());
         clock.observe(NodeId(1), NOW - 3, &(1_000..=1_000));
         clock.observe(NodeId(2), NOW + 3, &(1_000..=1_000));
         assert_eq!((clock.wall_ms(), clock.offset_seconds()), (NOW, 0));
-        local.0.store(NOW - DAY, Ordering::Relaxed);
-        assert_eq!((clock.wall_ms(), clock.offset_seconds()), (NOW - 3, -86_399));
-        local.0.store(NOW + DAY, Ordering::Relaxed);
-        assert_eq!((clock.wall_ms(), clock.local_wall_ms()), (NOW + 3, NOW + DAY));
+        local.wall_ms.store(NOW - DAY, Ordering::Relaxed);
+        assert_eq!((clock.wall_ms(), clock.offset_seconds()), (NOW, -86_400));
+        local.advance(STEP_DELAY_MS);
+        let now = NOW + STEP_DELAY_MS;
+        assert_eq!((clock.wall_ms(), clock.offset_seconds()), (now - 3, -86_399));
+        local.wall_ms.store(now + DAY, Ordering::Relaxed);
+        assert_eq!((clock.wall_ms(), clock.local_wall_ms()), (now + 3, now + DAY));
         clock.retain_members(&BTreeSet::new());
-        assert_eq!(clock.wall_ms(), NOW + DAY, "removed members are left out of the median");
+        assert_eq!(clock.wall_ms(), now + DAY, "removed members are left out of the median");
+    }
+
+    /// Only one clock is wrong at any time, but this node has not yet seen the peer's correction.
+    #[test]
+    fn f24_step_does_not_form_majority_with_outdated_reading() {
+        let local = ManualClock::new(NOW);
+        let clock = ClusterClock::new(local.clone());
+        clock.observe(NodeId(1), NOW, &(1_000..=1_000));
+        clock.observe(NodeId(2), NOW + DAY, &(1_000..=1_000));
+        assert_eq!(clock.wall_ms(), NOW);
+        local.wall_ms.store(NOW + 2 * DAY, Ordering::Relaxed);
+        assert_eq!((clock.wall_ms(), clock.local_wall_ms()), (NOW, NOW));
+        local.advance(1_000);
+        clock.observe(NodeId(2), NOW + 1_000, &(2_000..=2_000));
+        local.advance(STEP_DELAY_MS);
+        assert_eq!(clock.wall_ms(), NOW + 1_000 + STEP_DELAY_MS);
+        assert_eq!(clock.local_wall_ms(), clock.wall_ms() + 2 * DAY);
+    }
+
+    #[test]
+    fn f24_stored_time_breaks_tie_while_a_clock_is_missing() {
+        for (walls, floor, peer_count, expected) in [
+            ([NOW, NOW - DAY], NOW - 60_000, 2, NOW),
+            ([NOW, NOW + DAY], NOW - 60_000, 2, NOW),
+            // The stored time is ahead of both clocks.
+            ([NOW, NOW + DAY], NOW + 2 * DAY, 2, NOW),
+            // No clock is missing, so both members must take the same one.
+            ([NOW, NOW + DAY], NOW + DAY, 1, NOW),
+        ] {
+            for (local, peer) in [(walls[0], walls[1]), (walls[1], walls[0])] {
+                let clock = ClusterClock::new(ManualClock::new(local));
+                clock.set_floor(floor);
+                clock.retain_members(&(1..=peer_count).map(NodeId).collect());
+                clock.observe(NodeId(1), peer, &(1_000..=1_000));
+                assert_eq!(clock.wall_ms(), expected, "local {local}, peer {peer}, floor {floor}");
+            }
+        }
     }
 
     #[test]
     fn slow_response_adjusts_estimate_minimally() {
-        let clock = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(NOW + DAY))));
+        let clock = ClusterClock::new(ManualClock::new(NOW + DAY));
         clock.observe(NodeId(1), NOW, &(0..=2_000));
         assert_eq!(clock.wall_ms(), NOW, "the estimate starts at the midpoint of the range");
         clock.observe(NodeId(1), NOW + 500, &(0..=2_000));
@@ -259,10 +390,10 @@ mod tests {
     #[test]
     fn f24_offline_member_clock_is_learned_from_peers() {
         let (correct, behind) = (NOW, NOW - DAY);
-        let first = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(correct))));
+        let first = ClusterClock::new(ManualClock::new(correct));
         first.observe(NodeId(2), behind, &(1_000..=1_000));
         first.observe(NodeId(3), correct, &(1_000..=1_000));
-        let second = ClusterClock::new(Arc::new(ManualClock(AtomicU64::new(behind))));
+        let second = ClusterClock::new(ManualClock::new(behind));
         second.observe(NodeId(1), correct, &(1_000..=1_000));
         assert_eq!((first.wall_ms(), second.wall_ms()), (correct, behind));
         for (member, wall_ms) in first.peer_times(|member| member == NodeId(3)) {

@@ -24,6 +24,7 @@ pub mod recovery;
 mod seeds;
 mod start_error;
 mod starts;
+mod startup;
 mod store_init;
 pub mod telemetry;
 mod wiring;

@@ -136,7 +136,7 @@ fn planned_sizes(seed: u64) -> &'static [usize] {
 }
 
 /// Returns how many nodes bootstrap the cluster. The other nodes join while clients work.
-/// `SIM_BORN` overrides the result.
+/// `SIM_INITIAL_MEMBERS` overrides the result.
 fn initial_member_count(seed: u64, nodes: usize) -> usize {
     let default = match seed % 8 {
         _ if !planned_sizes(seed).is_empty() => 1,
@@ -144,7 +144,7 @@ fn initial_member_count(seed: u64, nodes: usize) -> usize {
         6 => 2,
         _ => nodes,
     };
-    env_number("SIM_BORN").map_or(default, |count| count as usize).min(nodes)
+    env_number("SIM_INITIAL_MEMBERS").map_or(default, |count| count as usize).min(nodes)
 }
 
 /// Returns whether a majority of the clocks stays accurate, which holds for three seeds in four.
@@ -438,15 +438,16 @@ fn seeds() {
 }
 
 /// Runs seeds outside the default range that exposed rare bugs: a purge that only one replica
-/// applied (331), a keyed publish on a node with an outdated layout (459), a layout change that
-/// waited for lost members (1415), and a data directory from before its node joined (1613).
+/// applied (331), a keyed publish on a node with an outdated layout (459), a restart with one
+/// wrong clock and one unknown clock (513), a layout change that waited for lost members (1415),
+/// and a data directory from before its node joined (1613).
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
 fn seeds_that_once_failed() {
     if env_number("SIM_SEED").is_some() {
         return;
     }
-    for seed in [331, 459, 1_415, 1_613] {
+    for seed in [331, 459, 513, 1_415, 1_613] {
         let report = run_in_subprocess(seed, &[]);
         assert!(report.violations.is_empty(), "{report:#?}");
     }

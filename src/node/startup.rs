@@ -1,0 +1,131 @@
+//! The state that a node loads from its store at startup.
+
+use super::deps::NodeDeps;
+use super::identity::{self, NodeIdentity, Stamp};
+use super::start_error::StartError;
+use super::store_init::{check_keys, handle_corruption, initial_state};
+use crate::config::Settings;
+use std::sync::Arc;
+use tertulia_base::clock::ServiceClock;
+use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::env::Clock;
+use tertulia_base::hlc::HlcClock;
+use tertulia_base::ids::{Incarnation, NodeId};
+use tertulia_metadata::Catalog;
+use tertulia_protocol::layout::bootstrap::BootstrapState;
+use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
+use tertulia_replication::replica::corruption::CorruptionTracker;
+use tertulia_security::Keys;
+use tertulia_store::{OpenStore, RowOp, Store, StoreOptions, Table, WriteClass};
+
+/// The node's state after its store is opened, used for the rest of startup.
+pub(super) struct StartupState {
+    pub identity: NodeIdentity,
+    /// Whether the store was created by this start.
+    pub is_fresh: bool,
+    /// See [`NodeDeps::replaces`].
+    pub replaces: Option<NodeId>,
+    /// Whether previously durable data that peers may rely on is missing.
+    pub has_data_loss: bool,
+    /// The current start.
+    pub start: NodeStart,
+    /// The starts that peers may know about.
+    pub starts: StartHistory,
+    pub bootstrap_state: BootstrapState,
+    pub incarnation: Incarnation,
+    pub store: Store,
+    /// The committed records in the local store.
+    pub catalog: Arc<Catalog>,
+    pub service_clock: Arc<ServiceClock>,
+    /// The wall time that the members agree on.
+    pub clock: Arc<ClusterClock>,
+    pub hlc: Arc<HlcClock>,
+    /// Tracks the streams that are corrupt on this node's disk.
+    pub corruption: Arc<CorruptionTracker>,
+}
+
+impl StartupState {
+    /// Reads the node's own rows, advances the incarnation and starts the store. Also returns the
+    /// rows that record the new incarnation.
+    pub(super) fn new(
+        (open, catalog): (OpenStore, Arc<Catalog>),
+        (deps, system_clock, clock): (&NodeDeps, Arc<dyn Clock>, Arc<ClusterClock>),
+        settings: &Settings,
+        keys: &Keys,
+    ) -> Result<(Self, Vec<RowOp>), StartError> {
+        let identity = match open.get(Table::Node, NodeIdentity::KEY)? {
+            Some(row) => NodeIdentity::read(&row)?,
+            None => NodeIdentity {
+                node: NodeId((*deps.rng).u64()),
+                secret_id: keys.id(),
+                cluster_name: settings.cluster.name.clone(),
+            },
+        };
+        let bootstrap_state = match open.get(Table::Node, identity::BOOTSTRAP_STATE_KEY)? {
+            Some(row) => identity::read_bootstrap_state(&row)?,
+            None => BootstrapState::Waiting,
+        };
+        check_keys(&identity, settings, keys, &bootstrap_state, &catalog)?;
+        let bootstrap_state =
+            initial_state(bootstrap_state, identity.node, settings, deps.replaces.is_some())?;
+        let mut rows = vec![identity.put(), identity::put_bootstrap_state(&bootstrap_state)];
+        let data_loss =
+            handle_corruption(identity.node, &open, &catalog, &bootstrap_state, &mut rows)?;
+        let last = match open.get(Table::Node, Stamp::KEY)? {
+            Some(row) => Some(Stamp::read(&row)?),
+            None => None,
+        };
+        // Incrementing is not enough: a directory restored from a backup would reuse incarnations,
+        // and old receipts and ids would match new messages.
+        let next = last.map_or(0, |stamp| stamp.incarnation.0) + 1;
+        let incarnation = Incarnation(next.max(system_clock.wall_ms() / 1_000));
+        let start = NodeStart { incarnation, nonce: (*deps.rng).u64(), commit: 0 };
+        let starts = identity::read_starts(open.get(Table::Node, identity::STARTS_KEY)?)?;
+        let starts =
+            starts.after_restart(last.as_ref().map(|last| (last.incarnation, last.commit)), start);
+        rows.push(identity::put_starts(&starts));
+        let service_clock =
+            Arc::new(ServiceClock::resume(system_clock, last.map(|stamp| stamp.service)));
+        clock.set_floor(last.map_or(0, |stamp| stamp.hlc.wall_ms));
+        let hlc = Arc::new(HlcClock::new(clock.clone(), identity.node, last.map(|it| it.hlc)));
+        let stamp = {
+            let (service_clock, hlc) = (service_clock.clone(), hlc.clone());
+            Arc::new(move |commit| {
+                Stamp { incarnation, commit, service: service_clock.stamp(), hlc: hlc.last() }.put()
+            })
+        };
+        let options = StoreOptions { reserve_bytes: settings.store.reserve_bytes, stamp };
+        let store = open.start(&*deps.spawn, options, last.map_or(0, |stamp| stamp.commit));
+        let (is_fresh, corruption) = (last.is_none(), CorruptionTracker::open(&store)?);
+        rows.extend(corruption.record_lost(&data_loss.streams));
+        let startup = Self {
+            identity,
+            is_fresh,
+            replaces: deps.replaces,
+            has_data_loss: data_loss.has_data_loss,
+            start,
+            starts,
+            bootstrap_state,
+            incarnation,
+            store,
+            catalog,
+            service_clock,
+            clock,
+            hlc,
+            corruption,
+        };
+        Ok((startup, rows))
+    }
+
+    /// Durably writes `rows`.
+    ///
+    /// # Errors
+    /// Returns [`StartError::Unusable`] if the write fails.
+    pub(super) async fn put(&self, rows: Vec<RowOp>) -> Result<(), StartError> {
+        let unusable = |error: &dyn std::fmt::Display| StartError::Unusable(error.to_string());
+        let bytes = rows.iter().map(RowOp::bytes).sum();
+        let admission = self.store.admit(WriteClass::Reserve, bytes).map_err(|e| unusable(&e))?;
+        self.store.submit(admission, rows).await.map_err(|e| unusable(&e))?;
+        Ok(())
+    }
+}
