@@ -100,7 +100,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests start a process with complete replicas and one of
     /// them disabled.
-    COORDINATION: 16 = {
+    COORDINATION: 17 = {
         /// A vote counts only if it comes from the node that the request was sent to.
         OnlyReplicasVote = "R1",
         /// A replica with a corrupt copy of a stream does not vote on the stream until it has
@@ -116,6 +116,8 @@ rules! {
         ReleaseUndeliveredLeases = "R25",
         /// A queue is reported as empty only after a majority has been queried.
         EmptyRequiresMajority = "R26",
+        /// A read fails if a replica reports a layout that the coordinator does not have.
+        ReadsRequireCurrentLayout = "F27",
         /// A keyed publish is evaluated against the latest set of readers.
         KeyedPublishSeesAllReaders = "R36",
         /// A node that does not replicate a stream gives no evidence about it.

@@ -22,9 +22,9 @@ use tokio::sync::watch;
 const COPIED_KEY: &[u8] = b"copied";
 /// Key of the start version of the last change for which this node removed its stale data as a new
 /// replica.
-const CHANGE_CLEANUP_KEY: &[u8] = b"room";
+const CHANGE_CLEANUP_KEY: &[u8] = b"change-cleanup";
 /// Key of the version in which this node rejoined, written once it has removed its stale data.
-const REJOIN_CLEANUP_KEY: &[u8] = b"back";
+const REJOIN_CLEANUP_KEY: &[u8] = b"rejoin-cleanup";
 /// Version of the row format.
 const FORMAT: u8 = 1;
 
@@ -217,7 +217,7 @@ impl Layouts {
     }
 
     /// Activates a layout that is decided and locally durable. An older layout is ignored.
-    pub(super) fn activate(&self, record: &Record) {
+    pub fn activate(&self, record: &Record) {
         let Some(layout) = layout_of(record) else { return };
         let copied_count = |layout: &Layout| layout.change.as_ref().map_or(0, |it| it.copied.len());
         self.current.send_if_modified(|current| {

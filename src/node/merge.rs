@@ -111,7 +111,7 @@ impl Peer for RepairSource {
             let request = postcard::from_bytes(&body).ok().filter(|_| kind == REPAIR_CALL);
             let mut response = replica.handle_repair(request.ok_or(CallError::NotSent)?).await;
             match &mut response {
-                RepairResponse::Summary(summary) if has_data_loss => {
+                RepairResponse::Summary(summary, _) if has_data_loss => {
                     summary.context = DotSet::new()
                 }
                 RepairResponse::Keyed(_, facts) if has_data_loss => {

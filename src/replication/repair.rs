@@ -17,44 +17,37 @@ mod salvage;
 pub mod schedule;
 pub(super) mod scrub;
 mod scrubber;
+mod serve;
 pub(super) mod wire;
 
 use super::quorum::coordinator::{Coordinator, StreamRef};
 use super::quorum::peers::CallError;
 use super::replica::Replica;
 use super::replica::rows::ROW_BYTES;
-use super::replica::scan;
 use super::replica::settings;
 use super::replica::stream_cell::StreamCell;
 pub use pull::PeerCopy;
 use pull::defer_rejection;
 pub use scrubber::ScrubSettings;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tertulia_base::env::blocking;
-use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
-use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
+use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::limits::PULL_BYTES_MAX;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::{Change, ReplicaError};
-use tertulia_protocol::stream::{Position, RepairMessage, Stream};
+use tertulia_protocol::stream::{RepairMessage, Stream};
 use tertulia_store::WriteClass;
 use tokio::sync::{Mutex, Semaphore};
 pub use wire::{RepairRequest, RepairResponse};
 
 /// The timeout for one repair call.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of positions scanned at a time for a pull. Finding a position costs as much as
-/// reading its message.
-const SCAN_PAGE_SIZE: usize = 64;
-/// Maximum pages scanned for one response, which matters when the requested messages are sparse.
-const SCAN_PAGES_MAX: usize = 64;
 /// Maximum keyed messages per response.
 const FACTS_MAX: usize = 2_048;
 /// Maximum keyed messages requested per call.
 const PULL_IDS_MAX: usize = 2_048;
-/// Maximum intervals of sequence numbers per response.
-const GAPS_MAX: usize = 65_536;
 /// Maximum attempts per response.
 pub(super) const ATTEMPTS_MAX: usize = 1_024;
 
@@ -75,232 +68,7 @@ impl From<CallError> for RepairError {
     }
 }
 
-fn reader_progress(stream: &Stream, reader: SubscriptionId) -> RepairResponse {
-    stream.reader_progress(reader).map_or(RepairResponse::Rejected, RepairResponse::Progress)
-}
-
 impl Replica {
-    /// Handles a repair request from another replica. Everything in the response is durable on this
-    /// node.
-    pub async fn handle_repair(&self, request: RepairRequest) -> RepairResponse {
-        let result = match request {
-            RepairRequest::Compare(peer, digests) => self.compare(peer, digests).await,
-            RepairRequest::Summary(stream) => {
-                self.query_stream(stream, |s, now_ms| {
-                    RepairResponse::Summary(Box::new(s.summary(now_ms)))
-                })
-                .await
-            }
-            RepairRequest::Settled(stream, ids) => {
-                self.query_stream(stream, |s, _| RepairResponse::Settled(s.are_settled(&ids))).await
-            }
-            RepairRequest::CanForget(stream, messages) => {
-                let query = |s: &mut Stream, now_ms| {
-                    RepairResponse::Settled(s.vote_on_retirement(&messages, now_ms))
-                };
-                self.query_stream(stream, query).await
-            }
-            RepairRequest::NotPending(stream, reader, dots) => {
-                self.query_stream(stream, |s, _| {
-                    RepairResponse::Settled(s.are_not_pending(reader, &dots))
-                })
-                .await
-            }
-            RepairRequest::Set(stream) => {
-                self.query_stream(stream, |s, _| RepairResponse::Set((**s.subscriptions()).clone()))
-                    .await
-            }
-            RepairRequest::Keyed(stream, bucket, after) => {
-                self.query_stream(stream, |s, _| {
-                    let facts = s.keyed_summaries(bucket, after, FACTS_MAX);
-                    RepairResponse::Keyed(s.subscriptions().fingerprint(), facts)
-                })
-                .await
-            }
-            RepairRequest::Attempts(stream, reader, dots) => {
-                self.query_stream(stream, |s, _| {
-                    RepairResponse::Attempts(s.export_attempts(reader, &dots, ATTEMPTS_MAX))
-                })
-                .await
-            }
-            RepairRequest::Holds(stream, ids) => {
-                let holdings =
-                    |s: &Stream| ids.iter().map(|id| s.is_known(Dot::Keyed(*id))).collect();
-                self.query_stream(stream, |s, _| RepairResponse::Settled(holdings(s))).await
-            }
-            RepairRequest::Conflicts(stream, conflicts) => {
-                let holdings = |s: &Stream| conflicts.iter().map(|it| s.key_occupant(it)).collect();
-                self.query_stream(stream, |s, _| RepairResponse::Holdings(holdings(s))).await
-            }
-            RepairRequest::SetVersion(stream) => {
-                self.query_stream(stream, |s, _| {
-                    RepairResponse::SetVersion(s.subscriptions().version)
-                })
-                .await
-            }
-            RepairRequest::Leases(stream, reader, after) => {
-                self.query_stream(stream, |s, now_ms| {
-                    RepairResponse::Leases(s.lease_snapshot(reader, after, ATTEMPTS_MAX, now_ms))
-                })
-                .await
-            }
-            RepairRequest::Progress(stream, reader) => {
-                self.query_stream(stream, |s, _| reader_progress(s, reader)).await
-            }
-            RepairRequest::Gaps(stream, below) => {
-                self.query_stream(stream, |s, _| RepairResponse::Gaps(s.gaps(&below, GAPS_MAX)))
-                    .await
-            }
-            RepairRequest::Incarnations(stream, route) => {
-                self.query_stream(stream, |s, _| {
-                    RepairResponse::Incarnations(s.incarnation_ranges(route))
-                })
-                .await
-            }
-            RepairRequest::Slots(peer, digests) => self.handle_slots(peer, &digests),
-            RepairRequest::Verify(stream, after) => self.handle_verify(stream, after).await,
-            RepairRequest::Idle(streams) => self.handle_idle(streams).await,
-            RepairRequest::Pull(stream, dots, after) => self.serve_pull(stream, dots, after).await,
-            RepairRequest::PullKeyed(stream, ids) => self.serve_pull_keyed(stream, &ids).await,
-        };
-        result.unwrap_or(RepairResponse::Rejected)
-    }
-
-    /// Returns the cell of a stream, provided that this node replicates it and its copy is not
-    /// corrupt [R1].
-    async fn cell_for_repair(&self, stream: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
-        self.check_healthy(stream)?;
-        self.cell(stream).await
-    }
-
-    async fn query_stream(
-        &self,
-        stream: Generation,
-        f: impl FnOnce(&mut Stream, u64) -> RepairResponse,
-    ) -> Result<RepairResponse, ReplicaError> {
-        let cell = self.cell_for_repair(stream).await?;
-        let response = self.with_state(&cell, |stream, now_ms| f(stream, now_ms));
-        self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
-        Ok(response)
-    }
-
-    async fn compare(
-        &self,
-        peer: NodeId,
-        digests: Vec<(Generation, u64)>,
-    ) -> Result<RepairResponse, ReplicaError> {
-        let mut differing = Vec::new();
-        self.check_member()?;
-        for (stream, peer_digest) in digests {
-            // Rows of a stream that this node does not replicate are not evidence [R1].
-            if self.check_healthy(stream).is_err() {
-                continue;
-            }
-            let is_same = match self.cell(stream).await {
-                Ok(cell) => self.digest(&cell) == peer_digest,
-                // This node has no record of the stream yet. Once it does, the slot digests will
-                // differ.
-                Err(ReplicaError::Sealed) => true,
-                Err(_) => false,
-            };
-            if !is_same {
-                self.repair_queue().push_for(peer, stream);
-                differing.push(stream);
-            }
-        }
-        self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
-        Ok(RepairResponse::Differing(differing))
-    }
-
-    /// Responds with the requested messages, in order of position.
-    async fn serve_pull(
-        &self,
-        stream: Generation,
-        dots: DotSet,
-        mut after: Option<Position>,
-    ) -> Result<RepairResponse, ReplicaError> {
-        let store = self.store().clone();
-        let next_page = move || {
-            let (positions, next) =
-                scan::positions(&store, stream, SubscriptionId::QUEUE, after, SCAN_PAGE_SIZE)?;
-            after = next;
-            let requested =
-                positions.into_iter().filter(|position| dots.contains(position.1)).collect();
-            Ok::<_, scan::LoadError>((requested, next))
-        };
-        self.serve_messages(&self.cell_for_repair(stream).await?, next_page).await
-    }
-
-    /// Responds with the requested keyed messages. Their rows are not adjacent, so they are read
-    /// one by one.
-    async fn serve_pull_keyed(
-        &self,
-        stream: Generation,
-        ids: &[KeyedId],
-    ) -> Result<RepairResponse, ReplicaError> {
-        let cell = self.cell_for_repair(stream).await?;
-        let ids = &ids[..ids.len().min(PULL_IDS_MAX)];
-        let mut positions = cell.decide(|state| state.keyed_positions(ids));
-        self.serve_messages(&cell, move || Ok((std::mem::take(&mut positions), None))).await
-    }
-
-    /// Responds with the messages at the positions that `next_page` returns, and with a cursor to
-    /// continue from. Calls `next_page` repeatedly until the response is full or there are no more
-    /// pages.
-    async fn serve_messages(
-        &self,
-        cell: &Arc<StreamCell>,
-        mut next_page: impl FnMut() -> Result<scan::PositionPage, scan::LoadError> + Send + 'static,
-    ) -> Result<RepairResponse, ReplicaError> {
-        let (store, stream) = (self.store().clone(), cell.generation);
-        store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
-        let source = (stream, self.is_only_copy(stream));
-        let read = move || {
-            let (mut stored, mut corrupt, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
-            for _ in 0..SCAN_PAGES_MAX {
-                let positions;
-                (positions, next) = next_page()?;
-                for position in positions {
-                    match scan::payload(&store, source, position)? {
-                        Some(message) => {
-                            bytes += message.envelope.ciphertext.len();
-                            stored.push(message);
-                        }
-                        None => corrupt.push(position),
-                    }
-                    if bytes >= PULL_BYTES_MAX || stored.len() >= PULL_MESSAGES_MAX {
-                        return Ok((stored, corrupt, Some(position)));
-                    }
-                }
-                if next.is_none() {
-                    break;
-                }
-            }
-            Ok::<_, scan::LoadError>((stored, corrupt, next))
-        };
-        let read = blocking(&**self.spawn(), read).await;
-        let (stored, corrupt, next) =
-            read.map_err(|error| self.handle_read_error(stream, &error))?;
-        // The next summary lists these messages as corrupt, so the peer knows to pull them from
-        // other replicas.
-        corrupt.into_iter().for_each(|position| self.mark_message_corrupt(cell, position));
-        let messages = cell.decide(|state| {
-            let repaired =
-                |stored: tertulia_protocol::message::envelope::StoredMessage| RepairMessage {
-                    pending: state.pending_readers(stored.envelope.header.dot),
-                    retained_from_ms: state.retained_from_ms(&stored),
-                    envelope: stored.envelope,
-                };
-            // Skip messages that were settled during the read.
-            stored
-                .into_iter()
-                .map(repaired)
-                .filter(|repaired| !repaired.pending.is_empty())
-                .collect()
-        });
-        Ok(RepairResponse::Messages(messages, next))
-    }
-
     /// Applies a change made by repair, and waits until it is durable.
     pub(super) async fn apply_repair<T>(
         &self,
@@ -343,13 +111,21 @@ pub struct Repairer {
     /// Held while a stream's rows are salvaged or deleted. Interleaving the two could leave a
     /// context without its messages.
     rewrite_lock: Mutex<()>,
+    /// The highest layout version that a peer has reported.
+    peer_layout_version: AtomicU64,
 }
 
 impl Repairer {
     pub(super) fn new(coordinator: &Arc<Coordinator>) -> Arc<Self> {
         let (coordinator, replica) = (coordinator.clone(), coordinator.replica().clone());
         let majority_checks = Semaphore::new(MAJORITY_CHECKS_MAX);
-        Arc::new(Self { coordinator, replica, majority_checks, rewrite_lock: Mutex::default() })
+        Arc::new(Self {
+            coordinator,
+            replica,
+            majority_checks,
+            rewrite_lock: Mutex::default(),
+            peer_layout_version: AtomicU64::new(0),
+        })
     }
 
     pub(super) async fn call_peer(
@@ -358,7 +134,13 @@ impl Repairer {
         request: RepairRequest,
     ) -> Result<RepairResponse, RepairError> {
         let peer = self.coordinator.peers().get(peer).ok_or(RepairError::NoResponse)?;
-        match wire::call(&*peer, &request, RESPONSE_TIMEOUT).await? {
+        let response = wire::call(&*peer, &request, RESPONSE_TIMEOUT).await?;
+        if let RepairResponse::Summary(_, version) | RepairResponse::SetVersion(_, version) =
+            &response
+        {
+            self.peer_layout_version.fetch_max(*version, Ordering::SeqCst);
+        }
+        match response {
             RepairResponse::Rejected => Err(RepairError::NoResponse),
             response => Ok(response),
         }

@@ -41,7 +41,7 @@ use tertulia_protocol::op::{
     SealScope, SettleAction, SettleItem, StoreOp, VoterResponse,
 };
 use tertulia_protocol::record::{
-    DeletionState, Filter, Kind, Queue, RecordKey, RecordState, Topic, Value,
+    DeletionState, Filter, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
 };
 use tertulia_protocol::settings::QueueConfig;
 use tertulia_protocol::stream::{MessageId, Position, SubscriptionSet};
@@ -541,6 +541,15 @@ impl ReplicaCluster {
         let placement = Arc::new(Placement::new(&layout));
         let next = ActiveLayout { placement, is_rejoin_cleanup_done: false, ..(*current).clone() };
         repairer.drop_moved(&next).await.unwrap()
+    }
+
+    /// Activates the next version of the layout, with the same members, on one node only.
+    pub fn advance_layout_at(&self, node: usize) {
+        let layouts = self.0.members[node].coordinator.layouts();
+        let mut layout = layouts.current().layout.clone();
+        layout.version += 1;
+        let (version, value) = (layout.version, Value::Layout(layout));
+        layouts.activate(&Record { version, generation: STREAM, state: RecordState::Live, value });
     }
 
     /// Returns whether a node knows a message id.

@@ -171,7 +171,7 @@ impl Maintenance {
         // This replica may have missed an older message of a group [F25].
         let is_ordered =
             replica.decide(cell, reader, |state, _| state.is_any_ordered(reader, positions));
-        if is_ordered && !self.repairer.sync_with_read_quorum(&link.source, Instant::now()).await {
+        if is_ordered && !self.repairer.sync_with_quorum(&link.source, Instant::now()).await {
             return Err(ReplicaError::Behind);
         }
         let ready = replica.decide(cell, reader, |state, now_ms| {

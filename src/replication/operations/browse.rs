@@ -22,32 +22,6 @@ const SCAN_SIZE: usize = 512;
 /// limit and returns a cursor.
 const SCANS_MAX: usize = 64;
 
-/// A reader's message counts by state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stats {
-    pub ready: u64,
-    pub leased: u64,
-    pub delayed: u64,
-    pub dead: u64,
-    /// Total stored size of the messages.
-    pub bytes: u64,
-    /// Age of the oldest message, or 0 if there are no messages.
-    pub oldest_age_ms: u64,
-    /// Number of consumers waiting on this node.
-    pub waiting: usize,
-}
-
-/// A stream's totals across all its readers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Totals {
-    /// Number of distinct messages.
-    pub messages: u64,
-    /// Total stored size of the messages.
-    pub bytes: u64,
-    /// Whether purged rows are still being deleted.
-    pub is_being_purged: bool,
-}
-
 /// Selects the messages to browse.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct BrowseOptions {
@@ -182,36 +156,6 @@ impl MessageStatus {
 }
 
 impl Operations {
-    /// Counts a reader's messages on the local replica.
-    pub(crate) async fn local_stats(
-        &self,
-        stream: &StreamRef,
-        reader: SubscriptionId,
-    ) -> Result<Stats, ReplicaError> {
-        let replica = &self.replica;
-        let cell = replica.cell(stream.generation).await?;
-        let counts = replica.decide(&cell, reader, |state, _| state.counts(reader));
-        // Messages that failed too often count as dead, consistent with browsing.
-        let dead = counts.dead + counts.failed;
-        let mut oldest_age_ms = 0;
-        if counts.ready + counts.leased + counts.delayed + dead > 0 {
-            let first = self.scan_positions(stream, reader, None, 1).await?.0.first().copied();
-            let stored = self.read_payloads(stream, first.into_iter().collect(), 1).await.pop();
-            if let Some(Payload::Found(stored)) = stored {
-                oldest_age_ms = stored.age_ms(replica.service_clock().now_ms());
-            }
-        }
-        Ok(Stats {
-            ready: counts.ready,
-            leased: counts.leased,
-            delayed: counts.delayed,
-            dead,
-            bytes: counts.bytes,
-            oldest_age_ms,
-            waiting: cell.waiter_count(reader),
-        })
-    }
-
     /// Returns the remaining time of each lease in ms, according to the local replica only. The
     /// value is 0 for a settled or released lease, and `None` if the replica does not know.
     #[must_use]
@@ -240,33 +184,6 @@ impl Operations {
             };
             leases.iter().map(remaining).collect()
         })
-    }
-
-    /// Returns a stream's totals across all its readers, counting each message once. Does not read
-    /// from disk.
-    ///
-    /// # Errors
-    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
-    pub async fn totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
-        let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) else {
-            return self.local_totals(stream).await;
-        };
-        match self
-            .forward_repeatable(nodes, stream.deadline, ForwardRequest::Totals(stream.version()))
-            .await?
-        {
-            ForwardResult::Totals(totals) => Ok(totals),
-            _ => Err(ReplicaError::Overloaded),
-        }
-    }
-
-    pub(crate) async fn local_totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
-        let cell = self.replica.cell(stream.generation).await?;
-        Ok(cell.decide(|state| Totals {
-            messages: state.count(),
-            bytes: state.bytes(),
-            is_being_purged: !state.unswept_readers().is_empty(),
-        }))
     }
 
     /// Reads a page of a reader's positions from disk.
@@ -323,7 +240,7 @@ impl Operations {
         // The first attempt may find corrupt messages, which the second attempt fetches from the
         // other replicas.
         for _ in 0..2 {
-            if !self.repairer.sync_with_read_quorum(stream, tokio::time::Instant::now()).await {
+            if !self.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await {
                 return Err(ReplicaError::Behind);
             }
             match self.read_page((stream, &cell), reader, options, retention_ms).await {
@@ -518,7 +435,7 @@ impl Operations {
         if let Some(position) = position() {
             return Ok(Some(position));
         }
-        if !self.repairer.sync_with_read_quorum(stream, started_at).await {
+        if !self.repairer.sync_with_quorum(stream, started_at).await {
             return Err(ReplicaError::Overloaded);
         }
         Ok(position())

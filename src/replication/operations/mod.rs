@@ -8,6 +8,7 @@ mod coalesced;
 mod coalescer;
 pub(super) mod failure_reasons;
 mod forward;
+mod grant;
 pub(super) mod internal_leases;
 pub(super) mod keyed_receive;
 pub mod moves;

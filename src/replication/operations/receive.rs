@@ -5,9 +5,7 @@
 //! It releases the messages that it fails to lease or deliver.
 
 use super::Operations;
-use super::payloads::{DecryptedBatch, DecryptedMessage};
-use super::rejected_grants::VoteHints;
-use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::stream_cell::{Side, StreamCell};
 use serde::{Deserialize, Serialize};
@@ -18,11 +16,7 @@ use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::{Content, Header, Reason};
-use tertulia_protocol::op::{
-    LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaError, Request, Response, SettleAction,
-    SettleItem,
-};
-use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::op::{ReplicaError, SettleAction, SettleItem};
 use tertulia_protocol::stream::{PickedMessage, Position};
 
 /// Maximum number of attempts for a receive that keeps losing its candidates to other requests, and
@@ -280,7 +274,7 @@ impl Operations {
                 if is_confirmed || !rule_on(Rule::EmptyRequiresMajority) {
                     return Ok(self.empty_batch(stream, options));
                 }
-                if !self.repairer.sync_with_read_quorum(stream, checked_at).await {
+                if !self.repairer.sync_with_quorum(stream, checked_at).await {
                     return Err(ReceiveError::NoQuorum);
                 }
                 is_confirmed = true;
@@ -330,173 +324,4 @@ impl Operations {
             self.refill(&cell, stream, reader).await.map_err(ReceiveError::Rejected)?;
         }
     }
-
-    async fn grant(
-        self: &Arc<Self>,
-        mut decrypted: DecryptedBatch,
-        stream: &StreamRef,
-        options: &ReceiveOptions,
-        (requester, started_ms): (RequesterId, u64),
-    ) -> Result<LeasedBatch, ReceiveError> {
-        let (reader, duration_ms) = (options.reader, options.duration_ms);
-        let replica = &self.replica;
-        let cell = decrypted.picked.cell.clone();
-        let mut op = LeaseOp {
-            header: stream.header(),
-            reader,
-            requester,
-            holder: options.holder.clone(),
-            purpose: match options.side() {
-                Side::Ready => Purpose::Deliver,
-                Side::Dead => Purpose::DeliverDead,
-            },
-            counter: 0,
-            duration_ms,
-            dots: decrypted
-                .messages
-                .iter()
-                .map(|m| LeaseDot::without_payload(m.position))
-                .collect(),
-            failures: Vec::new(),
-        };
-        let (ticket, votes) = replica.lease(&cell, &mut op).map_err(ReceiveError::Rejected)?;
-        if votes.iter().all(|vote| matches!(vote, LeaseVote::LowBallot { .. })) {
-            // This replica just allocated the counter, so it rejects it only if the request was
-            // withdrawn. No client is waiting for such a request.
-            return Err(ReceiveError::Contended);
-        }
-        let mut records = dead_letter_records(&cell, options, &op).into_iter();
-        // Messages that this replica does not grant return to their positions regardless of the
-        // other votes. They have no local lease whose expiry would requeue them.
-        let mut is_granted = votes.iter().map(|vote| matches!(vote, LeaseVote::Granted { .. }));
-        decrypted.picked.messages.retain(|_| is_granted.next() != Some(true));
-        let lease = |m: &DecryptedMessage| Lease {
-            position: m.position,
-            requester: op.requester,
-            counter: op.counter,
-            receive_count: 0,
-            failure_count: 0,
-            started_ms,
-            duration_ms,
-        };
-        let deliver = |m: DecryptedMessage| Delivery {
-            lease: lease(&m),
-            header: m.stored.envelope.header.clone(),
-            content: m.content,
-            dead_letter: records.next().flatten(),
-            failure_reason: None,
-        };
-        let full_op = with_payload(&cell, &op, &decrypted.messages);
-        let deliveries = decrypted.messages.drain(..).map(deliver).collect();
-        // From here on, dropping `batch` withdraws the leases.
-        let (operations, stream) = (self.clone(), stream.clone());
-        let batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: false };
-        let replica = replica.clone();
-        let local = async move { replica.reply_leased(ticket, votes).await };
-        let [request, fallback] = [op, full_op].map(|op| Arc::new(Request::Lease(op)));
-        let request = QuorumRequest { fallback: Some(fallback), ..QuorumRequest::new(request) };
-        self.count_grants(batch, request, local).await
-    }
-
-    async fn count_grants(
-        self: &Arc<Self>,
-        mut batch: LeasedBatch,
-        request: QuorumRequest,
-        local: impl Future<
-            Output = Result<tertulia_protocol::op::VoterResponse, crate::replica::StoreFailed>,
-        > + Send
-        + 'static,
-    ) -> Result<LeasedBatch, ReceiveError> {
-        let stream_ref = batch.stream.clone();
-        let view = stream_ref.view.clone();
-        let mut tallies: Vec<Tally> =
-            batch.deliveries.iter().map(|_| Tally::new(view.clone())).collect();
-        let mut counts = vec![(0, 0); tallies.len()];
-        let mut voters = Tally::new(view.clone());
-        let mut hints = VoteHints::default();
-        self.coordinator
-            .broadcast(&stream_ref, request, local, |node, response| {
-                match response {
-                    Ok(Response::Leased(votes)) => {
-                        voters.record_yes(node);
-                        for (i, vote) in votes.iter().enumerate().take(tallies.len()) {
-                            if let LeaseVote::Granted { receive_count, failure_count } = vote {
-                                // The maximum over the granting majority [F9].
-                                counts[i].0 = counts[i].0.max(*receive_count);
-                                counts[i].1 = counts[i].1.max(*failure_count);
-                                tallies[i].record_yes(node);
-                            } else {
-                                tallies[i].record_no(node);
-                            }
-                            hints.record(node, batch.deliveries[i].lease.position, *vote);
-                        }
-                    }
-                    _ => {
-                        voters.record_lost(node);
-                        tallies.iter_mut().for_each(|tally| tally.record_lost(node));
-                    }
-                }
-                // The tallies may be final before a majority has responded, but the result also
-                // depends on whether one does.
-                voters.outcome().is_some() && tallies.iter().all(|tally| tally.outcome().is_some())
-            })
-            .await;
-        let (mut won, mut lost) = (Vec::new(), Vec::new());
-        let now_ms = self.coordinator.clock().boottime_ms();
-        for (i, mut delivery) in std::mem::take(&mut batch.deliveries).into_iter().enumerate() {
-            (delivery.lease.receive_count, delivery.lease.failure_count) = counts[i];
-            // Do not deliver a lease that expired while waiting for the replicas [R20].
-            if tallies[i].has_quorum() && delivery.lease.is_active_at(now_ms) {
-                won.push(delivery)
-            } else {
-                lost.push(delivery)
-            }
-        }
-        batch.deliveries = won;
-        // Dropping this withdraws the lost leases, even if the client disconnects during
-        // `apply_hints` [R25].
-        let (operations, reader) = (self.clone(), batch.reader);
-        let lost = LeasedBatch {
-            operations,
-            stream: stream_ref,
-            reader,
-            deliveries: lost,
-            is_repeat: false,
-        };
-        self.apply_hints(&batch, hints).await;
-        drop(lost);
-        if voters.has_quorum() { Ok(batch) } else { Err(ReceiveError::NoQuorum) }
-    }
-}
-
-/// Returns the lease request with payloads attached, for a replica that is missing the messages.
-fn with_payload(cell: &StreamCell, op: &LeaseOp, messages: &[DecryptedMessage]) -> LeaseOp {
-    let mut op = op.clone();
-    cell.decide(|state| {
-        for (dot, m) in op.dots.iter_mut().zip(messages) {
-            dot.envelope = Some(m.stored.envelope.clone());
-            dot.retained_from_ms = state.retained_from_ms(&m.stored);
-            if op.reader != SubscriptionId::QUEUE {
-                dot.pending = state.pending_readers(dot.position.1);
-            }
-        }
-    });
-    op
-}
-
-/// Returns the dead-letter records of the leased messages, if the receive is for dead messages.
-fn dead_letter_records(
-    cell: &StreamCell,
-    options: &ReceiveOptions,
-    op: &LeaseOp,
-) -> Vec<Option<DeadLetterRecord>> {
-    if !options.from_dead {
-        return Vec::new();
-    }
-    cell.decide(|state| {
-        let record_of = |dot: &LeaseDot| {
-            state.attempt(options.reader, dot.position.1).and_then(|a| a.dead_letter)
-        };
-        op.dots.iter().map(record_of).collect()
-    })
 }

@@ -106,7 +106,7 @@ impl Operations {
         }
         if is_behind {
             // If a replica does not respond, the next rejection triggers a retry.
-            let _ = self.repairer.sync_with_read_quorum(&batch.stream, Instant::now()).await;
+            let _ = self.repairer.sync_with_quorum(&batch.stream, Instant::now()).await;
         }
     }
 

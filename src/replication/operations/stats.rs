@@ -2,10 +2,12 @@
 //! Every replica is queried, because any of them may have missed changes.
 
 use super::Operations;
-use super::browse::Stats;
+use super::payloads::Payload;
 use super::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
+use crate::quorum::routing::Route;
 use futures_util::future::{BoxFuture, FutureExt as _, join_all};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +15,32 @@ use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{COUNT_TIMEOUT, REPLICA_LAG_THRESHOLD};
 use tertulia_protocol::op::ReplicaError;
+
+/// A reader's message counts by state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stats {
+    pub ready: u64,
+    pub leased: u64,
+    pub delayed: u64,
+    pub dead: u64,
+    /// Total stored size of the messages.
+    pub bytes: u64,
+    /// Age of the oldest message, or 0 if there are no messages.
+    pub oldest_age_ms: u64,
+    /// Number of consumers waiting on this node.
+    pub waiting: usize,
+}
+
+/// A stream's totals across all its readers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Totals {
+    /// Number of distinct messages.
+    pub messages: u64,
+    /// Total stored size of the messages.
+    pub bytes: u64,
+    /// Whether purged rows are still being deleted.
+    pub is_being_purged: bool,
+}
 
 /// The combined counts of a stream's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +73,63 @@ pub struct NodeLag {
 }
 
 impl Operations {
+    /// Counts a reader's messages on the local replica.
+    pub(crate) async fn local_stats(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+    ) -> Result<Stats, ReplicaError> {
+        let replica = &self.replica;
+        let cell = replica.cell(stream.generation).await?;
+        let counts = replica.decide(&cell, reader, |state, _| state.counts(reader));
+        // Messages that failed too often count as dead, consistent with browsing.
+        let dead = counts.dead + counts.failed;
+        let mut oldest_age_ms = 0;
+        if counts.ready + counts.leased + counts.delayed + dead > 0 {
+            let first = self.scan_positions(stream, reader, None, 1).await?.0.first().copied();
+            let stored = self.read_payloads(stream, first.into_iter().collect(), 1).await.pop();
+            if let Some(Payload::Found(stored)) = stored {
+                oldest_age_ms = stored.age_ms(replica.service_clock().now_ms());
+            }
+        }
+        Ok(Stats {
+            ready: counts.ready,
+            leased: counts.leased,
+            delayed: counts.delayed,
+            dead,
+            bytes: counts.bytes,
+            oldest_age_ms,
+            waiting: cell.waiter_count(reader),
+        })
+    }
+
+    /// Returns a stream's totals across all its readers, counting each message once. Does not read
+    /// from disk.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    pub async fn totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
+        let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) else {
+            return self.local_totals(stream).await;
+        };
+        match self
+            .forward_repeatable(nodes, stream.deadline, ForwardRequest::Totals(stream.version()))
+            .await?
+        {
+            ForwardResult::Totals(totals) => Ok(totals),
+            _ => Err(ReplicaError::Overloaded),
+        }
+    }
+
+    pub(crate) async fn local_totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
+        let cell = self.replica.cell(stream.generation).await?;
+        Ok(cell.decide(|state| Totals {
+            messages: state.count(),
+            bytes: state.bytes(),
+            is_being_purged: !state.unswept_readers().is_empty(),
+        }))
+    }
+
     /// Counts a reader's messages. Returns the median of the responding replicas, because the
     /// median replica reflects what a majority has decided.
     ///
@@ -165,7 +250,7 @@ fn median(reports: &[Stats]) -> Stats {
 
 impl Stats {
     /// Returns the message-related fields in declaration order.
-    fn to_array(&self) -> [u64; 6] {
+    fn to_array(self) -> [u64; 6] {
         [self.ready, self.leased, self.delayed, self.dead, self.bytes, self.oldest_age_ms]
     }
 }

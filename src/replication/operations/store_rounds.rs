@@ -211,18 +211,7 @@ impl Operations {
     ) -> (Vec<StoreOutcome>, bool) {
         let Request::Store(op) = &*request else { return (Vec::new(), false) };
         let mut is_stale = false;
-        let new = |(envelope, vote): (&Arc<Envelope>, StoreVote)| StoreTally {
-            id: MessageId::from_position((envelope.header.hlc, envelope.header.dot)),
-            matched: envelope.header.matched.len(),
-            is_duplicate: vote == StoreVote::Known,
-
-            is_first_round,
-            tally: Tally::new(stream.view.clone()),
-            conflicts: BTreeMap::new(),
-            view: &stream.view,
-            last_error: ReplicaError::Overloaded,
-        };
-        let mut pending: Vec<StoreTally<'_>> = op.envelopes.iter().zip(votes).map(new).collect();
+        let mut pending = new_tallies(stream, op, votes, is_first_round);
         // A replica that knows sequence numbers never allocated here would mistake the next
         // messages for duplicates [R14].
         let mut max_unknown = 0;
@@ -275,7 +264,8 @@ impl Operations {
 
     async fn skip_sequences(&self, stream: &StreamRef, number: u64) {
         tracing::error!(stream = %stream.generation, number, "peer reported sequence numbers that this node never allocated");
-        metrics::counter!("tertulia_numbers_not_drawn_total").increment(1);
+        metrics::counter!("tertulia_invariant_violations_total", "kind" => "unallocated_sequence")
+            .increment(1);
         let replica = &self.replica;
         let Ok(cell) = replica.cell(stream.generation).await else { return };
         let size = (WriteClass::Reserve, ROW_BYTES);
@@ -290,4 +280,24 @@ impl Operations {
 async fn all_copies_timeout(decided: &Notify) {
     tokio::time::sleep(ALL_COPIES_TIMEOUT).await;
     decided.notified().await;
+}
+
+/// Creates a tally for each message of a round, given the local replica's votes.
+fn new_tallies<'a>(
+    stream: &'a StreamRef,
+    op: &StoreOp,
+    votes: Vec<StoreVote>,
+    is_first_round: bool,
+) -> Vec<StoreTally<'a>> {
+    let new = |(envelope, vote): (&Arc<Envelope>, StoreVote)| StoreTally {
+        id: MessageId::from_position((envelope.header.hlc, envelope.header.dot)),
+        matched: envelope.header.matched.len(),
+        is_duplicate: vote == StoreVote::Known,
+        is_first_round,
+        tally: Tally::new(stream.view.clone()),
+        conflicts: BTreeMap::new(),
+        view: &stream.view,
+        last_error: ReplicaError::Overloaded,
+    };
+    op.envelopes.iter().zip(votes).map(new).collect()
 }

@@ -84,7 +84,7 @@ impl Operations {
             };
         }
         // First pull any messages that a majority has and this replica missed.
-        if !self.repairer.sync_with_read_quorum(stream, Instant::now()).await {
+        if !self.repairer.sync_with_quorum(stream, Instant::now()).await {
             return Err(ReplicaError::Overloaded);
         }
         let cell = self.replica.cell(stream.generation).await?;
@@ -204,13 +204,8 @@ impl Operations {
         {
             return true;
         }
-        let query = |peer| async move { self.fetch_newer_set(cell, peer).await.is_ok() };
-        // A read quorum is not enough. With two replicas, one alone is a read quorum, even if a
-        // third joined while it was offline and the other two changed the set.
-        let is_quorum = tertulia_protocol::quorum::is_quorum;
-        self.repairer
-            .query_quorum(stream, &cell.set_confirmed_at, Instant::now(), is_quorum, query)
-            .await
+        let query = |peer| async move { self.fetch_newer_set(cell, peer).await.map(|()| true) };
+        self.repairer.query_quorum(stream, &cell.set_confirmed_at, Instant::now(), query).await
     }
 
     async fn fetch_newer_set(
@@ -219,7 +214,7 @@ impl Operations {
         peer: NodeId,
     ) -> Result<(), RepairError> {
         let request = RepairRequest::SetVersion(cell.generation);
-        let RepairResponse::SetVersion(peer_version) =
+        let RepairResponse::SetVersion(peer_version, _) =
             self.repairer.call_peer(peer, request).await?
         else {
             return Err(RepairError::NoResponse);

@@ -1,9 +1,10 @@
 //! Wire format of the operations that are forwarded to another node.
 
-use super::browse::{BrowseOptions, BrowsePage, MessageSnapshot, Stats};
+use super::browse::{BrowseOptions, BrowsePage, MessageSnapshot};
 use super::purge::RedriveResult;
 use super::receive::{Delivery, ReceiveError, ReceiveOptions};
 use super::send::{NewMessage, Sender, StoreOutcome};
+use super::stats::{Stats, Totals};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::Side;
 use serde::{Deserialize, Serialize};
@@ -83,7 +84,7 @@ pub enum ForwardResult {
     Stats(Stats),
     /// The adoption is complete. Contains whether any messages were adopted.
     Adopted(bool),
-    Totals(super::browse::Totals),
+    Totals(Totals),
     /// The stats of the streams that the node dispatches.
     ClusterStats(Vec<super::cluster_stats::ReaderStats>),
     /// An unsent acknowledgment for each leased message.

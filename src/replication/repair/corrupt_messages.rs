@@ -85,7 +85,7 @@ impl Repairer {
     ) -> Option<DotSet> {
         let generation = cell.generation;
         let summary = self.call_peer(node, RepairRequest::Summary(generation)).await.ok()?;
-        let RepairResponse::Summary(peer_summary) = summary else { return None };
+        let RepairResponse::Summary(peer_summary, _) = summary else { return None };
         if peer_summary.subscriptions != cell.decide(|state| state.subscriptions().fingerprint()) {
             return None;
         }

@@ -163,14 +163,14 @@ impl Repairer {
         } else if peer_set.0 == own.0 && peer_set != own {
             let version = own.0;
             tracing::error!(%peer, stream = %cell.generation, version, "found two different subscription sets with the same version");
-            metrics::counter!("tertulia_set_clashes_total").increment(1);
+            metrics::counter!("tertulia_invariant_violations_total", "kind" => "subscription_set_conflict").increment(1);
         }
         Ok(())
     }
 
     async fn summary_from(&self, peer: NodeId, stream: Generation) -> Result<Summary, RepairError> {
         match self.call_peer(peer, RepairRequest::Summary(stream)).await? {
-            RepairResponse::Summary(summary) => Ok(*summary),
+            RepairResponse::Summary(summary, _) => Ok(*summary),
             _ => Err(RepairError::NoResponse),
         }
     }

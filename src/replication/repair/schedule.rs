@@ -3,22 +3,27 @@
 
 use super::Repairer;
 use super::pull::PeerCopy;
-use super::{RepairRequest, RepairResponse};
+use super::{RepairError, RepairRequest, RepairResponse};
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{COMPARE_INTERVAL, COMPARE_SLOTS_INTERVAL, COMPARE_STREAMS_MAX};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::{Task, TaskRegistry};
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::quorum::is_read_quorum;
+use tertulia_protocol::quorum::is_quorum;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+/// How long a read waits for this node to learn a layout that a peer already has.
+const LAYOUT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of layout versions that one read tries. A layout change takes three.
+const LAYOUT_ATTEMPTS_MAX: usize = 4;
 /// The timeout for a digest comparison.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum time between two rounds.
@@ -157,29 +162,21 @@ impl Repairer {
         last_error
     }
 
-    /// Compares a stream with a read quorum of its replicas, so that no message stored on a
+    /// Compares a stream with a majority of its replicas, so that no message stored on a
     /// majority is missed. Returns whether it succeeded.
     ///
     /// A peer with corrupt messages that this replica also lacks does not count toward the
     /// quorum [R13]. If all peers have responded, however, there is nothing more to find.
-    pub(crate) async fn sync_with_read_quorum(
-        &self,
-        stream: &StreamRef,
-        started_at: Instant,
-    ) -> bool {
+    pub(crate) async fn sync_with_quorum(&self, stream: &StreamRef, started_at: Instant) -> bool {
         if stream.view.replicas() == [self.replica.node()] {
             return true;
         }
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
-        let has_failed = &AtomicBool::new(false);
         let query = |peer| async move {
-            let copy = self.sync_from(stream, peer, false).await;
-            has_failed.fetch_or(copy.is_err(), Ordering::Relaxed);
-            matches!(copy, Ok((PeerCopy::Complete, _)))
+            let (copy, _) = self.sync_from(stream, peer, false).await?;
+            Ok(copy == PeerCopy::Complete)
         };
-
-        self.query_quorum(stream, &cell.confirmed_at, started_at, is_read_quorum, query).await
-            || !has_failed.load(Ordering::Relaxed)
+        self.query_quorum(stream, &cell.confirmed_at, started_at, query).await
     }
 
     /// Sends a request to every replica of a stream, including this one. Returns `None` unless all
@@ -202,35 +199,67 @@ impl Repairer {
         responses.into_iter().collect()
     }
 
-    /// Queries the other replicas until this node and those that have responded satisfy
-    /// `is_quorum`. One round serves all callers that were waiting when it started. `last` holds
-    /// the start time of the last successful round.
-    pub(crate) async fn query_quorum<F: Future<Output = bool> + Send>(
+    /// Runs `query` against a majority of the stream's replicas in the current layout, and returns
+    /// whether it succeeded. `query` returns whether the peer counts toward the majority. One round
+    /// serves all callers that were waiting when it started. `last` holds the start time of the
+    /// last successful round.
+    ///
+    /// The stream's view may be outdated, and a majority of an outdated view can miss writes. A
+    /// layout change completes only after a member of every old majority knows of it, so the round
+    /// is repeated if a peer reports a newer layout [F27]. A smaller read quorum would not find
+    /// out: with two replicas, it is this node alone.
+    pub(crate) async fn query_quorum<F: Future<Output = Result<bool, RepairError>> + Send>(
         &self,
         stream: &StreamRef,
         last: &Mutex<Option<Instant>>,
         started_at: Instant,
-        is_quorum: fn(&View, &BTreeSet<NodeId>) -> bool,
         query: impl Fn(NodeId) -> F + Sync,
     ) -> bool {
         let mut last = last.lock().await;
         if last.is_some_and(|round_started_at| round_started_at >= started_at) {
             return true;
         }
-        let (local_node, round_started_at) = (self.replica.node(), Instant::now());
-        let peers = stream.view.replicas().into_iter().filter(|node| *node != local_node);
-        let query = &query;
-        let mut calls: FuturesUnordered<_> =
-            peers.map(|peer| async move { (peer, query(peer).await) }).collect();
-        let mut voters = BTreeSet::from([local_node]);
-        while !is_quorum(&stream.view, &voters) {
-            match calls.next().await {
-                Some((peer, true)) => _ = voters.insert(peer),
-                Some((_, false)) => {}
-                None => return false,
+        let (mut view, round_started_at) = (stream.view.clone(), Instant::now());
+        for _ in 0..LAYOUT_ATTEMPTS_MAX {
+            let has_quorum = self.query_view(&view, &query).await;
+            let peer_version = self.peer_layout_version.load(Ordering::SeqCst);
+            if peer_version <= view.id().version || !rule_on(Rule::ReadsRequireCurrentLayout) {
+                if has_quorum {
+                    *last = Some(round_started_at);
+                }
+                return has_quorum;
+            }
+            let activated = self.coordinator.layouts().wait_for_newer(peer_version - 1);
+            if tokio::time::timeout(LAYOUT_TIMEOUT, activated).await.is_err() {
+                return false;
+            }
+            match self.coordinator.find_stream(stream.generation) {
+                Some(current) if self.coordinator.is_replica(&current) => view = current.view,
+                _ => return false,
             }
         }
-        *last = Some(round_started_at);
+        false
+    }
+
+    /// Queries the other replicas until this node and those that count form a majority, or until
+    /// all of them have responded.
+    async fn query_view<F: Future<Output = Result<bool, RepairError>> + Send>(
+        &self,
+        view: &View,
+        query: &(impl Fn(NodeId) -> F + Sync),
+    ) -> bool {
+        let local_node = self.replica.node();
+        let peers = view.replicas().into_iter().filter(|node| *node != local_node);
+        let mut calls: FuturesUnordered<_> =
+            peers.map(|peer| async move { (peer, query(peer).await) }).collect();
+        let (mut voters, mut has_failed) = (BTreeSet::from([local_node]), false);
+        while !is_quorum(view, &voters) {
+            match calls.next().await {
+                Some((peer, Ok(true))) => _ = voters.insert(peer),
+                Some((_, result)) => has_failed |= result.is_err(),
+                None => return !has_failed,
+            }
+        }
         true
     }
 }

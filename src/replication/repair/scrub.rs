@@ -142,7 +142,7 @@ impl Repairer {
         let replica = &self.replica;
         let cell = replica.cell(stream).await?;
         let request = RepairRequest::Summary(stream);
-        let RepairResponse::Summary(summary) = self.call_peer(peer, request).await? else {
+        let RepairResponse::Summary(summary, _) = self.call_peer(peer, request).await? else {
             return Err(RepairError::NoResponse);
         };
         let (missing, own) = replica.with_state(&cell, |state, now_ms| {

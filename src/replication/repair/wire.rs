@@ -71,8 +71,8 @@ pub enum RepairResponse {
     Rejected,
     /// The streams whose digests differ.
     Differing(Vec<Generation>),
-    /// The summary of the stream.
-    Summary(Box<Summary>),
+    /// The summary of the stream, and the version of the replica's layout.
+    Summary(Box<Summary>, u64),
     /// The subscription set's version and hash, and keyed messages in ascending order. A page that
     /// is not full is the last one.
     Keyed(SetFingerprint, Vec<KeyedSummary>),
@@ -86,8 +86,8 @@ pub enum RepairResponse {
     Attempts(Vec<Attempt>),
     /// One entry per requested conflict.
     Holdings(Vec<KeyOccupant>),
-    /// The version of the subscription set.
-    SetVersion(u64),
+    /// The version of the subscription set, and the version of the replica's layout.
+    SetVersion(u64, u64),
     /// A page of the reader's leases.
     Leases(LeaseSnapshot),
     /// The reader's progress.

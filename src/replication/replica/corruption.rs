@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 
 /// The key prefix in [`Table::Node`] of the markers for streams that must be copied again. It is
 /// followed by the stream's generation.
-const KEY_PREFIX: &[u8] = b"damaged/";
+const KEY_PREFIX: &[u8] = b"corrupt/";
 /// The exclusive end of the range of marker keys.
-const KEYS_END: &[u8] = b"damaged0";
+const KEYS_END: &[u8] = b"corrupt0";
 /// The format tag of a marker, whose value is empty.
 const FORMAT: u8 = 1;
 /// An upper bound on the number of streams.

@@ -114,3 +114,26 @@ async fn r15_f1_rejoining_replica_keeps_sequenced_messages_and_recopies_keyed_on
     // behind.
     assert_eq!((cluster.drop_as_rejoining(1).await, cluster.count(1).await), (1, 2));
 }
+
+/// Under the newer layout, a majority that includes neither of the queried replicas may have stored
+/// messages.
+#[tokio::test]
+async fn h58_f27_browse_in_outdated_layout_fails() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.send("one", true).await;
+    cluster.advance_layout_at(1);
+    cluster.advance_layout_at(2);
+    assert!(cluster.browse_at(0).await.is_err());
+    cluster.advance_layout_at(0);
+    assert_eq!(cluster.browse_at(0).await, Ok(1));
+}
+
+/// A third replica may have joined and stored messages together with the unreachable one.
+#[tokio::test]
+async fn h58_f27_one_of_two_replicas_does_not_serve_a_listing_alone() {
+    let cluster = ReplicaCluster::with_nodes(2).await;
+    cluster.send("one", true).await;
+    assert_eq!(cluster.browse_at(0).await, Ok(1));
+    cluster.kill(1);
+    assert!(cluster.browse_at(0).await.is_err());
+}

@@ -1,0 +1,244 @@
+//! Serves the repair requests of other replicas.
+
+use super::{ATTEMPTS_MAX, FACTS_MAX, PULL_IDS_MAX, RepairRequest, RepairResponse};
+use crate::replica::stream_cell::StreamCell;
+use crate::replica::{Replica, scan};
+use std::sync::Arc;
+use tertulia_base::env::blocking;
+use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
+use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::stream::{Position, RepairMessage, Stream};
+
+/// The number of positions scanned at a time for a pull. Finding a position costs as much as
+/// reading its message.
+const SCAN_PAGE_SIZE: usize = 64;
+/// Maximum pages scanned for one response, which matters when the requested messages are sparse.
+const SCAN_PAGES_MAX: usize = 64;
+/// Maximum intervals of sequence numbers per response.
+const GAPS_MAX: usize = 65_536;
+
+/// Serves a request that needs only a stream's in-memory state.
+fn query_state(
+    state: &mut Stream,
+    request: RepairRequest,
+    layout_version: u64,
+    now_ms: u64,
+) -> RepairResponse {
+    match request {
+        RepairRequest::Summary(_) => {
+            RepairResponse::Summary(Box::new(state.summary(now_ms)), layout_version)
+        }
+        RepairRequest::SetVersion(_) => {
+            RepairResponse::SetVersion(state.subscriptions().version, layout_version)
+        }
+        RepairRequest::Settled(_, ids) => RepairResponse::Settled(state.are_settled(&ids)),
+        RepairRequest::CanForget(_, messages) => {
+            RepairResponse::Settled(state.vote_on_retirement(&messages, now_ms))
+        }
+        RepairRequest::NotPending(_, reader, dots) => {
+            RepairResponse::Settled(state.are_not_pending(reader, &dots))
+        }
+        RepairRequest::Set(_) => RepairResponse::Set((**state.subscriptions()).clone()),
+        RepairRequest::Keyed(_, bucket, after) => {
+            let summaries = state.keyed_summaries(bucket, after, FACTS_MAX);
+            RepairResponse::Keyed(state.subscriptions().fingerprint(), summaries)
+        }
+        RepairRequest::Attempts(_, reader, dots) => {
+            RepairResponse::Attempts(state.export_attempts(reader, &dots, ATTEMPTS_MAX))
+        }
+        RepairRequest::Holds(_, ids) => {
+            RepairResponse::Settled(ids.iter().map(|id| state.is_known(Dot::Keyed(*id))).collect())
+        }
+        RepairRequest::Conflicts(_, conflicts) => {
+            RepairResponse::Holdings(conflicts.iter().map(|it| state.key_occupant(it)).collect())
+        }
+        RepairRequest::Leases(_, reader, after) => {
+            RepairResponse::Leases(state.lease_snapshot(reader, after, ATTEMPTS_MAX, now_ms))
+        }
+        RepairRequest::Progress(_, reader) => {
+            state.reader_progress(reader).map_or(RepairResponse::Rejected, RepairResponse::Progress)
+        }
+        RepairRequest::Gaps(_, below) => RepairResponse::Gaps(state.gaps(&below, GAPS_MAX)),
+        RepairRequest::Incarnations(_, path) => {
+            RepairResponse::Incarnations(state.incarnation_ranges(path))
+        }
+        _ => RepairResponse::Rejected,
+    }
+}
+
+impl Replica {
+    /// Handles a repair request from another replica. Everything in the response is durable on this
+    /// node.
+    pub async fn handle_repair(&self, request: RepairRequest) -> RepairResponse {
+        let result = match request {
+            RepairRequest::Compare(peer, digests) => self.compare(peer, digests).await,
+            RepairRequest::Slots(peer, digests) => self.handle_slots(peer, &digests),
+            RepairRequest::Verify(stream, after) => self.handle_verify(stream, after).await,
+            RepairRequest::Idle(streams) => self.handle_idle(streams).await,
+            RepairRequest::Pull(stream, dots, after) => self.serve_pull(stream, dots, after).await,
+            RepairRequest::PullKeyed(stream, ids) => self.serve_pull_keyed(stream, &ids).await,
+            RepairRequest::Summary(stream)
+            | RepairRequest::Settled(stream, _)
+            | RepairRequest::CanForget(stream, _)
+            | RepairRequest::NotPending(stream, ..)
+            | RepairRequest::Set(stream)
+            | RepairRequest::Keyed(stream, ..)
+            | RepairRequest::Attempts(stream, ..)
+            | RepairRequest::Holds(stream, _)
+            | RepairRequest::Conflicts(stream, _)
+            | RepairRequest::SetVersion(stream)
+            | RepairRequest::Leases(stream, ..)
+            | RepairRequest::Progress(stream, _)
+            | RepairRequest::Gaps(stream, _)
+            | RepairRequest::Incarnations(stream, _) => {
+                let layout_version = self.deps.layouts.current().layout.version;
+                self.query_stream(stream, |state, now_ms| {
+                    query_state(state, request, layout_version, now_ms)
+                })
+                .await
+            }
+        };
+        result.unwrap_or(RepairResponse::Rejected)
+    }
+
+    /// Returns the cell of a stream, provided that this node replicates it and its copy is not
+    /// corrupt [R1].
+    pub(super) async fn cell_for_repair(
+        &self,
+        stream: Generation,
+    ) -> Result<Arc<StreamCell>, ReplicaError> {
+        self.check_healthy(stream)?;
+        self.cell(stream).await
+    }
+
+    async fn query_stream(
+        &self,
+        stream: Generation,
+        f: impl FnOnce(&mut Stream, u64) -> RepairResponse,
+    ) -> Result<RepairResponse, ReplicaError> {
+        let cell = self.cell_for_repair(stream).await?;
+        let response = self.with_state(&cell, |stream, now_ms| f(stream, now_ms));
+        self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        Ok(response)
+    }
+
+    async fn compare(
+        &self,
+        peer: NodeId,
+        digests: Vec<(Generation, u64)>,
+    ) -> Result<RepairResponse, ReplicaError> {
+        let mut differing = Vec::new();
+        self.check_member()?;
+        for (stream, peer_digest) in digests {
+            // Rows of a stream that this node does not replicate are not evidence [R1].
+            if self.check_healthy(stream).is_err() {
+                continue;
+            }
+            let is_same = match self.cell(stream).await {
+                Ok(cell) => self.digest(&cell) == peer_digest,
+                // This node has no record of the stream yet. Once it does, the slot digests will
+                // differ.
+                Err(ReplicaError::Sealed) => true,
+                Err(_) => false,
+            };
+            if !is_same {
+                self.repair_queue().push_for(peer, stream);
+                differing.push(stream);
+            }
+        }
+        self.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        Ok(RepairResponse::Differing(differing))
+    }
+
+    /// Responds with the requested messages, in order of position.
+    async fn serve_pull(
+        &self,
+        stream: Generation,
+        dots: DotSet,
+        mut after: Option<Position>,
+    ) -> Result<RepairResponse, ReplicaError> {
+        let store = self.store().clone();
+        let next_page = move || {
+            let (positions, next) =
+                scan::positions(&store, stream, SubscriptionId::QUEUE, after, SCAN_PAGE_SIZE)?;
+            after = next;
+            let requested =
+                positions.into_iter().filter(|position| dots.contains(position.1)).collect();
+            Ok::<_, scan::LoadError>((requested, next))
+        };
+        self.serve_messages(&self.cell_for_repair(stream).await?, next_page).await
+    }
+
+    /// Responds with the requested keyed messages. Their rows are not adjacent, so they are read
+    /// one by one.
+    async fn serve_pull_keyed(
+        &self,
+        stream: Generation,
+        ids: &[KeyedId],
+    ) -> Result<RepairResponse, ReplicaError> {
+        let cell = self.cell_for_repair(stream).await?;
+        let ids = &ids[..ids.len().min(PULL_IDS_MAX)];
+        let mut positions = cell.decide(|state| state.keyed_positions(ids));
+        self.serve_messages(&cell, move || Ok((std::mem::take(&mut positions), None))).await
+    }
+
+    /// Responds with the messages at the positions that `next_page` returns, and with a cursor to
+    /// continue from. Calls `next_page` repeatedly until the response is full or there are no more
+    /// pages.
+    pub(super) async fn serve_messages(
+        &self,
+        cell: &Arc<StreamCell>,
+        mut next_page: impl FnMut() -> Result<scan::PositionPage, scan::LoadError> + Send + 'static,
+    ) -> Result<RepairResponse, ReplicaError> {
+        let (store, stream) = (self.store().clone(), cell.generation);
+        store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        let source = (stream, self.is_only_copy(stream));
+        let read = move || {
+            let (mut stored, mut corrupt, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
+            for _ in 0..SCAN_PAGES_MAX {
+                let positions;
+                (positions, next) = next_page()?;
+                for position in positions {
+                    match scan::payload(&store, source, position)? {
+                        Some(message) => {
+                            bytes += message.envelope.ciphertext.len();
+                            stored.push(message);
+                        }
+                        None => corrupt.push(position),
+                    }
+                    if bytes >= PULL_BYTES_MAX || stored.len() >= PULL_MESSAGES_MAX {
+                        return Ok((stored, corrupt, Some(position)));
+                    }
+                }
+                if next.is_none() {
+                    break;
+                }
+            }
+            Ok::<_, scan::LoadError>((stored, corrupt, next))
+        };
+        let read = blocking(&**self.spawn(), read).await;
+        let (stored, corrupt, next) =
+            read.map_err(|error| self.handle_read_error(stream, &error))?;
+        // The next summary lists these messages as corrupt, so the peer knows to pull them from
+        // other replicas.
+        corrupt.into_iter().for_each(|position| self.mark_message_corrupt(cell, position));
+        let messages = cell.decide(|state| {
+            let repaired =
+                |stored: tertulia_protocol::message::envelope::StoredMessage| RepairMessage {
+                    pending: state.pending_readers(stored.envelope.header.dot),
+                    retained_from_ms: state.retained_from_ms(&stored),
+                    envelope: stored.envelope,
+                };
+            // Skip messages that were settled during the read.
+            stored
+                .into_iter()
+                .map(repaired)
+                .filter(|repaired| !repaired.pending.is_empty())
+                .collect()
+        });
+        Ok(RepairResponse::Messages(messages, next))
+    }
+}
