@@ -152,6 +152,7 @@ impl ApiEndpoint {
                 Err(problem) => return discard_body(respond_checked(problem, ctx, route), request),
             }
         }
+        let uri = request.uri().clone();
         let work = async {
             let running = self.start_handler(request, (ctx, route), account).await?;
             tokio::select! {
@@ -164,7 +165,8 @@ impl ApiEndpoint {
         match result {
             Ok(Ok(response)) => check_success(response, ctx, route),
             Ok(Err(error)) => {
-                let problem = problem::from_error(&error);
+                let template = route.map_or("", |route| route.template);
+                let problem = problem::from_error(&error).with_resource_name(template, uri.path());
                 if problem.status >= 500 && problem.code == codes::INTERNAL.id {
                     tracing::error!(request_id = ctx.request_id, %error, "request failed with an internal error");
                 }

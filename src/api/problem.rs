@@ -12,7 +12,7 @@ use poem_openapi::error as openapi;
 use serde::Serialize;
 use tertulia_base::limits;
 use tertulia_broker::Quota;
-use tertulia_broker::cluster::layout::AtRisk;
+
 use tertulia_broker::error::{BrokerError, FieldViolation, Outcome};
 
 /// The content type of every problem.
@@ -139,6 +139,25 @@ impl Problem {
         }
     }
 
+    /// Adds the name of the missing queue, topic or subscription to a not-found problem. The
+    /// name is taken from the request's `path`, which matches `template`.
+    #[must_use]
+    pub(super) fn with_resource_name(mut self, template: &str, path: &str) -> Self {
+        let Some(kind) = self.code.strip_suffix("-not-found") else { return self };
+        let parameter = match kind {
+            "queue" => "{queue}",
+            "topic" => "{topic}",
+            "subscription" => "{subscription}",
+            _ => return self,
+        };
+        let name = template.split('/').zip(path.split('/')).find(|(it, _)| *it == parameter);
+        if let Some((_, name)) = name {
+            let named = format!("{kind} `{}` not found", truncate(name, 200));
+            self.detail = self.detail.replacen(&format!("{kind} not found"), &named, 1);
+        }
+        self
+    }
+
     /// Overrides the default retry delay. The minimum is one second.
     #[must_use]
     pub fn retry_after(mut self, seconds: i32) -> Self {
@@ -217,197 +236,80 @@ impl poem_openapi::ApiResponse for Problem {
 
 impl From<BrokerError> for Problem {
     fn from(error: BrokerError) -> Self {
+        let problem = Self::new(error_code(&error), error.to_string());
         match error {
-            BrokerError::Unauthenticated => Self::new(
-                codes::UNAUTHENTICATED,
-                "the credentials are unknown, expired or revoked; log in again or use a valid API key",
-            ),
-            BrokerError::BadCredentials => {
-                Self::new(codes::BAD_CREDENTIALS, "incorrect username or password")
-            }
-            BrokerError::Forbidden { required } => Self::new(
-                codes::FORBIDDEN,
-                format!(
-                    "this operation requires the `{required}` permission or role; ask the owner or an administrator for access"
-                ),
-            ),
-            BrokerError::OutOfScope { .. } => Self::new(codes::FORBIDDEN, error.to_string()),
-            BrokerError::NotOwner { kind } => {
-                let detail = format!(
-                    "only the owner of this {kind} or an administrator can perform this operation"
-                );
-                Self::new(codes::NOT_OWNER, detail)
-            }
-            BrokerError::RegistrationClosed => Self::new(
-                codes::REGISTRATION_CLOSED,
-                "registration is closed; ask an administrator to create the user, or register the first \
-                 administrator with the `setup_token` from the setup-token file in a node's data directory",
-            ),
-            BrokerError::SetupTokenRejected => {
-                Self::new(codes::REGISTRATION_CLOSED, error.to_string())
-            }
-            BrokerError::UserNotFound => {
-                Self::new(codes::USER_NOT_FOUND, "user not found; check the username")
-            }
-            BrokerError::SessionNotFound => Self::new(
-                codes::SESSION_NOT_FOUND,
-                "session not found; list your sessions to check the id",
-            ),
-            BrokerError::ApiKeyNotFound => Self::new(
-                codes::API_KEY_NOT_FOUND,
-                "API key not found; list your API keys to check the id",
-            ),
-            BrokerError::QueueNotFound => Self::new(
-                codes::QUEUE_NOT_FOUND,
-                "queue not found; check the name or create the queue",
-            ),
-            BrokerError::TopicNotFound => Self::new(
-                codes::TOPIC_NOT_FOUND,
-                "topic not found; check the name or create the topic",
-            ),
-            BrokerError::SubscriptionNotFound => Self::new(
-                codes::SUBSCRIPTION_NOT_FOUND,
-                "subscription not found; check the name or create the subscription",
-            ),
-            BrokerError::MessageNotFound => Self::new(
-                codes::MESSAGE_NOT_FOUND,
-                "message not found; check the id, and that the message has not been settled or expired",
-            ),
-            other => from_state_error(other),
-        }
-    }
-}
-
-/// Converts errors caused by the current state of a resource.
-fn from_state_error(error: BrokerError) -> Problem {
-    match error {
-        BrokerError::AlreadyExists { kind } => Problem::new(
-            codes::ALREADY_EXISTS,
-            format!("a {kind} with this name already exists; choose another name"),
-        ),
-        BrokerError::ConfigConflict(differences) => {
-            let message = |d: &tertulia_broker::Difference| {
-                format!("requested {}, but the current value is {}", d.requested, d.actual)
-            };
-            let errors = differences
-                .iter()
-                .map(|d| FieldError {
-                    field: d.field.to_owned(),
-                    message: message(d),
+            BrokerError::Invalid(violations) => Self::from_violations(violations),
+            BrokerError::ConfigConflict(differences) => {
+                let to_error = |it: &tertulia_broker::Difference| FieldError {
+                    field: it.field.to_owned(),
+                    message: format!(
+                        "requested {}, but the current value is {}",
+                        it.requested, it.actual
+                    ),
                     code: "differs".to_owned(),
-                })
-                .collect();
-            let problem = Problem::new(
-                codes::CONFIG_CONFLICT,
-                "the resource already exists with different settings; use PATCH to change them",
-            );
-            Problem { errors: Some(errors), ..problem }
+                };
+                Self { errors: Some(differences.iter().map(to_error).collect()), ..problem }
+            }
+            BrokerError::UserQuotaExceeded { quota, .. } => {
+                let field = format!("quotas.{}", quota.name());
+                let violation = FieldViolation::new(&field, "quota", error.to_string());
+                Self { errors: Some(vec![violation.into()]), ..problem }
+            }
+            BrokerError::RateLimited { retry_after_seconds } => {
+                problem.retry_after(retry_after_seconds)
+            }
+            BrokerError::NotEnoughReplicas { outcome } => Self::not_enough_replicas(Some(outcome)),
+            _ => problem,
         }
-        BrokerError::LeaseLost => Problem::new(
-            codes::LEASE_LOST,
-            "the lease is no longer valid and nothing was recorded; stop processing the message, as another consumer may have it",
-        ),
-        BrokerError::NotEmpty => Problem::new(
-            codes::NOT_EMPTY,
-            "the queue or topic still has messages (including leased ones); consume or purge them first",
-        ),
-        BrokerError::UserOwnsResources { count } => {
-            let detail = format!(
-                "the user still owns {count} queues or topics; delete or transfer them, or set the `owned` parameter"
-            );
-            Problem::new(codes::USER_OWNS_RESOURCES, detail)
-        }
-        BrokerError::Draining => Problem::new(
-            codes::DRAINING,
-            "the queue is draining and accepts no new messages; send to another queue",
-        ),
-        BrokerError::NotDelayed => Problem::new(
-            codes::NOT_DELAYED,
-            "the message is already due or has been received before; to postpone it, receive it and release it with `delay_seconds`",
-        ),
-        BrokerError::NotLeased => Problem::new(
-            codes::NOT_LEASED,
-            "the message is not leased by any consumer; get the message to check its state",
-        ),
-        BrokerError::LayoutChangeInProgress => Problem::new(
-            codes::LAYOUT_CHANGE_IN_PROGRESS,
-            "another layout change is in progress or has just completed; check GET /v1/cluster/layout and retry",
-        ),
-        BrokerError::WouldLoseData(AtRisk { count, names }) => Problem::new(
-            codes::WOULD_LOSE_DATA,
-            format!(
-                "the latest messages of {}{} may be lost because most of their replicas are on \
-                 unreachable nodes; restart those nodes, or set `accept_loss` to accept the loss",
-                names[..names.len().min(3)].join(", "),
-                if count > 3 { format!(" and {} more", count - 3) } else { String::new() }
-            ),
-        ),
-        BrokerError::PreconditionFailed => Problem::new(
-            codes::PRECONDITION_FAILED,
-            "`If-Match` does not match the current etag, so nothing was changed; get the resource again and retry",
-        ),
-        other => from_request_error(other),
     }
 }
 
-/// Converts errors caused by the content, size or rate of a request.
-fn from_request_error(error: BrokerError) -> Problem {
+fn error_code(error: &BrokerError) -> Code {
     match error {
-        BrokerError::Invalid(violations) => Problem::from_violations(violations),
-        BrokerError::TooLarge { limit } => Problem::new(
-            codes::TOO_LARGE,
-            format!(
-                "the message's body, attributes and content type exceed {limit} bytes in total; \
-                 send a smaller message or raise `max_message_bytes`"
-            ),
-        ),
-        BrokerError::InvalidReceipt => Problem::new(
-            codes::INVALID_RECEIPT,
-            "the receipt is not valid for this queue or subscription; use the receipt returned with the message",
-        ),
-        BrokerError::RateLimited { retry_after_seconds } => {
-            Problem::new(codes::RATE_LIMITED, "too many attempts; retry in {retry_after_seconds} s")
-                .retry_after(retry_after_seconds)
+        BrokerError::Unauthenticated => codes::UNAUTHENTICATED,
+        BrokerError::BadCredentials => codes::BAD_CREDENTIALS,
+        BrokerError::Forbidden { .. } | BrokerError::OutOfScope { .. } | BrokerError::LastAdmin => {
+            codes::FORBIDDEN
         }
-        BrokerError::DeliversToQueue => Problem::new(
-            codes::DELIVERS_TO_QUEUE,
-            "the subscription delivers to a queue; receive from the queue named in `deliver_to`",
-        ),
-        BrokerError::Unroutable => Problem::new(
-            codes::UNROUTABLE,
-            "no subscription matches the message, so it was not stored; check the routing key and the filters",
-        ),
-        BrokerError::IdempotencyMismatch => Problem::new(
-            codes::IDEMPOTENCY_MISMATCH,
-            "the idempotency key was already used for a different message; use a new key, or resend the original message",
-        ),
-        BrokerError::InFlightLimit => Problem::new(
-            codes::IN_FLIGHT_LIMIT,
-            "too many messages are leased; settle some of them or raise `max_in_flight`",
-        ),
-        BrokerError::QuotaExceeded { resource, limit } => Problem::new(
-            codes::QUOTA_EXCEEDED,
-            format!("limit of {limit} {resource} reached; free some capacity and retry"),
-        ),
-        BrokerError::UserQuotaExceeded { quota, .. } => {
-            let is_rate = quota == Quota::RequestsPerSecond;
-            let violation = FieldViolation::new(
-                &format!("quotas.{}", quota.name()),
-                "quota",
-                error.to_string(),
-            );
-            let code = if is_rate { codes::RATE_LIMITED } else { codes::QUOTA_EXCEEDED };
-            Problem {
-                errors: Some(vec![violation.into()]),
-                ..Problem::new(code, error.to_string())
-            }
+        BrokerError::NotOwner { .. } => codes::NOT_OWNER,
+        BrokerError::RegistrationClosed | BrokerError::SetupTokenRejected => {
+            codes::REGISTRATION_CLOSED
         }
-        BrokerError::NotEnoughReplicas { outcome } => Problem::not_enough_replicas(Some(outcome)),
-        BrokerError::Overloaded { reason } => {
-            Problem { outcome: None, ..Problem::new(codes::OVERLOADED, reason) }
+        BrokerError::UserNotFound => codes::USER_NOT_FOUND,
+        BrokerError::SessionNotFound => codes::SESSION_NOT_FOUND,
+        BrokerError::ApiKeyNotFound => codes::API_KEY_NOT_FOUND,
+        BrokerError::QueueNotFound => codes::QUEUE_NOT_FOUND,
+        BrokerError::TopicNotFound => codes::TOPIC_NOT_FOUND,
+        BrokerError::SubscriptionNotFound => codes::SUBSCRIPTION_NOT_FOUND,
+        BrokerError::MessageNotFound => codes::MESSAGE_NOT_FOUND,
+        BrokerError::AlreadyExists { .. } => codes::ALREADY_EXISTS,
+        BrokerError::ConfigConflict(_) => codes::CONFIG_CONFLICT,
+        BrokerError::LeaseLost => codes::LEASE_LOST,
+        BrokerError::NotEmpty => codes::NOT_EMPTY,
+        BrokerError::UserOwnsResources { .. } => codes::USER_OWNS_RESOURCES,
+        BrokerError::Draining => codes::DRAINING,
+        BrokerError::NotDelayed => codes::NOT_DELAYED,
+        BrokerError::NotLeased => codes::NOT_LEASED,
+        BrokerError::LayoutChangeInProgress => codes::LAYOUT_CHANGE_IN_PROGRESS,
+        BrokerError::WouldLoseData(_) => codes::WOULD_LOSE_DATA,
+        BrokerError::PreconditionFailed => codes::PRECONDITION_FAILED,
+        BrokerError::TooLarge { .. } => codes::TOO_LARGE,
+        BrokerError::InvalidReceipt => codes::INVALID_RECEIPT,
+        BrokerError::DeliversToQueue => codes::DELIVERS_TO_QUEUE,
+        BrokerError::Unroutable => codes::UNROUTABLE,
+        BrokerError::IdempotencyMismatch => codes::IDEMPOTENCY_MISMATCH,
+        BrokerError::InFlightLimit => codes::IN_FLIGHT_LIMIT,
+        BrokerError::NotEnoughReplicas { .. } => codes::NOT_ENOUGH_REPLICAS,
+        BrokerError::Overloaded { .. } => codes::OVERLOADED,
+        BrokerError::Internal => codes::INTERNAL,
+        BrokerError::Invalid(_) => codes::VALIDATION_FAILED,
+        BrokerError::RateLimited { .. }
+        | BrokerError::UserQuotaExceeded { quota: Quota::RequestsPerSecond, .. } => {
+            codes::RATE_LIMITED
         }
-        // All other variants except `Internal` are handled by the two functions above.
-        _ => Problem::new(codes::INTERNAL, "internal error"),
+        BrokerError::QuotaExceeded { .. } | BrokerError::UserQuotaExceeded { .. } => {
+            codes::QUOTA_EXCEEDED
+        }
     }
 }
 

@@ -73,3 +73,18 @@ fn http_layer_errors_keep_their_detail() {
     let bare = from_error(&poem::Error::from_status(StatusCode::SERVICE_UNAVAILABLE));
     assert_eq!((bare.code.as_str(), bare.retry_after_seconds), ("overloaded", Some(1)));
 }
+
+#[test]
+fn not_found_names_the_resource_from_the_path() {
+    let template = "/v1/topics/{topic}/subscriptions/{subscription}";
+    let detail = |error| {
+        Problem::from(error)
+            .with_resource_name(template, "/v1/topics/news/subscriptions/sports")
+            .detail
+    };
+    assert!(detail(BrokerError::TopicNotFound).starts_with("topic `news` not found; "));
+    assert!(
+        detail(BrokerError::SubscriptionNotFound).starts_with("subscription `sports` not found; ")
+    );
+    assert!(detail(BrokerError::QueueNotFound).starts_with("queue not found; "));
+}

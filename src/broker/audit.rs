@@ -11,7 +11,7 @@ use tertulia_base::names::UserName;
 pub(super) const OK: &str = "ok";
 
 /// Logged in place of an invalid username, which may be a password typed into the wrong field.
-pub(super) const INVALID_NAME: &str = "(no name)";
+pub(super) const INVALID_NAME: &str = "(invalid)";
 
 /// One line of the audit log.
 pub(super) struct AuditEntry<'a> {
@@ -68,6 +68,7 @@ pub(super) fn outcome_code(error: &BrokerError) -> &'static str {
         BrokerError::Invalid(_) => "invalid",
         BrokerError::Unauthenticated => "unauthenticated",
         BrokerError::Forbidden { .. }
+        | BrokerError::LastAdmin
         | BrokerError::OutOfScope { .. }
         | BrokerError::NotOwner { .. } => "forbidden",
         BrokerError::NotEnoughReplicas { .. } => "unknown",

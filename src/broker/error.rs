@@ -1,5 +1,5 @@
-//! The reasons why the broker rejects a request. `api/problem.rs` maps each variant to an HTTP
-//! problem response.
+//! The reasons why the broker rejects a request. Clients see these messages as the `detail` of an
+//! HTTP problem, and `api/problem.rs` assigns the codes.
 
 use super::access::quotas::Quota;
 use super::cluster::layout::AtRisk;
@@ -13,16 +13,14 @@ pub(super) const CHANGED_CONCURRENTLY: BrokerError =
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
     /// The credentials are missing, unknown, expired or revoked.
-    #[error(
-        "credentials are missing, unknown, expired or revoked; log in again or use a valid API key"
-    )]
+    #[error("the credentials are unknown, expired or revoked; log in again or use a valid API key")]
     Unauthenticated,
     /// The password is wrong, or the user is unknown or disabled.
-    #[error("incorrect username or password; check both and try again")]
+    #[error("incorrect username or password")]
     BadCredentials,
     /// The caller lacks a permission or role.
     #[error(
-        "permission denied: this operation requires `{required}`; ask the owner or an administrator for access"
+        "this operation requires the `{required}` permission or role; ask the owner or an administrator for access"
     )]
     Forbidden {
         /// The missing permission or role.
@@ -30,22 +28,25 @@ pub enum BrokerError {
     },
     /// The scopes of the caller's API key do not cover the operation.
     #[error(
-        "the API key's scopes do not cover `{required}`; use a key that has the required scope, or an unrestricted key"
+        "the API key's scopes do not cover `{required}`; use a session, or a key with wider access"
     )]
     OutOfScope {
         /// The missing permission, or an operation that no scoped API key may use.
         required: &'static str,
     },
-    #[error(
-        "you do not own this {kind}; ask its owner or an administrator to perform the operation"
-    )]
+    #[error("only the owner of this {kind} or an administrator can perform this operation")]
     NotOwner {
         /// The kind of resource, such as `queue`.
         kind: &'static str,
     },
     /// Only administrators may register users.
-    #[error("registration is closed; ask an administrator to create the user")]
+    #[error(
+        "registration is closed; ask an administrator to create the user, or register the first \
+         administrator with the `setup_token` from the setup-token file in a node's data directory"
+    )]
     RegistrationClosed,
+    #[error("the last administrator cannot be removed; make another user an administrator first")]
+    LastAdmin,
     #[error(
         "the setup token is invalid, or the cluster already has an administrator; check the setup-token file in a node's data directory, or ask an administrator to create the user"
     )]
@@ -73,7 +74,7 @@ pub enum BrokerError {
         kind: &'static str,
     },
     #[error(
-        "the resource already exists with different settings; update it instead, or send matching settings"
+        "the resource already exists with different settings; send matching settings, or change the mutable ones with PATCH"
     )]
     ConfigConflict(
         /// The settings that differ.
@@ -81,36 +82,43 @@ pub enum BrokerError {
     ),
     /// The lease expired and the message was leased again.
     #[error(
-        "the lease on the message was lost; stop processing it, and extend leases before they expire"
+        "the lease is no longer valid and nothing was recorded; stop processing the message, as another consumer may have it"
     )]
     LeaseLost,
-    #[error("the queue or topic still has messages; consume or purge them first")]
+    #[error(
+        "the queue or topic still has messages (including leased ones); consume or purge them first"
+    )]
     NotEmpty,
-    #[error("the user still owns {count} queues or topics; delete or transfer them first")]
+    #[error(
+        "the user still owns {count} queues or topics; delete or transfer them, or set the `owned` parameter"
+    )]
     UserOwnsResources { count: usize },
     /// The queue accepts no new messages and is deleted once it is empty.
     #[error("the queue is draining and accepts no new messages; send to another queue")]
     Draining,
     /// The message is already due or has been received before, so it cannot be rescheduled.
     #[error(
-        "the message is not delayed; to postpone it, receive it and release it with `delay_seconds`"
+        "the message is already due or has been received before; to postpone it, receive it and release it with `delay_seconds`"
     )]
     NotDelayed,
-    #[error("the message is not leased; get the message to check its state")]
+    #[error("the message is not leased by any consumer; get the message to check its state")]
     NotLeased,
     /// Another layout change is in progress, or the layout kept changing concurrently.
     #[error(
-        "another layout change is in progress or has just completed; check the layout and retry"
+        "another layout change is in progress or has just completed; check GET /v1/cluster/layout and retry"
     )]
     LayoutChangeInProgress,
     /// A majority of the replicas of some queues and topics are on unreachable nodes.
-    #[error("{} queues or topics may lose their latest messages; restart the unreachable nodes, or set `accept_loss`", .0.count)]
+    #[error(
+        "the latest messages of {0} may be lost because most of their replicas are on unreachable \
+         nodes; restart those nodes, or set `accept_loss` to accept the loss"
+    )]
     WouldLoseData(
         /// The affected queues and topics.
         AtRisk,
     ),
     #[error(
-        "the resource's etag does not match `If-Match`; get the resource again and retry with its current etag"
+        "`If-Match` does not match the current etag, so nothing was changed; get the resource again and retry"
     )]
     PreconditionFailed,
     /// One or more fields, headers or parameters are invalid.
@@ -120,7 +128,8 @@ pub enum BrokerError {
         Vec<FieldViolation>,
     ),
     #[error(
-        "the message exceeds the limit of {limit} bytes; send a smaller message or raise `max_message_bytes`"
+        "the message's body, attributes and content type exceed {limit} bytes in total; send a \
+         smaller message or raise `max_message_bytes`"
     )]
     TooLarge {
         /// The maximum combined size of body, attributes and content type, in bytes.
@@ -130,7 +139,7 @@ pub enum BrokerError {
     DeliversToQueue,
     /// No subscription matches the message, and the publisher required a match.
     #[error(
-        "no subscription of the topic matches the message; check the routing key and the subscription filters"
+        "no subscription matches the message, so it was not stored; check the routing key and the filters"
     )]
     Unroutable,
     #[error(
@@ -138,7 +147,7 @@ pub enum BrokerError {
     )]
     IdempotencyMismatch,
     #[error(
-        "the receipt is not valid for this queue or subscription; use the receipt returned when the message was received"
+        "the receipt is not valid for this queue or subscription; use the receipt returned with the message"
     )]
     InvalidReceipt,
     /// The client made too many attempts within a minute.
@@ -170,14 +179,24 @@ pub enum BrokerError {
         outcome: Outcome,
     },
     /// The node cannot accept the request right now. Nothing was written.
-    #[error("overloaded: {reason}")]
+    #[error("{reason}")]
     Overloaded {
         /// The cause, which is shown to the client.
         reason: &'static str,
     },
     /// Indicates a bug in the broker.
-    #[error("internal error; check the node's log and report the problem")]
+    #[error("internal error")]
     Internal,
+}
+
+impl std::fmt::Display for AtRisk {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.names[..self.names.len().min(3)].join(", "))?;
+        if self.count > 3 {
+            write!(f, " and {} more", self.count - 3)?;
+        }
+        Ok(())
+    }
 }
 
 /// A validation error in one field, header or parameter.

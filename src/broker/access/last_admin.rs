@@ -9,10 +9,6 @@ use tertulia_base::ids::{Generation, UserId};
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Record, RecordKey, RecordState, User};
 
-/// The error for a change that would remove the last administrator.
-pub(crate) const LAST_ADMIN_ERROR: BrokerError =
-    BrokerError::Forbidden { required: "another administrator" };
-
 /// Returns whether a user is an administrator who can log in.
 pub(crate) fn is_enabled_admin(user: &User) -> bool {
     user.admin && !user.disabled
@@ -22,7 +18,7 @@ impl Access {
     /// Fails if `user` is the only enabled administrator known to this node.
     pub(crate) fn require_another_admin(&self, user: &User) -> BrokerResult<()> {
         if is_enabled_admin(user) && self.catalog.count_admins() <= 1 {
-            return Err(LAST_ADMIN_ERROR);
+            return Err(BrokerError::LastAdmin);
         }
         Ok(())
     }
@@ -33,7 +29,7 @@ impl Access {
     /// change here, rolls back its own, and fails.
     ///
     /// # Errors
-    /// Returns `Forbidden` if no administrator remained and the change was rolled back, or
+    /// Returns `LastAdmin` if no administrator remained and the change was rolled back, or
     /// `NotEnoughReplicas` if it is unknown whether one remains.
     pub(crate) async fn ensure_admin_remains(
         &self,
@@ -66,7 +62,7 @@ impl Access {
         tracing::warn!(
             "rolled back a user change because the last administrators removed each other concurrently"
         );
-        Err(LAST_ADMIN_ERROR)
+        Err(BrokerError::LastAdmin)
     }
 
     /// Rolls back an update or deletion of a user, unless the record has changed again since.

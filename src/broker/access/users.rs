@@ -178,7 +178,7 @@ impl Access {
     /// change also revokes API keys, unless `keep_api_keys` is set.
     ///
     /// # Errors
-    /// `Forbidden` (also for demoting or disabling the last administrator), `UserNotFound`,
+    /// `Forbidden`, `LastAdmin` (for demoting or disabling the last administrator), `UserNotFound`,
     /// `Invalid`, `PreconditionFailed`, `RateLimited`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn update_user(
         &self,

@@ -57,8 +57,8 @@ impl Receipt {
     }
 
     /// Builds the replica request that settles the message.
-    pub(crate) fn to_settle_item(&self, action: SettleAction) -> SettleItem {
-        let Self { position, requester, counter, receive_count, failure_count, .. } = *self;
+    pub(crate) fn to_settle_item(self, action: SettleAction) -> SettleItem {
+        let Self { position, requester, counter, receive_count, failure_count, .. } = self;
         SettleItem { position, requester, counter, receive_count, failure_count, action }
     }
 }

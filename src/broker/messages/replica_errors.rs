@@ -62,14 +62,12 @@ impl Messaging {
             op::ReplicaError::Full => {
                 let limit = usize::try_from(self.bytes_max(address)).unwrap_or(0);
                 BrokerError::QuotaExceeded {
-                    resource: "bytes in this queue or topic; \
-                               consume or purge messages, or raise max_bytes",
+                    resource: "bytes in this queue or topic (`max_bytes`)",
                     limit,
                 }
             }
             op::ReplicaError::TooManyKeys => BrokerError::QuotaExceeded {
-                resource: "deduplication keys in this queue or topic; \
-                           retry after older keys expire",
+                resource: "deduplication keys in this queue or topic",
                 limit: limits::DEDUP_KEYS_MAX,
             },
             op::ReplicaError::DeliveryMetaLimit => BrokerError::Overloaded {

@@ -32,7 +32,7 @@ impl Objects {
     /// invalid because they refer to its id.
     ///
     /// # Errors
-    /// `Forbidden` (also when deleting the last administrator, or when a non-administrator requests
+    /// `LastAdmin`, `Forbidden` (also when a non-administrator requests
     /// a transfer), `UserNotFound`, `UserOwnsResources`, `Invalid`, `QuotaExceeded` (for the new
     /// owner), `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn delete_user(

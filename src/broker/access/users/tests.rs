@@ -30,7 +30,7 @@ async fn update(
 }
 
 const FORBIDDEN: BrokerError = BrokerError::Forbidden { required: "admin" };
-const LAST_ADMIN: BrokerError = BrokerError::Forbidden { required: "another administrator" };
+const LAST_ADMIN: BrokerError = BrokerError::LastAdmin;
 
 #[tokio::test]
 async fn only_first_user_becomes_admin() {

@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::access::last_admin::LAST_ADMIN_ERROR;
 use crate::testing::{broker, queue_record, user};
 use crate::{
     Body, Broker, Durability, OutgoingMessage, QueueChange, SubscriptionChange, TopicChange,
@@ -76,7 +75,7 @@ async fn user_who_becomes_last_admin_keeps_its_queues() {
     // Simulate another node deleting the other administrator.
     broker.records.free(&user_key(&root.name)).await.unwrap();
     drop(lock);
-    assert_eq!(deletion.await, Err(LAST_ADMIN_ERROR));
+    assert_eq!(deletion.await, Err(BrokerError::LastAdmin));
     broker.objects.get_queue(&eva, "q").await.unwrap();
 }
 
