@@ -55,17 +55,7 @@ impl HttpListener {
         settings: &Settings,
         keys: &Keys,
     ) -> Result<Self, StartError> {
-        let reloader = if settings.http.tls {
-            wiring::certificate_warning(settings)
-                .into_iter()
-                .for_each(|warning| tracing::warn!("{warning}"));
-            Some(
-                CertReloader::new(deps, settings, keys, wiring::certificate_hosts(settings))
-                    .await?,
-            )
-        } else {
-            None
-        };
+        let reloader = load_certificate(deps, settings, keys).await?;
         let addr = settings.http.listen;
         let listener =
             deps.net.bind(addr).await.map_err(|error| StartError::Listen { addr, error })?;
@@ -94,12 +84,7 @@ impl HttpListener {
         });
         let (local_addr, stopping) = (listener.local_addr(), CancellationToken::new());
         let server = TaskTracker::new();
-        let options = Options {
-            proxies: settings.http.trusted_proxies.clone(),
-            idle_timeout: settings.http.idle_timeout,
-            memory: Memory::with_plan(deps.memory),
-            ..Options::default()
-        };
+        let options = httpd_options(deps, settings);
         let memory = options.memory.clone();
         let serve_future = Httpd::serve(
             listener,
@@ -130,5 +115,30 @@ impl HttpListener {
     /// Returns guards that stop the server and all tasks when dropped.
     pub(super) fn drop_guards(&self) -> [DropGuard; 2] {
         [self.stopping.clone().drop_guard(), self.stop_tasks.clone().drop_guard()]
+    }
+}
+
+/// Loads the certificate and returns its reloader, or `None` if TLS is disabled.
+async fn load_certificate(
+    deps: &NodeDeps,
+    settings: &Settings,
+    keys: &Keys,
+) -> Result<Option<CertReloader>, StartError> {
+    if !settings.http.tls {
+        return Ok(None);
+    }
+    if let Some(warning) = wiring::certificate_warning(settings) {
+        tracing::warn!("{warning}");
+    }
+    let hosts = wiring::certificate_hosts(settings);
+    Ok(Some(CertReloader::new(deps, settings, keys, hosts).await?))
+}
+
+fn httpd_options(deps: &NodeDeps, settings: &Settings) -> Options {
+    Options {
+        proxies: settings.http.trusted_proxies.clone(),
+        idle_timeout: settings.http.idle_timeout,
+        memory: Memory::with_plan(deps.memory),
+        ..Options::default()
     }
 }

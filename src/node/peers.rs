@@ -4,11 +4,11 @@ use super::bootstrap::{self, BOOTSTRAP_CALL, NOT_A_MEMBER};
 use super::deps::NodeDeps;
 use super::http_listener::HttpListener;
 use super::identity::{self, ADDRESSES_KEY};
-use super::lifecycle::StartupState;
 use super::ports::{GossipFactory, PeerEndpoint};
 use super::seeds::{Addresses, Seeds};
 use super::start_error::StartError;
 use super::starts::{PeerStarts, STARTS_CALL};
+use super::startup::StartupState;
 use super::wiring;
 use crate::config::Settings;
 use futures_util::future::BoxFuture;
@@ -82,10 +82,7 @@ impl PeerNetwork {
             false => None,
         };
         let local = LocalIdentity { cluster: NO_CLUSTER, node, incarnation: startup.incarnation };
-        let saved = identity::read_addresses(startup.store.get(Table::Node, ADDRESSES_KEY)?)?;
-        let to_entry = |(node, addr)| (node, PeerAddress { addr, incarnation: Incarnation(0) });
-        let saved = saved.into_iter().map(to_entry).collect();
-        let addresses = watch::channel(saved).0;
+        let addresses = watch::channel(load_addresses(&startup.store)?).0;
         let dialer = Dialer {
             net: deps.net.clone(),
             spawn: listener.spawn.clone(),
@@ -113,20 +110,12 @@ impl PeerNetwork {
             bootstrap_deps,
         )
         .await?;
-        match layouts.is_voter() {
-            true => {
-                tracing::info!(%node, members = layouts.current().layout.len(), "loaded the active layout")
-            }
-            false => tracing::warn!(%node, "{NOT_A_MEMBER}"),
-        }
+        log_layout(node, &layouts);
+        let non_member_handlers =
+            build_non_member_handlers(settings, (&initial, &layouts), startup, local)?;
         let mut peers = Self {
             local: LocalIdentity { cluster: initial.hash(), ..local },
-            non_member_handlers: build_non_member_handlers(
-                settings,
-                (&initial, &layouts),
-                startup,
-                local,
-            )?,
+            non_member_handlers,
             initial,
             layouts,
             endpoint,
@@ -303,6 +292,23 @@ async fn resolve_layouts(
         bootstrap::run((startup, report_tx, server), endpoint, seeds, bootstrap_deps).await?;
     let layouts = open_layouts(startup, &initial, is_member)?;
     Ok((initial, layouts))
+}
+
+/// Loads the peer addresses that an earlier run saved.
+fn load_addresses(store: &Store) -> Result<Addresses, StartError> {
+    let saved = identity::read_addresses(store.get(Table::Node, ADDRESSES_KEY)?)?;
+    let to_entry = |(node, addr)| (node, PeerAddress { addr, incarnation: Incarnation(0) });
+    Ok(saved.into_iter().map(to_entry).collect())
+}
+
+/// Logs the size of the active layout, or warns that this node is not a member.
+fn log_layout(node: NodeId, layouts: &Layouts) {
+    match layouts.is_voter() {
+        true => {
+            tracing::info!(%node, members = layouts.current().layout.len(), "loaded the active layout")
+        }
+        false => tracing::warn!(%node, "{NOT_A_MEMBER}"),
+    }
 }
 
 /// Loads the active layout from the store.

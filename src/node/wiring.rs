@@ -3,11 +3,12 @@
 use super::bootstrap::NOT_A_MEMBER;
 use super::deps::NodeDeps;
 use super::http_listener::HttpListener;
-use super::lifecycle::{Node, StartupState};
+use super::lifecycle::Node;
 use super::peers::PeerNetwork;
 use super::replacement_hint;
 use super::start_error::{RECOVERY_HINT, StartError};
 use super::starts::StartReporter;
+use super::startup::StartupState;
 use crate::config::Settings;
 use std::future::Future;
 use std::sync::Arc;
@@ -83,37 +84,18 @@ pub(super) fn assemble(
     listener: HttpListener,
     peers: PeerNetwork,
 ) -> Result<Node, StartError> {
-    let StartupState {
-        identity, incarnation, start, starts, store, catalog, service_clock, ..
-    } = startup;
+    let timers = Timers::new(startup.service_clock.clone());
+    let replica = build_replica(deps, &startup, &peers, timers.clone());
+    let StartupState { identity, incarnation, start, starts, store, clock, .. } = startup;
     let (tasks, stop_tasks) = (listener.tasks.clone(), listener.stop_tasks.clone());
-    let timers = Timers::new(service_clock.clone());
-    let replica = Replica::new(ReplicaDeps {
-        node: identity.node,
-        incarnation,
-        store: store.clone(),
-        catalog,
-        service_clock,
-        hlc: startup.hlc,
-        spawn: deps.spawn.clone(),
-        timers: timers.clone(),
-        layouts: peers.layouts.clone(),
-        streams_max: limits::STREAMS_LOADED_MAX,
-        corruption: startup.corruption,
-    });
     let peers_addr = peers.endpoint.listener().map(Listener::local_addr);
     let (gossip, addresses) = (peers.endpoint.membership().clone(), peers.addresses.clone());
     let (cluster, superseded) =
         (cluster_deps(settings, &peers, &listener), CancellationToken::new());
     let reporter =
         StartReporter::new(identity.node, (start, starts), (store.clone(), superseded.clone()));
-    let (registers, replication) = connect_replication(
-        (deps, &listener, startup.clock),
-        peers,
-        replica,
-        keys.clone(),
-        reporter,
-    )?;
+    let (registers, replication) =
+        connect_replication((deps, &listener, clock), peers, replica, keys.clone(), reporter)?;
     let broker = Arc::new(Broker::new(&BrokerDeps {
         registers: registers.clone(),
         receipts: Arc::new(ReceiptCipher::new(&keys, identity.node, incarnation, &*deps.rng)),
@@ -156,6 +138,27 @@ pub(super) fn assemble(
         cert_reload: listener.cert_reload,
         tasks,
         server: listener.server,
+    })
+}
+
+fn build_replica(
+    deps: &NodeDeps,
+    startup: &StartupState,
+    peers: &PeerNetwork,
+    timers: Arc<Timers>,
+) -> Arc<Replica> {
+    Replica::new(ReplicaDeps {
+        node: startup.identity.node,
+        incarnation: startup.incarnation,
+        store: startup.store.clone(),
+        catalog: startup.catalog.clone(),
+        service_clock: startup.service_clock.clone(),
+        hlc: startup.hlc.clone(),
+        spawn: deps.spawn.clone(),
+        timers,
+        layouts: peers.layouts.clone(),
+        streams_max: limits::STREAMS_LOADED_MAX,
+        corruption: startup.corruption.clone(),
     })
 }
 

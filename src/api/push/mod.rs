@@ -8,6 +8,7 @@ mod groups;
 mod handshake;
 mod metered;
 mod operations;
+mod socket;
 pub mod websocket;
 
 use super::problem::Problem;

@@ -6,6 +6,7 @@ use super::groups::GroupSequencer;
 use super::handshake::{PROTOCOL, invalid_handshake, validate_handshake};
 use super::metered::{self, Incoming, MeteredStream};
 use super::operations::execute;
+use super::socket::{CloseReason, Socket, close, close_reason};
 use crate::auth::identify;
 use crate::context::RequestContext;
 use crate::httpd::in_flight::{InFlight, SlotPermit, TooManyRequests};
@@ -16,22 +17,19 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{SinkExt as _, StreamExt as _};
 use poem::http::StatusCode;
 use poem::http::header::{CONNECTION, UPGRADE};
-use poem::{OnUpgrade, Request, Response, Upgraded};
+use poem::{OnUpgrade, Request, Response};
 use std::collections::BTreeMap;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits;
-use tertulia_base::memory::{Account, MemoryFull, Reservation};
+use tertulia_base::memory::{Account, Reservation};
 use tertulia_broker::Caller;
 use tertulia_broker::error::BrokerError;
 use tertulia_broker::messages::consumers::{ConsumerOptions, Handle};
 use tertulia_broker::{CloseMode, Consumer, FlowControl, ReceivedMessage, StopReason};
-use tokio::io::AsyncWriteExt as _;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
-use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::CloseFrame;
-use tokio_tungstenite::tungstenite::{self, Message, Utf8Bytes};
+use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
 /// Handles `GET /v1/connect`.
 pub async fn connect(request: Request) -> poem::Result<Response> {
@@ -130,25 +128,6 @@ impl PendingUpgrade {
     }
 }
 
-type Socket = WebSocketStream<MeteredStream<Upgraded>>;
-
-/// The reason why a connection is closed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CloseReason {
-    /// The client closed the connection. A clean close has status code 1000.
-    Closed {
-        is_clean: bool,
-    },
-    Failed,
-    TimedOut,
-    ShuttingDown,
-    /// The credentials are missing or no longer valid.
-    Unauthenticated,
-    TooLarge,
-    NotText,
-    Overloaded,
-}
-
 /// Authenticates a client from the `hello` that it must send as its first frame.
 async fn authenticate(
     socket: &mut Socket,
@@ -199,49 +178,6 @@ fn with_request_info(mut problem: Problem, context: &RequestContext) -> Problem 
     problem.request_id.clone_from(&context.request_id);
     problem.node.clone_from(&context.app.node);
     problem
-}
-
-/// Maps a socket error to a close reason.
-fn close_reason(error: &tungstenite::Error) -> CloseReason {
-    match error {
-        tungstenite::Error::Capacity(_) => CloseReason::TooLarge,
-        tungstenite::Error::Utf8(_) => CloseReason::NotText,
-        tungstenite::Error::Io(e) if e.get_ref().is_some_and(|e| e.is::<MemoryFull>()) => {
-            CloseReason::Overloaded
-        }
-        _ => CloseReason::Failed,
-    }
-}
-
-/// The time allowed for the closing handshake.
-const CLOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
-
-/// Sends the close reason to the client and waits briefly for the client to close its side.
-async fn close(socket: &mut Socket, reason: CloseReason) {
-    let close_frame = match reason {
-        // No reason can be sent on a closed or failed connection.
-        CloseReason::Closed { .. } | CloseReason::Failed => None,
-        CloseReason::TimedOut => Some((1008, "idle timeout")),
-        CloseReason::ShuttingDown => Some((1001, "the node is shutting down")),
-        CloseReason::Unauthenticated => Some((4401, "missing or invalid credentials")),
-        CloseReason::TooLarge => Some((1009, "the frame is too large")),
-        CloseReason::NotText => Some((1003, "expected a JSON text frame")),
-        CloseReason::Overloaded => {
-            Some((1013, "your connection or memory limit on this node was reached"))
-        }
-    };
-    let close_handshake = async {
-        if reason == CloseReason::ShuttingDown {
-            let _ = socket.send(Message::text(frames::CLOSING)).await;
-        }
-        if let Some((code, text)) = close_frame {
-            let frame = CloseFrame { code: code.into(), reason: text.into() };
-            let _ = socket.close(Some(frame)).await;
-        }
-        while let Some(Ok(_)) = metered::next(socket).await {}
-        let _ = socket.get_mut().shutdown().await;
-    };
-    let _ = timeout(CLOSE_TIMEOUT, close_handshake).await;
 }
 
 type PullResult = (u32, Consumer, Result<ReceivedMessage, StopReason>);

@@ -30,6 +30,7 @@ mod change;
 pub mod filter_test;
 mod lifecycle;
 pub(crate) mod readers;
+mod suspension;
 
 pub use change::SubscriptionChange;
 
@@ -264,53 +265,6 @@ impl Objects {
         Ok(())
     }
 
-    /// Returns the human-readable reason why delivery is suspended, or `None` if the subscription
-    /// is active. The result depends on the creator's current permissions, not on those at creation
-    /// time.
-    #[must_use]
-    pub fn suspension_reason(
-        &self,
-        topic: &Topic,
-        subscription: &Subscription,
-    ) -> Option<&'static str> {
-        if !self.access.permissions_of(subscription.owner, topic).contains(&Permission::Subscribe) {
-            return Some(
-                "the subscription's creator lacks the `subscribe` permission on the topic; \
-                 grant it, or enable the user if disabled",
-            );
-        }
-        let target = subscription.deliver_to.as_ref()?;
-        let Some((_, record)) = self.catalog.stream_by_generation(target.generation) else {
-            return Some(
-                "the subscription's target queue was deleted; \
-                 recreate the subscription with an existing queue",
-            );
-        };
-        let Some(queue) = record.queue() else {
-            return Some(
-                "the subscription's target queue is being deleted; \
-                 recreate the subscription with another queue",
-            );
-        };
-        let can_send =
-            self.access.permissions_of(subscription.owner, queue).contains(&Permission::Send);
-        (!can_send).then_some(
-            "the subscription's creator lacks the `send` permission on the target queue; \
-             grant it to resume delivery",
-        )
-    }
-
-    /// Works like [`Self::suspension_reason`], but looks up the topic by name.
-    #[must_use]
-    pub fn suspension_reason_by_name(
-        &self,
-        topic: &str,
-        subscription: &Subscription,
-    ) -> Option<&'static str> {
-        let record = Topic::key(topic).ok().and_then(|key| self.catalog.live(&key))?;
-        self.suspension_reason(record.topic()?, subscription)
-    }
-
     /// Returns the topic and subscription names of the live subscriptions that deliver into a
     /// queue.
     #[must_use]
@@ -428,8 +382,10 @@ impl Objects {
         if let Some(queue) = queue.filter(|queue| queue.owner == owner) {
             return self.access.require(caller, queue, Permission::Send);
         }
-        let message = "the dead-letter queue does not exist or is not owned by the subscription's \
-            creator; create it first, or choose a queue that the creator owns";
+        let message = format!(
+            "dead-letter queue `{name}` does not exist or is not owned by the subscription's \
+             creator; create it first, or choose a queue that the creator owns"
+        );
         Err(BrokerError::invalid("dead_letter_queue", "unknown", message))
     }
 

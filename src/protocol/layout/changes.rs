@@ -274,28 +274,28 @@ impl Layout {
         let preempts =
             !is_set_zone(command) && self.change.as_ref().is_some_and(|it| is_set_zone(it.command));
         let base = if preempts { &self.members } else { self.target_members() };
-        let (since, mut members) = (self.version + 1, base.clone());
-        let find_member = |members: &BTreeMap<NodeId, LayoutMember>, node: NodeId| {
-            members
-                .iter()
-                .find(|(_, member)| member.node == node)
-                .map(|(id, member)| (*id, *member))
-        };
+        let mut members = base.clone();
+        self.apply_command(command, &mut members)?;
+        // The target never has a rejoining member, because `rejoining_since` only describes the
+        // current members.
+        members.values_mut().for_each(|member| member.rejoining_since = 0);
+        // At least one member must replicate the streams.
+        if members.values().all(|member| member.is_excluded) {
+            Err(InvalidChange::LastMember)
+        } else {
+            Ok(members)
+        }
+    }
+
+    /// Applies `command` to the target `members`.
+    fn apply_command(
+        &self,
+        command: LayoutCommand,
+        members: &mut BTreeMap<NodeId, LayoutMember>,
+    ) -> Result<(), InvalidChange> {
+        let since = self.version + 1;
         let current_entry = |node| find_member(&self.members, node);
-        let check_new = |node: NodeId| match node {
-            _ if self.former_members.contains(&node) => Err(InvalidChange::FormerMember),
-            _ if self.is_member(node) => Err(InvalidChange::AlreadyMember),
-            _ => Ok(()),
-        };
-        // Cancels a pending join. The current owner of the placement id, if any, retains it.
-        let cancel_join = |members: &mut BTreeMap<NodeId, LayoutMember>, id: NodeId| match self
-            .members
-            .get(&id)
-        {
-            Some(member) => drop(members.insert(id, *member)),
-            None => drop(members.remove(&id)),
-        };
-        let target_entry = find_member(&members, command.node());
+        let target_entry = find_member(members, command.node());
         match command {
             LayoutCommand::Replace { old, new, .. } if old == new => {
                 return Err(InvalidChange::AlreadyMember);
@@ -306,11 +306,11 @@ impl Layout {
             LayoutCommand::Replace { old, new, zone } => {
                 let (id, member) = current_entry(old).ok_or(InvalidChange::NotMember)?;
                 if members.get(&id).is_none_or(|member| member.node != new) {
-                    check_new(new)?;
+                    self.check_new_member(new)?;
                     // The new node may already be joining under another placement id.
-                    find_member(&members, new)
-                        .into_iter()
-                        .for_each(|(id, _)| cancel_join(&mut members, id));
+                    if let Some((joining_id, _)) = find_member(members, new) {
+                        self.cancel_join(members, joining_id);
+                    }
                     let weight = target_entry.map_or(member.weight, |(_, member)| member.weight);
                     members.insert(id, LayoutMember::new(new, since, weight, zone));
                 }
@@ -321,12 +321,12 @@ impl Layout {
                 let existing = current_entry(node);
                 let (id, member) =
                     existing.unwrap_or((node, LayoutMember::new(node, since, weight, zone)));
-                existing.map_or_else(|| check_new(node), |_| Ok(()))?;
+                existing.map_or_else(|| self.check_new_member(node), |_| Ok(()))?;
                 members.insert(id, member);
             }
             LayoutCommand::Drain(node) | LayoutCommand::Remove(node) => {
                 match (target_entry, current_entry(node)) {
-                    (Some((id, _)), None) => cancel_join(&mut members, id),
+                    (Some((id, _)), None) => self.cancel_join(members, id),
                     (Some((id, _)), Some(_)) => drop(members.remove(&id)),
                     (None, None) if !self.former_members.contains(&node) => {
                         return Err(InvalidChange::NotMember);
@@ -350,15 +350,24 @@ impl Layout {
                 members.insert(id, member);
             }
         }
-        // The target never has a rejoining member, because `rejoining_since` only describes the
-        // current members.
-        members.values_mut().for_each(|member| member.rejoining_since = 0);
-        // At least one member must replicate the streams.
-        if members.values().all(|member| member.is_excluded) {
-            Err(InvalidChange::LastMember)
-        } else {
-            Ok(members)
+        Ok(())
+    }
+
+    /// Checks that `node` is neither a current nor a former member.
+    fn check_new_member(&self, node: NodeId) -> Result<(), InvalidChange> {
+        match node {
+            _ if self.former_members.contains(&node) => Err(InvalidChange::FormerMember),
+            _ if self.is_member(node) => Err(InvalidChange::AlreadyMember),
+            _ => Ok(()),
         }
+    }
+
+    /// Cancels a pending join. The current owner of the placement id, if any, retains it.
+    fn cancel_join(&self, members: &mut BTreeMap<NodeId, LayoutMember>, id: NodeId) {
+        match self.members.get(&id) {
+            Some(member) => members.insert(id, *member),
+            None => members.remove(&id),
+        };
     }
 
     /// Returns whether `command` may be merged into the change in progress. An operator's command
@@ -442,6 +451,14 @@ fn same_members(
     let normalize =
         |(id, member): (&NodeId, &LayoutMember)| (*id, LayoutMember { since: 0, ..*member });
     left.iter().map(normalize).eq(right.iter().map(normalize))
+}
+
+/// Returns the placement id and the entry of `node`.
+fn find_member(
+    members: &BTreeMap<NodeId, LayoutMember>,
+    node: NodeId,
+) -> Option<(NodeId, LayoutMember)> {
+    members.iter().find(|(_, member)| member.node == node).map(|(id, member)| (*id, *member))
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ mod link_copies;
 mod load;
 mod message_id;
 mod orphan_leases;
+mod pick;
 mod purge;
 mod reader;
 mod repair;
@@ -43,10 +44,10 @@ pub use incarnations::{
 };
 pub use key_conflicts::{Conflict, KeyOccupant, KeyOccupants, Resolution};
 pub use known_keys::Identity;
-pub use lease::{PickedMessage, replica_lease_ms};
+pub use lease::replica_lease_ms;
 pub use load::{LoadedReader, LoadedStream};
 pub use message_id::MessageId;
-
+pub use pick::PickedMessage;
 pub use reader::{DeliveryMeta, MessageState};
 pub use repair::{RepairMessage, Summary};
 pub use sizes::Sizes;

@@ -1,0 +1,154 @@
+//! The background task that completes pending deletions and drops the data of deleted streams.
+
+use super::{build_seal, key_from_seal_name};
+use crate::objects::{Objects, record_name};
+use crate::{BrokerError, BrokerResult};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+use tertulia_base::env::blocking;
+use tertulia_base::ids::Generation;
+use tertulia_base::tasks::Task;
+use tertulia_protocol::op::{Seal, SealScope};
+use tertulia_protocol::record::{DeletionState, Kind, Record, RecordKey, RecordState, Value};
+use tertulia_replication::replica::scan;
+
+/// How often the deletion task runs when it is not notified.
+const PERIOD: Duration = Duration::from_secs(10);
+
+impl Objects {
+    /// Wakes the deletion task if a draining queue appears to be empty. Called after messages are
+    /// settled.
+    pub(crate) fn notify_if_drained(&self, stream: Generation) {
+        let Some((_, record)) = self.catalog.stream_by_generation(stream) else { return };
+        let is_draining =
+            record.queue().is_some_and(|queue| queue.deletion == DeletionState::Drain);
+        if is_draining && self.coordinator.replica().loaded_message_count(stream) == Some(0) {
+            self.deletion_signal.notify_one();
+        }
+    }
+
+    /// Runs the deletion task, which completes pending deletions until the node stops.
+    pub async fn run_deletions(self: Arc<Self>, task: Task) {
+        task.start_run();
+        self.find_pending_drops().await;
+        loop {
+            task.start_run();
+            let last_error = self.finish_deletions().await;
+            let pending = self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).len();
+            task.finish_run(self.catalog.sealed_records().len() + pending, last_error);
+            tokio::select! {
+                () = self.deletion_signal.notified() => {}
+                () = self.catalog.wait_for_deleted_stream() => {}
+                () = tokio::time::sleep(PERIOD) => {}
+                () = self.stopping.cancelled() => return,
+            }
+        }
+    }
+
+    /// Completes as many pending deletions as possible. Returns the last error, if any.
+    pub(crate) async fn finish_deletions(&self) -> Option<String> {
+        let mut last_error = None;
+        for (key, _) in self.catalog.sealed_records() {
+            if let Err(error) = self.finish_deletion(&key).await {
+                tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "failed to complete deletion");
+                last_error = Some(error.to_string());
+            }
+        }
+        self.reconcile_subscriptions().await;
+        for (key, record) in self.draining_queues() {
+            if let Err(error) = self.delete_if_drained(&key, &record).await {
+                tracing::warn!(
+                    queue = record_name(&key),
+                    ?error,
+                    "failed to finish draining queue"
+                );
+                last_error = Some(error.to_string());
+            }
+        }
+        // Other nodes may have freed names whose data is still stored on this node.
+        let deleted_streams = self.catalog.take_deleted_streams();
+        self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).extend(deleted_streams);
+        let drops =
+            std::mem::take(&mut *self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner));
+        for generation in drops {
+            match self.catalog.stream_by_generation(generation) {
+                // The name is not free yet. The record, not this list, determines when the data is
+                // dropped.
+                Some((_, record)) if record.state == RecordState::Sealed => {
+                    let mut drops =
+                        self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner);
+                    drops.insert(generation);
+                    continue;
+                }
+                // The deletion was canceled, so the object is live again.
+                Some(_) => continue,
+                None => {}
+            }
+            let drops = self.repairer.drop_rows(generation).await;
+            if let Err(reason) = drops.map(|()| self.coordinator.forget(generation)) {
+                tracing::warn!(stream = %generation, reason, "failed to drop deleted stream");
+                self.pending_drops
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .insert(generation);
+                last_error = Some(reason.to_owned());
+            }
+        }
+        last_error
+    }
+
+    fn draining_queues(&self) -> Vec<(RecordKey, Arc<Record>)> {
+        let is_draining = |_: &RecordKey, record: &Record| matches!(&record.value, Value::Queue(q) if q.deletion == DeletionState::Drain);
+        self.catalog.page(Kind::Queue, b"", None, usize::MAX, &is_draining)
+    }
+
+    async fn delete_if_drained(&self, key: &RecordKey, record: &Arc<Record>) -> BrokerResult<()> {
+        let Value::Queue(value) = &record.value else { return Ok(()) };
+        // Seal again, because a node may have crashed between writing the record and sealing the
+        // data.
+        let seal = build_seal(key, record, SealScope::Sends);
+        match self.require_empty(record, value, Some(seal)).await {
+            Err(BrokerError::NotEmpty) => return Ok(()),
+            result => result?,
+        }
+        tracing::info!(queue = record_name(key), "started deleting drained queue");
+        self.seal_and_delete(key, record, value.clone(), DeletionState::Discard).await
+    }
+
+    /// Finds deleted streams that still have rows on this node, because it crashed between freeing
+    /// the name and dropping the rows.
+    async fn find_pending_drops(&self) {
+        let store = self.coordinator.replica().store().clone();
+        let mut after = None;
+        loop {
+            let (store, from) = (store.clone(), after);
+            let spawn = self.coordinator.replica().spawn();
+            let result = blocking(&**spawn, move || scan::streams(&store, from)).await;
+            let streams = match result {
+                Ok(streams) => streams,
+                Err(error) => {
+                    tracing::error!(%error, "failed to list streams");
+                    return;
+                }
+            };
+            let Some((last, _)) = streams.last() else { return };
+            after = Some(*last);
+            let mut pending = self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner);
+            for (generation, meta) in streams {
+                if meta.seal.is_some_and(|seal| self.is_deleted(generation, &seal)) {
+                    pending.insert(generation);
+                }
+            }
+        }
+    }
+
+    fn is_deleted(&self, generation: Generation, seal: &Seal) -> bool {
+        if seal.scope != SealScope::All {
+            return false;
+        }
+        self.catalog.get(&key_from_seal_name(&seal.name)).is_some_and(|record| {
+            let is_gone = record.state == RecordState::Free || record.generation != generation;
+            is_gone && record.version > seal.record_version
+        })
+    }
+}

@@ -1,0 +1,207 @@
+//! Picks messages for delivery or maintenance, and keeps a reader's head up to date as leases and
+//! delays expire.
+
+use super::reader::{MessageState, Reader};
+use super::{Position, Stream};
+use crate::crdt::dot::Dot;
+use crate::lease::Attempt;
+use crate::message::envelope::StoredMessage;
+use crate::op::{Failures, Purpose};
+use tertulia_base::ids::SubscriptionId;
+
+/// A message taken from the head, with its payload if that is cached.
+pub type PickedMessage = (Position, Option<StoredMessage>);
+
+impl Stream {
+    /// Processes a reader's expired leases, delays and TTLs. Returns the number of messages that
+    /// became ready.
+    pub fn wake(&mut self, id: SubscriptionId, now_ms: u64) -> usize {
+        let Some(reader) = self.readers.get_mut(&id) else { return 0 };
+        let mut due = Vec::new();
+        while let Some((until_ms, dot)) = reader.leases.first().copied()
+            && until_ms <= now_ms
+        {
+            reader.leases.pop_first();
+            due.push(dot);
+        }
+        while let Some(dot) = reader.delays.pop_due(now_ms) {
+            due.push(dot);
+        }
+        while let Some((expires_at_ms, dot)) = reader.expiries.first().copied()
+            && expires_at_ms <= now_ms
+        {
+            reader.expiries.pop_first();
+            due.push(dot);
+        }
+        let mut ready = 0;
+        for dot in due {
+            let meta = self.delivery_meta.get(&dot);
+            let from_attempt = reader.attempts.get(&dot).map(|entry| entry.attempt.position);
+            let from_identity = match dot {
+                Dot::Keyed(key) => self.identities.get(key).map(|identity| (identity.hlc, dot)),
+                Dot::Sequenced { .. } | Dot::Derived { .. } => None,
+            };
+            let from_meta = meta.map(|meta| (meta.hlc, dot));
+            let from_deferral = reader.deferred.get(&dot).map(|(_, position)| *position);
+            let Some(position) = from_attempt.or(from_meta).or(from_identity).or(from_deferral)
+            else {
+                continue;
+            };
+            let state = reader.message_state(position, meta, now_ms);
+            if state == MessageState::Leased {
+                continue;
+            }
+            let payload = reader.unindex(position);
+            ready += usize::from(reader.index(position, payload, meta, now_ms));
+            // A new replica may have learned of a dead-lettering while a lease was still
+            // active [R49].
+            let head = match state {
+                MessageState::Dead => reader.leave_group(position, meta),
+                _ => reader.unlock_group(position, meta),
+            };
+            if let Some(head) = head {
+                ready +=
+                    usize::from(reader.index(head, None, self.delivery_meta.get(&head.1), now_ms));
+            }
+        }
+        ready
+    }
+
+    /// Takes up to `max` ready messages from the head. Other requests cannot get them until the
+    /// caller grants or unpicks them, so it must do one or the other.
+    pub fn pick(&mut self, id: SubscriptionId, max: usize, now_ms: u64) -> Vec<PickedMessage> {
+        let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
+        let mut picked = Vec::new();
+        while picked.len() < max
+            && let Some((position, payload)) = reader.window.take()
+        {
+            let meta = self.delivery_meta.get(&position.1);
+            if reader.message_state(position, meta, now_ms) == MessageState::Ready {
+                picked.push((position, payload));
+            } else {
+                // The settings have changed since the message entered the window.
+                reader.index(position, payload, meta, now_ms);
+            }
+        }
+        picked
+    }
+
+    /// Picks up to `max` dead messages that no other request has picked, oldest first. They remain
+    /// dead, but other requests cannot get them until they are granted or unpicked.
+    pub fn pick_dead(&mut self, id: SubscriptionId, max: usize) -> Vec<PickedMessage> {
+        let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
+        let available = reader.dead.difference(&reader.picked_dead).take(max).copied();
+        let positions: Vec<Position> = available.collect();
+        reader.picked_dead.extend(&positions);
+        positions.into_iter().map(|position| (position, None)).collect()
+    }
+
+    /// Returns a picked message to the reader, unless it has since been settled or leased.
+    pub fn unpick(
+        &mut self,
+        id: SubscriptionId,
+        position: Position,
+        payload: Option<StoredMessage>,
+        now_ms: u64,
+    ) {
+        if let Some(reader) = self.readers.get_mut(&id) {
+            reader.picked_dead.remove(&position);
+            reader.index(position, payload, self.delivery_meta.get(&position.1), now_ms);
+            reader.window.move_to_front(position);
+        }
+    }
+
+    /// Marks a picked message as expired, so that the broker drops it instead of delivering it.
+    pub fn mark_expired(&mut self, id: SubscriptionId, position: Position, now_ms: u64) {
+        if let Some(reader) = self.readers.get_mut(&id)
+            && !matches!(
+                reader.message_state(position, self.delivery_meta.get(&position.1), now_ms),
+                MessageState::Settled | MessageState::Leased
+            )
+        {
+            reader.unindex(position);
+            reader.expired.insert(position);
+        }
+    }
+
+    /// Returns up to `max` messages that the broker must drop or dead-letter, each with the action
+    /// to take.
+    #[must_use]
+    pub fn due_for_maintenance(&self, id: SubscriptionId, max: usize) -> Vec<(Position, Purpose)> {
+        let Some(reader) = self.readers.get(&id) else { return Vec::new() };
+        let failed = reader.failed.iter().map(|position| (*position, Purpose::DeadLetter));
+        let expired = reader.expired.iter().map(|position| (*position, Purpose::Expire));
+        failed.chain(expired).take(max).collect()
+    }
+
+    /// Re-evaluates messages that the broker could neither drop nor dead-letter.
+    pub fn reevaluate(&mut self, id: SubscriptionId, positions: &[Position], now_ms: u64) {
+        for position in positions {
+            let meta = self.delivery_meta.get(&position.1);
+            let Some(reader) = self.readers.get_mut(&id) else { return };
+            if reader.failed.contains(position) || reader.expired.contains(position) {
+                let payload = reader.unindex(*position);
+                reader.index(*position, payload, meta, now_ms);
+            }
+        }
+    }
+
+    /// Returns a message's redrive count and its failures since the last redrive.
+    #[must_use]
+    pub fn failures(&self, id: SubscriptionId, dot: Dot, now_ms: u64) -> Failures {
+        let failures = |attempt: &Attempt| (attempt.redrives, attempt.failures(now_ms));
+        self.attempt(id, dot).map(failures).unwrap_or_default()
+    }
+
+    /// Returns whether the broker has messages to drop or dead-letter.
+    #[must_use]
+    pub fn has_maintenance_due(&self, id: SubscriptionId) -> bool {
+        let has_due = |reader: &Reader| !reader.failed.is_empty() || !reader.expired.is_empty();
+        self.readers.get(&id).is_some_and(has_due)
+    }
+
+    /// Returns up to `max` dead messages after the given position, in ascending order.
+    #[must_use]
+    pub fn dead_positions(
+        &self,
+        id: SubscriptionId,
+        after: Option<Position>,
+        max: usize,
+    ) -> Vec<Position> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let Some(reader) = self.readers.get(&id) else { return Vec::new() };
+        let from = after.map_or(Unbounded, Excluded);
+        reader.dead.range((from, Unbounded)).take(max).copied().collect()
+    }
+
+    /// Records that a disk scan after [`Stream::unread_after`] has started or was aborted. The scan
+    /// may miss messages that arrive while it runs.
+    pub fn set_reading(&mut self, id: SubscriptionId, is_reading: bool) {
+        if let Some(reader) = self.readers.get_mut(&id) {
+            reader.window.set_reading(is_reading);
+        }
+    }
+
+    /// Refills the window from a disk scan after [`Stream::unread_after`]. `scanned_to` is where
+    /// the scan stopped, or `None` if it reached the end. Returns the number of ready messages
+    /// added.
+    pub fn refill(
+        &mut self,
+        id: SubscriptionId,
+        positions: &[Position],
+        scanned_to: Option<Position>,
+        now_ms: u64,
+    ) -> usize {
+        let Some(reader) = self.readers.get_mut(&id) else { return 0 };
+        let missed = reader.window.finish_scan(scanned_to);
+        let mut ready = 0;
+        for position in positions.iter().chain(&missed) {
+            let meta = self.delivery_meta.get(&position.1);
+            if reader.message_state(*position, meta, now_ms) == MessageState::Ready {
+                reader.window.insert(*position, None);
+                ready += 1;
+            }
+        }
+        ready
+    }
+}
