@@ -120,7 +120,7 @@ impl Catalog {
             Ok(true) => self.changed.send_modify(|count| *count += 1),
             Ok(false) => {}
             Err(conflict) => {
-                metrics::counter!("tertulia_record_clashes_total").increment(1);
+                metrics::counter!("tertulia_invariant_violations_total", "kind" => "record_conflict").increment(1);
                 tracing::error!(kind = ?key.kind, %conflict, "conflicting records were decided for the same version [F8]");
             }
         }

@@ -249,7 +249,7 @@ impl Registers {
                 Err(ChangeError::Conflict(None))
             }
             Outcome::Regressed(_) | Outcome::Absent => {
-                metrics::counter!("tertulia_record_clashes_total").increment(1);
+                metrics::counter!("tertulia_invariant_violations_total", "kind" => "record_conflict").increment(1);
                 tracing::error!(kind = ?key.kind, "found acceptor state older than the locally decided record");
                 Err(ChangeError::NoQuorum)
             }

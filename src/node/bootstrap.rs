@@ -2,10 +2,10 @@
 //! persists each step before advertising it to peers, and reports any blockers at `/readyz`.
 
 use super::identity;
-use super::lifecycle::StartupState;
 use super::ports::PeerEndpoint;
 use super::seeds::Seeds;
 use super::start_error::StartError;
+use super::startup::StartupState;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;

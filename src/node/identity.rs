@@ -84,7 +84,7 @@ impl Stamp {
 }
 
 /// Row key of the node's bootstrap state.
-pub const BOOTSTRAP_STATE_KEY: &[u8] = b"standing";
+pub const BOOTSTRAP_STATE_KEY: &[u8] = b"bootstrap";
 
 /// Returns the write that stores the bootstrap state.
 #[must_use]

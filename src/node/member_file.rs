@@ -56,7 +56,7 @@ impl MemberFile {
     /// Returns the path that this member's store is moved to if it becomes unusable.
     #[must_use]
     pub fn corrupt_store_path(&self, data_dir: &Path) -> PathBuf {
-        data_dir.join(format!("{}.damaged-{}", data_dir::STORE, self.node))
+        data_dir.join(format!("{}.corrupt-{}", data_dir::STORE, self.node))
     }
 
     /// Returns the member whose store was set aside in this directory, unless a new node has

@@ -108,7 +108,7 @@ impl PeerEndpoint {
             return;
         }
         if let Some(ports) = self.ports {
-            tracing::info!(at = %ports.advertised, "started listening for peers");
+            tracing::info!(address = %ports.advertised, "started listening for peers");
             server.run(&*ports.rpc_listener).await;
         }
     }

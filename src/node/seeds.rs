@@ -102,7 +102,7 @@ impl Seeds {
                         && peer_layout != initial
                         && warned.insert(*node)
                     {
-                        tracing::error!(%node, at = ?member.rpc, DUPLICATE_CLUSTER);
+                        tracing::error!(%node, address = ?member.rpc, "{DUPLICATE_CLUSTER}");
                     }
                 }
                 if members.changed().await.is_err() {

@@ -82,7 +82,7 @@ pub(super) fn set_aside(
     transaction: &WriteTransaction,
     table: Definition,
 ) -> Result<(), redb::Error> {
-    let name = format!("damaged_{}", transaction.list_tables()?.count());
+    let name = format!("corrupt_{}", transaction.list_tables()?.count());
     Ok(transaction.rename_table(table, Definition::new(&name))?)
 }
 

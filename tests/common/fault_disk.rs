@@ -13,7 +13,7 @@
 //!
 //! This module is self-contained. Include it with
 //! `#[path = "../common/fault_disk.rs"] mod fault_disk;`.
-#![allow(dead_code, missing_docs)]
+#![allow(dead_code)]
 
 use std::collections::BTreeSet;
 use std::io;

@@ -55,9 +55,8 @@ pub struct ApiKeyCreated {
     pub secret: Secret,
     /// The permissions that the key is restricted to. Omitted if the key has the same access as its
     /// owner.
-    pub scopes: Vec<Permission>,
-    /// Whether the key is restricted to `scopes`.
-    pub limited: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scopes: Option<Vec<Permission>>,
     /// The time at which the key was created.
     pub created_at: Time,
     /// The time at which the key expires. Omitted if it never expires.
@@ -75,7 +74,7 @@ impl ApiKeyCreated {
             name: view.name,
             secret,
             scopes: view.scopes,
-            limited: view.limited,
+
             created_at: view.created_at,
             expires_at: view.expires_at,
         }
@@ -91,9 +90,8 @@ pub struct ApiKeyView {
     pub name: String,
     /// The permissions that the key is restricted to. Omitted if the key has the same access as its
     /// owner.
-    pub scopes: Vec<Permission>,
-    /// Whether the key is restricted to `scopes`.
-    pub limited: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scopes: Option<Vec<Permission>>,
     /// The time at which the key was created.
     pub created_at: Time,
     /// The time at which the key expires. Omitted if it never expires.
@@ -106,10 +104,7 @@ impl From<ApiKey> for ApiKeyView {
         Self {
             api_key_id: key.id.to_string(),
             name: key.name,
-            limited: key.scopes.is_some(),
-            scopes: sorted_permissions(
-                key.scopes.unwrap_or_else(|| record::Permission::ALL.into()),
-            ),
+            scopes: key.scopes.map(sorted_permissions),
             created_at: Time(key.created_ms),
             expires_at: key.expires_ms.map(Time),
         }

@@ -165,7 +165,7 @@ pub struct RedriveRequest {
     #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
     /// The ids of the messages to redrive. Default: the oldest dead letters.
-    #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_MESSAGE_IDS_MAX>")]
+    #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_IDS_MAX>")]
     pub message_ids: Option<Vec<String>>,
 }
 
@@ -207,7 +207,7 @@ pub struct MoveRequest {
     #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
     /// The ids of the messages to move. Default: the oldest messages.
-    #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_MESSAGE_IDS_MAX>")]
+    #[serde(default, deserialize_with = "non_null_list::<_, _, MESSAGE_IDS_MAX>")]
     pub message_ids: Option<Vec<String>>,
 }
 

@@ -197,7 +197,7 @@ pub struct LayoutChange {
     /// members. If those members are lost, the most recent messages may be lost.
     pub at_risk_count: i64,
     /// The first 100 at-risk resources in name order, such as `queues/orders`. The entry
-    /// `users and names` represents the cluster metadata.
+    /// `metadata` represents the cluster metadata.
     pub at_risk: Vec<String>,
 }
 

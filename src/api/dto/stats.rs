@@ -31,7 +31,6 @@ impl From<ResourceKind> for stats::ResourceKind {
 /// ties broken by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum)]
 #[oai(rename_all = "snake_case")]
-#[allow(missing_docs, reason = "each variant is named after the statistic that it sorts by")]
 pub enum StatsSort {
     Name,
     Ready,
@@ -78,7 +77,7 @@ pub struct ResourceStats {
     /// The number of messages that were dead-lettered in this resource and remain in it.
     pub dead: i64,
     /// Whether this queue is the `dead_letter_queue` of another queue or subscription.
-    pub dead_letters: i64,
+    pub is_dead_letter_queue: bool,
     /// The total stored size of all messages, in bytes.
     pub bytes: i64,
     /// The age of the oldest ready or leased message, in seconds, or 0 if there is none.
@@ -153,7 +152,7 @@ impl ResourceStats {
             leased,
             delayed,
             dead,
-            dead_letters: to_i64(row.dead_letters),
+            is_dead_letter_queue: row.is_dead_letter_queue,
             bytes: to_i64(row.sample.level.bytes),
             oldest_age_seconds: to_i64(row.sample.oldest_age_seconds()),
             consumers_waiting: to_i64(row.consumers_waiting),

@@ -122,7 +122,7 @@ impl Httpd {
             () = stop.cancelled() => {}
         }
         tasks.close();
-        tracing::info!(at = %state.local_addr, connections = tasks.len(), "stopped accepting connections");
+        tracing::info!(address = %state.local_addr, connections = tasks.len(), "stopped accepting connections");
         if tokio::time::timeout(grace, tasks.wait()).await.is_err() {
             tracing::warn!(
                 connections = tasks.len(),

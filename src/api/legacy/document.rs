@@ -176,7 +176,7 @@ fn responses(row: &MomOperation) -> Value {
     statuses.dedup_by_key(|(status, _)| *status);
     for (status, description) in statuses {
         let body = json!({ "message": "No se pudo: vuelva a intentarlo." });
-        add(status, description, Schema::Answer, body);
+        add(status, description, Schema::Response, body);
     }
     Value::Mapping(responses)
 }
@@ -184,7 +184,7 @@ fn responses(row: &MomOperation) -> Value {
 fn example(schema: Schema) -> serde_json::Value {
     let id = "q3vGJkT8S1m2bX0aWc5dEw";
     match schema {
-        Schema::Answer => json!({ "message": "Hecho." }),
+        Schema::Response => json!({ "message": "Hecho." }),
         Schema::Session => {
             json!({ "message": "Bienvenido de nuevo, alice.", "token": "tts_…" })
         }

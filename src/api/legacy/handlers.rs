@@ -389,6 +389,7 @@ fn map_access_error(kind: &str, name: &str, error: BrokerError) -> MomError {
         BrokerError::QueueNotFound
         | BrokerError::TopicNotFound
         | BrokerError::Forbidden { .. }
+        | BrokerError::LastAdmin
         | BrokerError::NotOwner { .. } => {
             MomError::new(403, format!("No tiene permiso sobre {kind} {name}, o no existe."))
         }

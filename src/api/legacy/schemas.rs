@@ -63,7 +63,7 @@ fn response_schemas() -> Vec<(String, Json)> {
         "empty": { "type": "boolean", "description": "True if no message was available." },
     });
     vec![
-        named("MomAnswer", response),
+        named("MomResponse", response),
         named("MomSession", object_schema("A session.", &["message", "token"], session)),
         named(
             "MomSent",

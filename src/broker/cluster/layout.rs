@@ -120,7 +120,10 @@ impl ClusterControl {
         let (state, is_new) = self.submit_change(request).await?;
         let ChangeRequest { command, accept_loss, .. } = request;
         if is_new {
-            let mut detail = format!("{:?}", command.kind()).to_lowercase();
+            let mut detail = match command {
+                LayoutCommand::SetWeight { .. } => "set_weight".to_owned(),
+                _ => format!("{:?}", command.kind()).to_lowercase(),
+            };
             if let LayoutCommand::Replace { new, .. } = command {
                 detail += &format!(" by {new}");
             }
@@ -239,7 +242,7 @@ impl ClusterControl {
             && !self.at_risk(placement, &next.member_ids().filter(is_excluded).collect()).is_empty()
         {
             let message = "the node cannot be excluded because other replicas may lack its messages; restart it instead";
-            return Err(BrokerError::invalid("node", "only_copies", message));
+            return Err(BrokerError::invalid("node", "last-replica", message));
         }
         Ok(())
     }
@@ -273,7 +276,7 @@ impl ClusterControl {
             !is_read_quorum(&acceptors, &remaining)
         };
         if placement.acceptors().any(lacks_quorum) {
-            at_risk.insert("users and names".to_owned());
+            at_risk.insert("metadata".to_owned());
         }
         at_risk
     }
@@ -308,7 +311,7 @@ impl ClusterControl {
         match discovered {
             Ok(Ok(members)) if is_foreign(&members) => Err(BrokerError::invalid(
                 field,
-                "elsewhere",
+                "wrong-cluster",
                 "the node belongs to another cluster; restart it with an empty data directory and with \
                  `cluster.seeds` pointing to this cluster",
             )),

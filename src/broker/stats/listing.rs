@@ -23,7 +23,6 @@ pub enum ResourceKind {
 /// The sort column. Names sort in ascending order; numbers sort in descending order, with ties
 /// broken by name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each variant names a column of `ResourceStats`")]
 pub enum StatsSort {
     #[default]
     Name,
@@ -64,8 +63,8 @@ pub struct ResourceStats {
     pub is_paused: bool,
     /// The current depth and message rates.
     pub sample: Sample,
-    /// Its dead messages; all its messages if it takes the dead letters of another.
-    pub dead_letters: u64,
+    /// Whether another queue or a subscription sends its dead letters to this queue.
+    pub is_dead_letter_queue: bool,
     /// The number of consumers waiting for messages.
     pub consumers_waiting: u64,
     /// The number of replicas that are offline or lagging.
@@ -85,8 +84,8 @@ impl ResourceStats {
             StatsSort::Ready => level.messages[0],
             StatsSort::Leased => level.messages[1],
             StatsSort::Delayed => level.messages[2],
-            StatsSort::Dead => level.messages[3],
-            StatsSort::DeadLetters => self.dead_letters,
+            StatsSort::DeadLetters if self.is_dead_letter_queue => level.total(),
+            StatsSort::Dead | StatsSort::DeadLetters => level.messages[3],
             StatsSort::Bytes => level.bytes,
             // Sort by send time rather than age, because the age changes between pages.
             StatsSort::OldestAge => level.oldest_sent_ms.wrapping_neg(),
@@ -296,16 +295,15 @@ fn build_row(
         max_age_ms = max_age_ms.max(Some(uptime_ms.saturating_sub(series.updated_ms)));
     });
     let sample = stats.current_sample(series, 0);
-    let takes_dead_letters = kind == ResourceKind::Queue
+    let is_dead_letter_queue = kind == ResourceKind::Queue
         && dead_letter_queues.get(&owner).is_some_and(|names| names.contains(&key.name));
-    let level = sample.level;
     Some(ResourceStats {
         kind,
         name: record_name(key),
         owner,
         is_paused,
         sample,
-        dead_letters: if takes_dead_letters { level.total() } else { level.messages[3] },
+        is_dead_letter_queue,
         consumers_waiting,
         replicas_behind,
         stats_age_ms: max_age_ms,

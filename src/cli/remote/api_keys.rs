@@ -14,7 +14,7 @@ use time::format_description::well_known::Rfc3339;
 const COLUMNS: &[Column] = &[
     ("ID", "/api_key_id"),
     ("NAME", "/name"),
-    ("SCOPES", "/scopes"),
+    ("RESTRICTED TO", "/scopes"),
     ("CREATED", "/created_at"),
     ("EXPIRES", "/expires_at"),
 ];

@@ -110,7 +110,7 @@ pub struct Totals {
     /// Messages received after a send with an unknown outcome, which is allowed.
     pub recovered: u64,
     /// Messages received although they were definitely rejected.
-    pub rejected_but_received: u64,
+    pub delivered_after_rejection: u64,
 }
 
 /// The send and delivery state of every message of a run.
@@ -207,10 +207,10 @@ impl MessageLedger {
             sum.not_stored += state.rejected.len();
             sum.received += state.received.len();
             sum.lost += state.stored.count_with(&state.received, false);
-            let rejected_but_received = state.received.count_with(&state.rejected, true);
-            sum.rejected_but_received += rejected_but_received;
+            let delivered_after_rejection = state.received.count_with(&state.rejected, true);
+            sum.delivered_after_rejection += delivered_after_rejection;
             let unstored = state.received.count_with(&state.stored, false);
-            sum.recovered += unstored.saturating_sub(rejected_but_received);
+            sum.recovered += unstored.saturating_sub(delivered_after_rejection);
         }
         sum
     }
@@ -308,7 +308,7 @@ mod tests {
                 received: received.len() as u64,
                 lost: stored.difference(&received).count() as u64,
                 recovered: received.difference(&stored).count() as u64 - false_rejects,
-                rejected_but_received: false_rejects,
+                delivered_after_rejection: false_rejects,
             });
         }
     }

@@ -49,7 +49,6 @@ impl Quantiles {
 
 /// The results of a run. The JSON format is stable, except that fields may be added.
 #[derive(Clone, Default, Serialize)]
-#[allow(missing_docs)]
 pub struct Report {
     pub queue: String,
     pub endpoints: usize,
@@ -92,7 +91,6 @@ pub struct Report {
 
 /// The consumers' results, which are omitted for a run without consumers.
 #[derive(Clone, Debug, Default, Serialize)]
-#[allow(missing_docs)]
 pub struct ConsumerReport {
     /// Distinct messages received.
     pub received: u64,
@@ -113,7 +111,7 @@ pub struct ConsumerReport {
     /// Messages received that this run did not send.
     pub unexpected: u64,
     /// Messages received although their send was definitely rejected. This violates a guarantee.
-    pub refused_but_came: u64,
+    pub delivered_after_rejection: u64,
     /// Messages acknowledged to their producers but never received. This violates a guarantee.
     pub lost: u64,
 }
@@ -123,7 +121,7 @@ impl ConsumerReport {
     pub fn set_totals(&mut self, totals: &Totals) {
         self.received = totals.received;
         self.recovered = totals.recovered;
-        self.refused_but_came = totals.rejected_but_received;
+        self.delivered_after_rejection = totals.delivered_after_rejection;
         self.lost = totals.lost;
     }
 
@@ -159,7 +157,7 @@ impl Report {
     /// Returns whether the broker upheld its delivery guarantees.
     #[must_use]
     pub fn guarantees_held(&self) -> bool {
-        self.received.as_ref().is_none_or(|r| r.lost == 0 && r.refused_but_came == 0)
+        self.received.as_ref().is_none_or(|r| r.lost == 0 && r.delivered_after_rejection == 0)
     }
 
     /// Formats the report as one line of JSON.
@@ -220,7 +218,7 @@ impl Report {
             for (label, count) in [
                 ("recovered", r.recovered),
                 ("unexpected", r.unexpected),
-                ("false rejects", r.refused_but_came),
+                ("false rejects", r.delivered_after_rejection),
             ] {
                 if count > 0 {
                     row(label, count.to_string());

@@ -36,7 +36,7 @@ const VERSION: &str = "version";
 const LAYOUT: &str = "layout";
 const RECORDS: &str = "records";
 const REPLACES: &str = "replaces";
-const HEALTH: &str = "ails";
+const HEALTH: &str = "health";
 
 /// A node's self-reported health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -180,12 +180,12 @@ fn r38_gossip_state_is_small() {
     let keys: Vec<&str> = entries.iter().map(|(key, _)| key.as_str()).collect();
     assert_eq!(
         keys,
-        ["rpc", "http", "zone", "version", "layout", "records", "ails"],
+        ["rpc", "http", "zone", "version", "layout", "records", "health"],
         "at most 16 keys are allowed"
     );
     assert_size(
         "gossip state of a node",
         entries.iter().map(|(key, value)| key.len() + value.len()).sum(),
-        137,
+        139,
     );
 }

@@ -94,7 +94,7 @@ impl Dialer {
         let handshake =
             self.local.initiate_handshake(&mut stream, class, expected.or(cert_node)).await;
         let peer = handshake.map_err(|error| DialError::Handshake { addr, error })?;
-        tracing::debug!(node = %peer.node, boot = peer.incarnation.0, ?class, %addr, "connected to peer");
+        tracing::debug!(node = %peer.node, incarnation = peer.incarnation.0, ?class, %addr, "connected to peer");
         Ok((PeerClient::new(stream, class, &*self.spawn), peer))
     }
 

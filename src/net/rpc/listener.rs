@@ -50,8 +50,8 @@ enum AcceptError {
 impl AcceptError {
     fn reason(&self) -> &'static str {
         match self {
-            Self::Tls(_) => "handshake",
-            Self::Handshake(_) => "greeting",
+            Self::Tls(_) => "tls",
+            Self::Handshake(_) => "handshake",
             Self::Full => "full",
             Self::Outdated => "outdated",
         }
@@ -168,7 +168,7 @@ impl ServerState {
                 let reason = error.reason();
                 metrics::counter!("tertulia_peer_rejected_total", "reason" => reason).increment(1);
                 if self.log_limiter.should_log(from.ip(), &error) {
-                    tracing::warn!(%from, error = %error, "rejected peer connection");
+                    tracing::warn!(%from, %error, "rejected peer connection");
                 }
             }
         }

@@ -184,7 +184,7 @@ impl fmt::Display for Blocker {
 #[must_use]
 pub fn replacement_hint(old: NodeId) -> String {
     format!(
-        "The store of member {old} was corrupt or outdated and has been moved to `store.damaged-{old}`. This node replaces \
+        "The store of member {old} was corrupt or outdated and has been moved to `store.corrupt-{old}`. This node replaces \
          the member once a majority of the members is up, unless that store held the only replica of a queue (see \
          `tertulia cluster status`). If the other members are permanently lost, stop this node, rename that directory \
          to `store`, and run `tertulia cluster recover`"

@@ -240,7 +240,7 @@ async fn dead_letters_topics_and_permissions() {
     alice.run_ok("topic create news");
     alice.run_ok("subscription create news sports --filter sports.#");
     let goal = ["publish", "news", "goal", "--routing-key", "sports.football"];
-    assert!(alice.run_args(&goal).text().starts_with("message "));
+    assert!(alice.run_args(&goal).text().contains("published to 1 subscription"));
     assert!(alice.run_ok("publish news rain --routing-key weather").contains("no subscription"));
     assert!(alice.run_ok("subscription list news").contains("sports.#"));
     assert!(alice.run_ok("receive news/sports --ack").starts_with("goal\n"));

@@ -61,14 +61,17 @@ fn each_violation_is_detected() {
     assert_eq!(violations(&[sent(), drained()]), ["lost"]);
     assert_eq!(violations(&[received(3, 4, 1)]), ["unexpected"]);
     let rejected = line(Op::Send, 1, 2, Outcome::NotStored);
-    assert_eq!(violations(&[rejected, received(3, 4, 1)]), ["refused_but_came"]);
+    assert_eq!(violations(&[rejected, received(3, 4, 1)]), ["delivered_after_rejection"]);
     let redelivered = [sent(), received(3, 4, 1), acked(5, 6, 1), received(7, 8, 2), drained()];
-    assert_eq!(violations(&redelivered), ["back_after_ack"]);
+    assert_eq!(violations(&redelivered), ["delivered_after_ack"]);
     let racing = [sent(), received(3, 4, 1), acked(5, 8, 1), received(7, 9, 2), drained()];
     assert_eq!(violations(&racing), [""; 0], "the receive started before the ack returned");
     let second = received(2 * SECOND, 2 * SECOND + 1, 1);
     let ack = acked(2 * SECOND + 2, 2 * SECOND + 3, 1);
-    assert_eq!(violations(&[sent(), received(3, 4, 2), second, ack, drained()]), ["fence_fell"]);
+    assert_eq!(
+        violations(&[sent(), received(3, 4, 2), second, ack, drained()]),
+        ["fence_regressed"]
+    );
     let lost = with_fence(line(Op::Ack, 5, 6, Outcome::Lost), 1);
     assert_eq!(violations(&[sent(), received(3, 4, 1), lost, drained()]), ["unaccounted"]);
     let ack = acked(5, 6, 1);
@@ -86,10 +89,10 @@ fn keyed_send_creates_one_message() {
     let (first, second) = (acked(7, 8, 1), acked(9, 10, 1));
     // Both leases have fencing token 1, so only the ids distinguish the messages.
     let mut lines = vec![keyed.clone(), keyed, received(5, 6, 1), other, first, second, drained()];
-    assert!(violations(&lines).contains(&"doubled"));
+    assert!(violations(&lines).contains(&"dedup_failed"));
     lines[0].key = None;
     lines[1].key = None;
-    assert!(!violations(&lines).contains(&"doubled"));
+    assert!(!violations(&lines).contains(&"dedup_failed"));
     assert_eq!(check(&lines, BOUNDS).counts.duplicated, 1);
 }
 
@@ -99,7 +102,7 @@ fn c_lease_overlapping_leases_are_detected() {
         let ack = acked(second.returned_ns.unwrap() + 1, second.returned_ns.unwrap() + 2, 2);
         violations(&[sent(), received(3, 4, 1), second, ack, drained()])
     };
-    assert_eq!(check_second_lease(received(SECOND / 2, SECOND / 2 + 1, 2)), ["held_twice"]);
+    assert_eq!(check_second_lease(received(SECOND / 2, SECOND / 2 + 1, 2)), ["overlapping_leases"]);
     assert_eq!(
         check_second_lease(received(SECOND / 2, SECOND + 4, 2)),
         [""; 0],
@@ -115,7 +118,7 @@ fn c_lease_overlapping_leases_are_detected() {
     let second = received(2 * SECOND, 2 * SECOND + 1, 2);
     let ack = acked(3 * SECOND, 3 * SECOND + 1, 2);
     let lines = [sent(), received(3, 4, 1), extended.clone(), second, ack, drained()];
-    assert_eq!(violations(&lines), ["held_twice"]);
+    assert_eq!(violations(&lines), ["overlapping_leases"]);
     extended.outcome = Outcome::Unknown;
     let mut lines = lines.to_vec();
     lines[2] = extended;
@@ -130,9 +133,12 @@ fn auto_ack_delivers_at_most_once() {
         auto_ack
     };
     assert_eq!(violations(&[sent(), auto_ack(3, 1), drained()]), [""; 0]);
-    assert_eq!(violations(&[sent(), auto_ack(3, 1), auto_ack(4, 2), drained()]), ["taken_twice"]);
+    assert_eq!(
+        violations(&[sent(), auto_ack(3, 1), auto_ack(4, 2), drained()]),
+        ["auto_acked_twice"]
+    );
     let redelivered = [sent(), auto_ack(3, 1), received(7, 8, 2), drained()];
-    assert_eq!(violations(&redelivered), ["back_after_ack"]);
+    assert_eq!(violations(&redelivered), ["delivered_after_ack"]);
     let mut unknown = line(Op::Take, 3, 0, Outcome::Unknown);
     unknown.message = String::new();
     assert_eq!(
@@ -159,7 +165,10 @@ fn purged_message_must_not_be_delivered() {
         ["lost"],
         "the purge freed the key"
     );
-    assert_eq!(violations(&[sent(), purge, received(5, 6, 1), drained()]), ["back_after_purge"]);
+    assert_eq!(
+        violations(&[sent(), purge, received(5, 6, 1), drained()]),
+        ["delivered_after_purge"]
+    );
     let mut with_ttl = sent();
     with_ttl.ttl_ms = Some(1);
     assert_eq!(violations(&[with_ttl, drained()]), [""; 0]);

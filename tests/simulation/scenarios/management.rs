@@ -125,7 +125,7 @@ impl Manager {
             {
                 self.session.0.shared.hit(sometimes::FOUND_BY_ID, 1);
             }
-            Reply::Response(200 | 404, _) => self.violation("get_wrong", &id),
+            Reply::Response(200 | 404, _) => self.violation("get_mismatch", &id),
             _ => {}
         }
     }
@@ -147,7 +147,7 @@ impl Manager {
         let deliveries = self.session.lease(self.source, request).await;
         for Delivery { id, .. } in &deliveries {
             match (self.messages.get(id).map(|message| message.state), from) {
-                (Some(State::Removed), _) => self.violation("back_after_removal", id),
+                (Some(State::Removed), _) => self.violation("delivered_after_removal", id),
                 (Some(State::Dead), "ready") => self.violation("dead_delivered", id),
                 (Some(State::Fresh | State::Live), "dead") => self.violation("still_dead", id),
                 _ => {}
@@ -296,7 +296,7 @@ pub(super) async fn delete_topics(mut session: Session) {
             session.0.shared.hit(sometimes::TOPIC_RECREATED, 1);
             let deliveries = session.receive(TEMP_SUBSCRIPTION, 10, 1).await;
             if let Some(old) = deliveries.iter().find(|it| deleted.contains(&it.body)) {
-                session.violation(format!("back_after_delete: {old:?}"));
+                session.violation(format!("delivered_after_delete: {old:?}"));
             }
         }
         let body = format!("b{}", now_ms());

@@ -47,7 +47,8 @@ pub(super) async fn run([mut sender, mut consumer, mut mover]: [Session; 3]) {
     }
     for delivery in &log.deliveries {
         if let Some(ms) = moved_ms.get(&delivery.id).filter(|ms| **ms < delivery.started_ms) {
-            consumer.violation(format!("back_after_move: moved by id at {ms} ms: {delivery:?}"));
+            consumer
+                .violation(format!("delivered_after_move: moved by id at {ms} ms: {delivery:?}"));
         }
     }
     for (body, sent_ms) in sent {
@@ -61,7 +62,7 @@ pub(super) async fn run([mut sender, mut consumer, mut mover]: [Session; 3]) {
             log.deliveries.iter().find(|it| it.body == body && it.started_ms > acked_ms);
         if let Some(Delivery { source, started_ms, .. }) = redelivery.filter(|_| !may_be_in_both) {
             let details = format!("{body} at {acked_ms} ms, and from {source} at {started_ms} ms");
-            consumer.violation(format!("back_after_move: {details}"));
+            consumer.violation(format!("delivered_after_move: {details}"));
         }
     }
 }

@@ -68,7 +68,7 @@ fn violated_invariants(
     };
     let invariants = [
         ("timer_lost", deliveries.is_empty() && !has_ttl && deleted_ms.0 == NEVER),
-        ("back_after_delete", last_ms > deleted_ms.1),
+        ("delivered_after_delete", last_ms > deleted_ms.1),
         ("listing_incomplete", listings.iter().any(is_missing)),
         ("due_early", has_good_clocks && first_ms + TOLERANCE_MS < due_ms.0),
         ("due_late", has_good_clocks && listings.iter().any(is_overdue)),

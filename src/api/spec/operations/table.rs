@@ -168,7 +168,7 @@ operations! {
         "Applies only to a delayed message that has never been received. The message keeps its id \
         and its position in its group, and its retention period starts at the new time. If two \
         requests run concurrently, the one that finishes last sets the time.";
-    force_release POST "/v1/queues/{queue}/messages/{message_id}/releases" messages QueuePermission("manage");
+    force_release_message POST "/v1/queues/{queue}/messages/{message_id}/releases" messages QueuePermission("manage");
         body [204 "The message was released."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_LEASED]
         "Works like `release_message` but does not need the receipt. Use it when a consumer has \
