@@ -1,2 +1,2 @@
-# Every rule, and nothing switched off.
+# Uses the built-in OpenAPI ruleset and disables none of its rules.
 extends: ["spectral:oas"]

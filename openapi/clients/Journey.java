@@ -1,8 +1,8 @@
-// The journey with the Java client of openapi-generator (library `native`: java.net.http, Jackson).
+// Example for the Java client from openapi-generator (library `native`: java.net.http, Jackson).
 //
 //     java Journey DIR URL URL URL
 //
-// DIR is that of `tertulia dev`, the URLs are those of its three nodes.
+// DIR is the directory of a `tertulia dev` cluster, and the URLs are its three nodes.
 
 import dev.tertulia.client.ApiClient;
 import dev.tertulia.client.ApiException;
@@ -35,10 +35,10 @@ import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
 public class Journey {
-  static SSLContext trusted;
+  static SSLContext sslContext;
 
-  /** What clients trust: the cluster's own authority. */
-  static SSLContext trust(Path pem) throws Exception {
+  /** Creates a TLS context that trusts the cluster's CA. */
+  static SSLContext createSslContext(Path pem) throws Exception {
     var store = KeyStore.getInstance(KeyStore.getDefaultType());
     store.load(null, null);
     try (var file = Files.newInputStream(pem)) {
@@ -52,23 +52,24 @@ public class Journey {
     return context;
   }
 
-  /** The client of one node; without a token it is anybody's. */
-  static ApiClient node(String url, String token) {
+  /** Creates a client for one node. If the token is null, the client is anonymous. */
+  static ApiClient clientFor(String url, String token) {
     var client = new ApiClient();
     client.updateBaseUri(url);
-    client.setHttpClientBuilder(HttpClient.newBuilder().sslContext(trusted));
+    client.setHttpClientBuilder(HttpClient.newBuilder().sslContext(sslContext));
     if (token != null) {
       client.setRequestInterceptor(it -> it.header("Authorization", "Bearer " + token));
     }
     return client;
   }
 
-  static void check(boolean fine, Object what) {
-    if (!fine) throw new IllegalStateException("unexpected: " + what);
+  static void check(boolean condition, Object actual) {
+    if (!condition) throw new IllegalStateException("unexpected: " + actual);
   }
 
-  /** The first message of an event stream. The generated call would wait for the stream's end. */
-  static ReceivedMessage next(ApiClient client, String token, String queue) throws Exception {
+  /** Reads the first message of an event stream. The generated method would block until EOF. */
+  static ReceivedMessage firstMessage(ApiClient client, String token, String queue)
+      throws Exception {
     var uri = URI.create(client.getBaseUri() + "/v1/queues/" + queue + "/stream?max_in_flight=1");
     var request = HttpRequest.newBuilder(uri).header("Authorization", "Bearer " + token).build();
     try (var lines = client.getHttpClient().send(request, BodyHandlers.ofLines()).body()) {
@@ -78,36 +79,38 @@ public class Journey {
   }
 
   public static void main(String[] args) throws Exception {
-    var folder = Path.of(args[0]);
-    trusted = trust(folder.resolve("ca.pem"));
+    var dir = Path.of(args[0]);
+    sslContext = createSslContext(dir.resolve("ca.pem"));
 
-    // Register and log in: the session's token is good at every node.
-    var anybody = node(args[1], null);
-    var who = new Registration().username("alice").password("correct horse");
-    new UsersApi(anybody).registerUser(who);
+    // Register and log in. The session token is valid on every node.
+    var anonymous = clientFor(args[1], null);
+    var registration = new Registration().username("alice").password("correct horse");
+    new UsersApi(anonymous).registerUser(registration);
     var login = new SessionRequest().username("alice").password("correct horse");
-    var token = new SessionsApi(anybody).createSession(login).getToken();
-    ApiClient one = node(args[1], token), two = node(args[2], token), three = node(args[3], token);
+    var token = new SessionsApi(anonymous).createSession(login).getToken();
+    var one = clientFor(args[1], token);
+    var two = clientFor(args[2], token);
+    var three = clientFor(args[3], token);
 
-    // Send at the first node, receive and extend at the second.
+    // Send through the first node, then receive and extend the lease through the second.
     new QueuesApi(one).putQueue("orders", new QueueConfig().leaseSeconds(60));
     var send = new SendRequest().addMessagesItem(new OutgoingMessage().body("two coffees"));
     var sent = new MessagesApi(one).sendMessages("orders", send, null, "order-17");
     check(sent.getResults().get(0).getStatus().equals("stored"), sent);
-    var wanted = new ReceiveRequest().waitSeconds(5);
-    var message = new MessagesApi(two).receiveMessages("orders", null, wanted).getMessages().get(0);
+    var options = new ReceiveRequest().waitSeconds(5);
+    var message = new MessagesApi(two).receiveMessages("orders", null, options).getMessages().get(0);
     check(message.getBody().equals("two coffees") && message.getSender().equals("alice"), message);
     var receipt = message.getReceipt();
-    var longer = new LeaseExtension().leaseSeconds(600);
-    var lease = new MessagesApi(two).extendLease("orders", receipt, longer);
+    var extension = new LeaseExtension().leaseSeconds(600);
+    var lease = new MessagesApi(two).extendLease("orders", receipt, extension);
     check(lease.getReceipt().equals(receipt), lease);
 
-    // The second node dies. Its lease is known to the others: acknowledge at the third.
-    var pid = Long.parseLong(Files.readString(folder.resolve("node-2/pid")).strip());
+    // Kill the second node. The lease is replicated, so the third node can accept the ack.
+    var pid = Long.parseLong(Files.readString(dir.resolve("node-2/pid")).strip());
     check(ProcessHandle.of(pid).orElseThrow().destroyForcibly(), pid);
     new MessagesApi(three).ackMessage("orders", receipt);
 
-    // Publish at the first node, receive at the third.
+    // Publish through the first node and receive through the third.
     new TopicsApi(three).putTopic("news", null);
     var filter = new SubscriptionFilter().routingKey("sports.#");
     var subscriptions = new SubscriptionsApi(three);
@@ -116,22 +119,23 @@ public class Journey {
     var news = new SendRequest().addMessagesItem(goal);
     var published = new TopicsApi(one).publishMessages("news", news, null, null, null);
     check(published.getResults().get(0).getMatchedSubscriptions() == 1, published);
-    var received = subscriptions.receiveSubscriptionMessages("news", "sports", null, wanted);
+    var received = subscriptions.receiveSubscriptionMessages("news", "sports", null, options);
     message = received.getMessages().get(0);
     check(message.getBody().equals("goal"), message);
     new SubscriptionsApi(one).ackSubscriptionMessage("news", "sports", message.getReceipt());
 
-    // Let messages come by themselves.
+    // Receive a pushed message from an event stream.
     new MessagesApi(one).sendMessages("orders", send, null, null);
-    check(next(three, token, "orders").getBody().equals("two coffees"), "the stream's message");
+    message = firstMessage(three, token, "orders");
+    check(message.getBody().equals("two coffees"), message);
 
-    // Log out: no node takes the token any more.
+    // Log out. This revokes the token on every node.
     new SessionsApi(one).deleteCurrentSession();
     try {
       new UsersApi(three).getCurrentUser();
-      throw new IllegalStateException("the token is still good");
-    } catch (ApiException refused) {
-      var problem = three.getObjectMapper().readValue(refused.getResponseBody(), Problem.class);
+      throw new IllegalStateException("the token is still valid");
+    } catch (ApiException error) {
+      var problem = three.getObjectMapper().readValue(error.getResponseBody(), Problem.class);
       check(problem.getCode().equals("unauthenticated"), problem);
     }
   }

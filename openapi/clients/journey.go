@@ -1,8 +1,8 @@
-// The journey with the Go client of openapi-generator, which needs the standard library alone.
+// Example for the Go client from openapi-generator, which needs only the standard library.
 //
 //	go run . DIR URL URL URL
 //
-// DIR is that of `tertulia dev`, the URLs are those of its three nodes.
+// DIR is the directory of a `tertulia dev` cluster, and the URLs are its three nodes.
 package main
 
 import (
@@ -23,48 +23,49 @@ import (
 	"journey/tertulia"
 )
 
-// ok ends the journey where a call failed; a problem is the error's model.
-func ok[T any](answer T, _ *http.Response, err error) T {
-	var failed *tertulia.GenericOpenAPIError
-	if errors.As(err, &failed) {
-		log.Fatalf("%v: %s", err, failed.Body())
+// ok returns the result of a call. If the call failed, it prints the error and exits.
+func ok[T any](result T, _ *http.Response, err error) T {
+	var apiErr *tertulia.GenericOpenAPIError
+	if errors.As(err, &apiErr) {
+		log.Fatalf("%v: %s", err, apiErr.Body())
 	}
 	if err != nil {
 		log.Fatal(err)
 	}
-	return answer
+	return result
 }
 
-// done is the same for calls that answer nothing.
-func done(answer *http.Response, err error) { ok(answer, answer, err) }
+// okEmpty is like ok, for calls that have no response body.
+func okEmpty(response *http.Response, err error) { ok(response, response, err) }
 
-func check(fine bool, what any) {
-	if !fine {
-		log.Fatalf("unexpected: %+v", what)
+func check(condition bool, actual any) {
+	if !condition {
+		log.Fatalf("unexpected: %+v", actual)
 	}
 }
 
-// node is the client of one node; the headers say who calls.
-func node(url string, trusted *x509.CertPool) *tertulia.APIClient {
+// clientFor creates a client for one node. Credentials are passed in the context of each call.
+func clientFor(url string, roots *x509.CertPool) *tertulia.APIClient {
 	settings := tertulia.NewConfiguration()
 	settings.Servers = tertulia.ServerConfigurations{{URL: url}}
-	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: trusted}}
+	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}
 	settings.HTTPClient = &http.Client{Transport: transport}
 	return tertulia.NewAPIClient(settings)
 }
 
-// next is the first message of an event stream. The generated call would wait for the stream's end.
-func next(client *tertulia.APIClient, token, queue string) (message tertulia.ReceivedMessage) {
+// firstMessage reads the first message of an event stream. The generated method would block
+// until EOF.
+func firstMessage(client *tertulia.APIClient, token, queue string) (message tertulia.ReceivedMessage) {
 	settings := client.GetConfig()
 	url := settings.Servers[0].URL + "/v1/queues/" + queue + "/stream?max_in_flight=1"
 	request, _ := http.NewRequest(http.MethodGet, url, nil)
 	request.Header.Set("Authorization", "Bearer "+token)
-	answer, err := settings.HTTPClient.Do(request)
+	response, err := settings.HTTPClient.Do(request)
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer answer.Body.Close()
-	lines := bufio.NewScanner(answer.Body)
+	defer response.Body.Close()
+	lines := bufio.NewScanner(response.Body)
 	lines.Buffer(nil, 32<<20)
 	for lines.Scan() {
 		data, found := strings.CutPrefix(lines.Text(), "data: ")
@@ -80,55 +81,55 @@ func next(client *tertulia.APIClient, token, queue string) (message tertulia.Rec
 }
 
 func main() {
-	folder, urls := os.Args[1], os.Args[2:]
-	pem, err := os.ReadFile(folder + "/ca.pem")
+	dir, urls := os.Args[1], os.Args[2:]
+	pem, err := os.ReadFile(dir + "/ca.pem")
 	if err != nil {
 		log.Fatal(err)
 	}
-	trusted := x509.NewCertPool()
-	trusted.AppendCertsFromPEM(pem)
-	one, two, three := node(urls[0], trusted), node(urls[1], trusted), node(urls[2], trusted)
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(pem)
+	one, two, three := clientFor(urls[0], roots), clientFor(urls[1], roots), clientFor(urls[2], roots)
 
-	// Register and log in: the session's token is good at every node.
-	anybody := context.Background()
-	who := *tertulia.NewRegistration("alice", "correct horse")
-	ok(one.UsersAPI.RegisterUser(anybody).Registration(who).Execute())
-	login := *tertulia.NewSessionRequest(who.Username, who.Password)
-	session := ok(one.SessionsAPI.CreateSession(anybody).SessionRequest(login).Execute())
-	alice := context.WithValue(anybody, tertulia.ContextAccessToken, session.Token)
+	// Register and log in. The session token is valid on every node.
+	anonymous := context.Background()
+	user := *tertulia.NewRegistration("alice", "correct horse")
+	ok(one.UsersAPI.RegisterUser(anonymous).Registration(user).Execute())
+	login := *tertulia.NewSessionRequest(user.Username, user.Password)
+	session := ok(one.SessionsAPI.CreateSession(anonymous).SessionRequest(login).Execute())
+	alice := context.WithValue(anonymous, tertulia.ContextAccessToken, session.Token)
 
-	// Send at the first node, receive and extend at the second.
+	// Send through the first node, then receive and extend the lease through the second.
 	config := tertulia.QueueConfig{LeaseSeconds: tertulia.PtrInt32(60)}
 	ok(one.QueuesAPI.PutQueue(alice, "orders").QueueConfig(config).Execute())
 	coffees := tertulia.OutgoingMessage{Body: tertulia.PtrString("two coffees")}
 	send := *tertulia.NewSendRequest([]tertulia.OutgoingMessage{coffees})
-	sending := one.MessagesAPI.SendMessages(alice, "orders").SendRequest(send)
-	sent := ok(sending.IdempotencyKey("order-17").Execute())
+	sendCall := one.MessagesAPI.SendMessages(alice, "orders").SendRequest(send)
+	sent := ok(sendCall.IdempotencyKey("order-17").Execute())
 	check(sent.Results[0].Status == "stored", sent)
-	wanted := tertulia.ReceiveRequest{WaitSeconds: tertulia.PtrInt32(5)}
-	received := ok(two.MessagesAPI.ReceiveMessages(alice, "orders").ReceiveRequest(wanted).Execute())
+	options := tertulia.ReceiveRequest{WaitSeconds: tertulia.PtrInt32(5)}
+	received := ok(two.MessagesAPI.ReceiveMessages(alice, "orders").ReceiveRequest(options).Execute())
 	message := received.Messages[0]
 	check(message.GetBody() == "two coffees" && message.Sender == "alice", message)
 	receipt := message.GetReceipt()
-	longer := *tertulia.NewLeaseExtension(600)
-	lease := ok(two.MessagesAPI.ExtendLease(alice, "orders", receipt).LeaseExtension(longer).Execute())
+	extension := *tertulia.NewLeaseExtension(600)
+	lease := ok(two.MessagesAPI.ExtendLease(alice, "orders", receipt).LeaseExtension(extension).Execute())
 	check(lease.Receipt == receipt, lease)
 
-	// The second node dies. Its lease is known to the others: acknowledge at the third.
-	pid, err := os.ReadFile(folder + "/node-2/pid")
+	// Kill the second node. The lease is replicated, so the third node can accept the ack.
+	pid, err := os.ReadFile(dir + "/node-2/pid")
 	if err != nil {
 		log.Fatal(err)
 	}
-	process, _ := strconv.Atoi(strings.TrimSpace(string(pid)))
-	check(process > 1 && syscall.Kill(process, syscall.SIGKILL) == nil, process)
-	done(three.MessagesAPI.AckMessage(alice, "orders", receipt).Execute())
+	processID, _ := strconv.Atoi(strings.TrimSpace(string(pid)))
+	check(processID > 1 && syscall.Kill(processID, syscall.SIGKILL) == nil, processID)
+	okEmpty(three.MessagesAPI.AckMessage(alice, "orders", receipt).Execute())
 
-	// Publish at the first node, receive at the third.
+	// Publish through the first node and receive through the third.
 	ok(three.TopicsAPI.PutTopic(alice, "news").Execute())
 	filter := tertulia.SubscriptionFilter{RoutingKey: tertulia.PtrString("sports.#")}
 	sports := tertulia.SubscriptionConfig{Filter: &filter}
-	subscribing := one.SubscriptionsAPI.PutSubscription(alice, "news", "sports")
-	ok(subscribing.SubscriptionConfig(sports).Execute())
+	subscribeCall := one.SubscriptionsAPI.PutSubscription(alice, "news", "sports")
+	ok(subscribeCall.SubscriptionConfig(sports).Execute())
 	goal := tertulia.OutgoingMessage{
 		Body:       tertulia.PtrString("goal"),
 		RoutingKey: tertulia.PtrString("sports.football"),
@@ -136,22 +137,22 @@ func main() {
 	news := *tertulia.NewSendRequest([]tertulia.OutgoingMessage{goal})
 	published := ok(one.TopicsAPI.PublishMessages(alice, "news").SendRequest(news).Execute())
 	check(published.Results[0].GetMatchedSubscriptions() == 1, published)
-	receiving := three.SubscriptionsAPI.ReceiveSubscriptionMessages(alice, "news", "sports")
-	message = ok(receiving.ReceiveRequest(wanted).Execute()).Messages[0]
+	receiveCall := three.SubscriptionsAPI.ReceiveSubscriptionMessages(alice, "news", "sports")
+	message = ok(receiveCall.ReceiveRequest(options).Execute()).Messages[0]
 	check(message.GetBody() == "goal", message)
 	receipt = message.GetReceipt()
-	done(one.SubscriptionsAPI.AckSubscriptionMessage(alice, "news", "sports", receipt).Execute())
+	okEmpty(one.SubscriptionsAPI.AckSubscriptionMessage(alice, "news", "sports", receipt).Execute())
 
-	// Let messages come by themselves.
+	// Receive a pushed message from an event stream.
 	ok(one.MessagesAPI.SendMessages(alice, "orders").SendRequest(send).Execute())
-	message = next(three, session.Token, "orders")
+	message = firstMessage(three, session.Token, "orders")
 	check(message.GetBody() == "two coffees", message)
 
-	// Log out: no node takes the token any more.
-	done(one.SessionsAPI.DeleteCurrentSession(alice).Execute())
+	// Log out. This revokes the token on every node.
+	okEmpty(one.SessionsAPI.DeleteCurrentSession(alice).Execute())
 	_, _, err = three.UsersAPI.GetCurrentUser(alice).Execute()
-	var refused *tertulia.GenericOpenAPIError
-	check(errors.As(err, &refused), err)
-	problem, isProblem := refused.Model().(tertulia.Problem)
+	var apiErr *tertulia.GenericOpenAPIError
+	check(errors.As(err, &apiErr), err)
+	problem, isProblem := apiErr.Model().(tertulia.Problem)
 	check(isProblem && problem.Code == "unauthenticated", fmt.Sprint(err))
 }

@@ -1,8 +1,8 @@
-"""The journey with the client of openapi-python-client.
+"""Example for the client from openapi-python-client.
 
     python journey.py DIR URL URL URL
 
-DIR is that of `tertulia dev`, the URLs are those of its three nodes.
+DIR is the directory of a `tertulia dev` cluster, and the URLs are its three nodes.
 """
 
 import json
@@ -42,19 +42,19 @@ from tertulia_client.models import (
     TopicConfig,
 )
 
-folder, *urls = sys.argv[1:]
-trusted = ssl.create_default_context(cafile=os.path.join(folder, "ca.pem"))
+directory, *urls = sys.argv[1:]
+tls = ssl.create_default_context(cafile=os.path.join(directory, "ca.pem"))
 
 
 def ok(response):
-    """What a call answered; a problem ends the journey."""
+    """Returns the result of a call, or exits if the call failed."""
     if response.status_code >= 400:
         raise SystemExit(f"{response.parsed or response.content}")
     return response.parsed
 
 
 def events(client, queue):
-    """The messages of an event stream. The generated call would wait for the stream's end."""
+    """Yields the messages of an event stream. The generated function would block until EOF."""
     path = f"/v1/queues/{queue}/stream?max_in_flight=1"
     with client.get_httpx_client().stream("GET", path, timeout=30) as response:
         for line in response.iter_lines():
@@ -62,33 +62,33 @@ def events(client, queue):
                 yield ReceivedMessage.from_dict(json.loads(line[6:]))
 
 
-# Register and log in: the session's token is good at every node.
-anybody = Client(base_url=urls[0], verify_ssl=trusted)
-who = {"username": "alice", "password": "correct horse"}
-ok(register_user.sync_detailed(client=anybody, body=Registration(**who)))
-session = ok(create_session.sync_detailed(client=anybody, body=SessionRequest(**who)))
+# Register and log in. The session token is valid on every node.
+anonymous = Client(base_url=urls[0], verify_ssl=tls)
+credentials = {"username": "alice", "password": "correct horse"}
+ok(register_user.sync_detailed(client=anonymous, body=Registration(**credentials)))
+session = ok(create_session.sync_detailed(client=anonymous, body=SessionRequest(**credentials)))
 one, two, three = (
-    AuthenticatedClient(base_url=url, token=session.token, verify_ssl=trusted) for url in urls
+    AuthenticatedClient(base_url=url, token=session.token, verify_ssl=tls) for url in urls
 )
 
-# Send at the first node, receive and extend at the second.
+# Send through the first node, then receive and extend the lease through the second.
 ok(put_queue.sync_detailed("orders", client=one, body=QueueConfig(lease_seconds=60)))
 sent = SendRequest(messages=[OutgoingMessage(body="two coffees")])
 result = ok(send_messages.sync_detailed("orders", client=one, body=sent, idempotency_key="order-17"))
 assert result.results[0].status == "stored", result
-wanted = ReceiveRequest(wait_seconds=5)
-(message,) = ok(receive_messages.sync_detailed("orders", client=two, body=wanted)).messages
+options = ReceiveRequest(wait_seconds=5)
+(message,) = ok(receive_messages.sync_detailed("orders", client=two, body=options)).messages
 assert (message.body, message.sender) == ("two coffees", "alice"), message
-longer = LeaseExtension(lease_seconds=600)
-lease = ok(extend_lease.sync_detailed("orders", message.receipt, client=two, body=longer))
+extension = LeaseExtension(lease_seconds=600)
+lease = ok(extend_lease.sync_detailed("orders", message.receipt, client=two, body=extension))
 assert lease.receipt == message.receipt, lease
 
-# The second node dies. Its lease is known to the others: acknowledge at the third.
-with open(os.path.join(folder, "node-2", "pid"), encoding="ascii") as pid:
+# Kill the second node. The lease is replicated, so the third node can accept the ack.
+with open(os.path.join(directory, "node-2", "pid"), encoding="ascii") as pid:
     os.kill(int(pid.read()), signal.SIGKILL)
 ok(ack_message.sync_detailed("orders", message.receipt, client=three))
 
-# Publish at the first node, receive at the third.
+# Publish through the first node and receive through the third.
 sports = SubscriptionConfig(filter_=SubscriptionFilter(routing_key="sports.#"))
 ok(put_topic.sync_detailed("news", client=three, body=TopicConfig()))
 ok(put_subscription.sync_detailed("news", "sports", client=one, body=sports))
@@ -96,17 +96,17 @@ news = SendRequest(messages=[OutgoingMessage(body="goal", routing_key="sports.fo
 published = ok(publish_messages.sync_detailed("news", client=one, body=news))
 assert published.results[0].matched_subscriptions == 1, published
 (message,) = ok(
-    receive_subscription_messages.sync_detailed("news", "sports", client=three, body=wanted)
+    receive_subscription_messages.sync_detailed("news", "sports", client=three, body=options)
 ).messages
 assert message.body == "goal", message
 ok(ack_subscription_message.sync_detailed("news", "sports", message.receipt, client=one))
 
-# Let messages come by themselves.
+# Receive a pushed message from an event stream.
 ok(send_messages.sync_detailed("orders", client=one, body=sent))
 message = next(events(three, "orders"))
 assert message.body == "two coffees", message
 
-# Log out: no node takes the token any more.
+# Log out. This revokes the token on every node.
 ok(delete_current_session.sync_detailed(client=one))
-refused = get_current_user.sync(client=three)
-assert isinstance(refused, Problem) and refused.code == "unauthenticated", refused
+error = get_current_user.sync(client=three)
+assert isinstance(error, Problem) and error.code == "unauthenticated", error

@@ -1,8 +1,8 @@
-//! The journey with the Rust client of openapi-generator (library `reqwest`).
+//! Example for the Rust client from openapi-generator (library `reqwest`).
 //!
 //!     cargo run -- DIR URL URL URL
 //!
-//! DIR is that of `tertulia dev`, the URLs are those of its three nodes.
+//! DIR is the directory of a `tertulia dev` cluster, and the URLs are its three nodes.
 
 use reqwest::{Certificate, Client};
 use std::error::Error;
@@ -23,16 +23,19 @@ use tertulia_client::models::{
     Registration, SendRequest, SessionRequest, SubscriptionConfig, SubscriptionFilter,
 };
 
-/// The first message of an event stream. The generated call would wait for the stream's end.
-async fn next(node: &Configuration, queue: &str) -> Result<ReceivedMessage, Box<dyn Error>> {
+/// Reads the first message of an event stream. The generated function would block until EOF.
+async fn first_message(
+    node: &Configuration,
+    queue: &str,
+) -> Result<ReceivedMessage, Box<dyn Error>> {
     let url = format!("{}/v1/queues/{queue}/stream?max_in_flight=1", node.base_path);
     let token = node.bearer_access_token.as_deref().unwrap_or_default();
-    let mut answer = node.client.get(url).bearer_auth(token).send().await?.error_for_status()?;
+    let mut response = node.client.get(url).bearer_auth(token).send().await?.error_for_status()?;
     let mut text = Vec::new();
-    while let Some(piece) = answer.chunk().await? {
-        text.extend_from_slice(&piece);
-        let whole = text.iter().rposition(|byte| *byte == b'\n').unwrap_or(0);
-        let lines = std::str::from_utf8(&text[..whole])?.lines();
+    while let Some(chunk) = response.chunk().await? {
+        text.extend_from_slice(&chunk);
+        let last_newline = text.iter().rposition(|byte| *byte == b'\n').unwrap_or(0);
+        let lines = std::str::from_utf8(&text[..last_newline])?.lines();
         for data in lines.filter_map(|line| line.strip_prefix("data: ")) {
             if data.starts_with("{\"id\"") {
                 return Ok(serde_json::from_str(data)?);
@@ -45,10 +48,10 @@ async fn next(node: &Configuration, queue: &str) -> Result<ReceivedMessage, Box<
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [folder, urls @ ..] = &arguments[..] else { return Err("DIR URL URL URL".into()) };
-    let folder = Path::new(folder);
-    let trusted = Certificate::from_pem(&std::fs::read(folder.join("ca.pem"))?)?;
-    let client = Client::builder().tls_certs_only([trusted]).build()?;
+    let [dir, urls @ ..] = &arguments[..] else { return Err("DIR URL URL URL".into()) };
+    let dir = Path::new(dir);
+    let ca = Certificate::from_pem(&std::fs::read(dir.join("ca.pem"))?)?;
+    let client = Client::builder().tls_certs_only([ca]).build()?;
     let node = |url: &String, token: Option<&String>| Configuration {
         base_path: url.clone(),
         client: client.clone(),
@@ -56,14 +59,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
         ..Configuration::new()
     };
 
-    // Register and log in: the session's token is good at every node.
-    let anybody = node(&urls[0], None);
+    // Register and log in. The session token is valid on every node.
+    let anonymous = node(&urls[0], None);
     let (name, password) = ("alice".to_owned(), "correct horse".to_owned());
-    register_user(&anybody, Registration::new(name.clone(), password.clone())).await?;
-    let session = create_session(&anybody, SessionRequest::new(name, password)).await?;
-    let [one, two, three] = [0, 1, 2].map(|at| node(&urls[at], Some(&session.token)));
+    register_user(&anonymous, Registration::new(name.clone(), password.clone())).await?;
+    let session = create_session(&anonymous, SessionRequest::new(name, password)).await?;
+    let [one, two, three] = [0, 1, 2].map(|index| node(&urls[index], Some(&session.token)));
 
-    // Send at the first node, receive and extend at the second.
+    // Send through the first node, then receive and extend the lease through the second.
     let config = QueueConfig { lease_seconds: Some(60), ..QueueConfig::new() };
     put_queue(&one, "orders", Some(config)).await?;
     let coffees =
@@ -71,21 +74,21 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let send = SendRequest::new(vec![coffees]);
     let sent = send_messages(&one, "orders", send.clone(), None, Some("order-17")).await?;
     assert_eq!(sent.results[0].status, "stored");
-    let wanted = ReceiveRequest { wait_seconds: Some(5), ..ReceiveRequest::new() };
-    let received = receive_messages(&two, "orders", None, Some(wanted.clone())).await?;
+    let options = ReceiveRequest { wait_seconds: Some(5), ..ReceiveRequest::new() };
+    let received = receive_messages(&two, "orders", None, Some(options.clone())).await?;
     let message = &received.messages[0];
     assert_eq!((message.body.as_deref(), &*message.sender), (Some("two coffees"), "alice"));
     let receipt = message.receipt.as_deref().ok_or("no receipt")?;
     let lease = extend_lease(&two, "orders", receipt, LeaseExtension::new(600)).await?;
     assert_eq!(lease.receipt, receipt);
 
-    // The second node dies. Its lease is known to the others: acknowledge at the third.
-    let pid = std::fs::read_to_string(folder.join("node-2/pid"))?;
+    // Kill the second node. The lease is replicated, so the third node can accept the ack.
+    let pid = std::fs::read_to_string(dir.join("node-2/pid"))?;
     let killed = std::process::Command::new("kill").args(["-KILL", pid.trim()]).status()?;
     assert!(killed.success());
     ack_message(&three, "orders", receipt).await?;
 
-    // Publish at the first node, receive at the third.
+    // Publish through the first node and receive through the third.
     put_topic(&three, "news", None).await?;
     let filter =
         SubscriptionFilter { routing_key: Some("sports.#".to_owned()), ..Default::default() };
@@ -99,23 +102,23 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let news = SendRequest::new(vec![goal]);
     let published = publish_messages(&one, "news", news, None, None, None).await?;
     assert_eq!(published.results[0].matched_subscriptions, 1);
-    let received = receive_subscription_messages(&three, "news", "sports", None, Some(wanted));
+    let received = receive_subscription_messages(&three, "news", "sports", None, Some(options));
     let received = received.await?;
     assert_eq!(received.messages[0].body.as_deref(), Some("goal"));
     let receipt = received.messages[0].receipt.as_deref().ok_or("no receipt")?;
     ack_subscription_message(&one, "news", "sports", receipt).await?;
 
-    // Let messages come by themselves.
+    // Receive a pushed message from an event stream.
     send_messages(&one, "orders", send, None, None).await?;
-    assert_eq!(next(&three, "orders").await?.body.as_deref(), Some("two coffees"));
+    assert_eq!(first_message(&three, "orders").await?.body.as_deref(), Some("two coffees"));
 
-    // Log out: no node takes the token any more.
+    // Log out. This revokes the token on every node.
     delete_current_session(&one).await?;
-    let refused = get_current_user(&three).await.expect_err("the token is still good");
-    let tertulia_client::apis::Error::ResponseError(answer) = refused else {
-        return Err(refused.into());
+    let error = get_current_user(&three).await.expect_err("the token is still valid");
+    let tertulia_client::apis::Error::ResponseError(response) = error else {
+        return Err(error.into());
     };
-    let problem: Problem = serde_json::from_str(&answer.content)?;
+    let problem: Problem = serde_json::from_str(&response.content)?;
     assert_eq!(problem.code, "unauthenticated");
     Ok(())
 }

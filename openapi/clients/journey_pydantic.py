@@ -1,8 +1,8 @@
-"""The journey with the Python client of openapi-generator (urllib3 and pydantic).
+"""Example for the Python client from openapi-generator (urllib3 and pydantic).
 
     python journey_pydantic.py DIR URL URL URL
 
-DIR is that of `tertulia dev`, the URLs are those of its three nodes.
+DIR is the directory of a `tertulia dev` cluster, and the URLs are its three nodes.
 """
 
 import os
@@ -31,55 +31,55 @@ from tertulia_client import (
     UsersApi,
 )
 
-folder, *urls = sys.argv[1:]
+directory, *urls = sys.argv[1:]
 
 
-def node(url, token=None):
-    ca = os.path.join(folder, "ca.pem")
+def client_for(url, token=None):
+    ca = os.path.join(directory, "ca.pem")
     return ApiClient(Configuration(host=url, access_token=token, ssl_ca_cert=ca))
 
 
 def events(client, queue):
-    """The messages of an event stream. The generated call would wait for the stream's end."""
+    """Yields the messages of an event stream. The generated method would block until EOF."""
     request = client.param_serialize(
         "GET", "/v1/queues/{queue}/stream", {"queue": queue}, [("max_in_flight", 1)],
         {"Accept": "text/event-stream"}, auth_settings=["bearer"],
     )
-    answer = client.call_api(*request).response
+    response = client.call_api(*request).response
     try:
-        for line in answer:
+        for line in response:
             if line.startswith(b'data: {"id"'):
                 yield ReceivedMessage.from_json(line[6:].decode())
     finally:
-        answer.close()
+        response.close()
 
 
-# Register and log in: the session's token is good at every node.
-anybody = node(urls[0])
-who = {"username": "alice", "password": "correct horse"}
-UsersApi(anybody).register_user(Registration(**who))
-session = SessionsApi(anybody).create_session(SessionRequest(**who))
+# Register and log in. The session token is valid on every node.
+anonymous = client_for(urls[0])
+credentials = {"username": "alice", "password": "correct horse"}
+UsersApi(anonymous).register_user(Registration(**credentials))
+session = SessionsApi(anonymous).create_session(SessionRequest(**credentials))
 token = session.token.get_secret_value()
-one, two, three = (node(url, token) for url in urls)
+one, two, three = (client_for(url, token) for url in urls)
 
-# Send at the first node, receive and extend at the second.
+# Send through the first node, then receive and extend the lease through the second.
 QueuesApi(one).put_queue("orders", QueueConfig(lease_seconds=60))
 sent = SendRequest(messages=[OutgoingMessage(body="two coffees")])
 result = MessagesApi(one).send_messages("orders", sent, idempotency_key="order-17")
 assert result.results[0].status == "stored", result
-wanted = ReceiveRequest(wait_seconds=5)
-(message,) = MessagesApi(two).receive_messages("orders", receive_request=wanted).messages
+options = ReceiveRequest(wait_seconds=5)
+(message,) = MessagesApi(two).receive_messages("orders", receive_request=options).messages
 assert (message.body, message.sender) == ("two coffees", "alice"), message
-longer = LeaseExtension(lease_seconds=600)
-lease = MessagesApi(two).extend_lease("orders", message.receipt, longer)
+extension = LeaseExtension(lease_seconds=600)
+lease = MessagesApi(two).extend_lease("orders", message.receipt, extension)
 assert lease.receipt == message.receipt, lease
 
-# The second node dies. Its lease is known to the others: acknowledge at the third.
-with open(os.path.join(folder, "node-2", "pid"), encoding="ascii") as pid:
+# Kill the second node. The lease is replicated, so the third node can accept the ack.
+with open(os.path.join(directory, "node-2", "pid"), encoding="ascii") as pid:
     os.kill(int(pid.read()), signal.SIGKILL)
 MessagesApi(three).ack_message("orders", message.receipt)
 
-# Publish at the first node, receive at the third.
+# Publish through the first node and receive through the third.
 TopicsApi(three).put_topic("news")
 sports = SubscriptionConfig(filter=SubscriptionFilter(routing_key="sports.#"))
 SubscriptionsApi(one).put_subscription("news", "sports", sports)
@@ -87,21 +87,21 @@ news = SendRequest(messages=[OutgoingMessage(body="goal", routing_key="sports.fo
 published = TopicsApi(one).publish_messages("news", news)
 assert published.results[0].matched_subscriptions == 1, published
 received = SubscriptionsApi(three).receive_subscription_messages(
-    "news", "sports", receive_request=wanted
+    "news", "sports", receive_request=options
 )
 (message,) = received.messages
 assert message.body == "goal", message
 SubscriptionsApi(one).ack_subscription_message("news", "sports", message.receipt)
 
-# Let messages come by themselves.
+# Receive a pushed message from an event stream.
 MessagesApi(one).send_messages("orders", sent)
 message = next(events(three, "orders"))
 assert message.body == "two coffees", message
 
-# Log out: no node takes the token any more.
+# Log out. This revokes the token on every node.
 SessionsApi(one).delete_current_session()
 try:
     UsersApi(three).get_current_user()
-    raise SystemExit("the token is still good")
-except ApiException as refused:
-    assert refused.data.code == "unauthenticated", refused
+    raise SystemExit("the token is still valid")
+except ApiException as error:
+    assert error.data.code == "unauthenticated", error

@@ -1,12 +1,15 @@
 #!/usr/bin/env python3
-"""Measures what named things cost a cluster of three nodes: changes, catching up, revocations.
+"""Measures the cost of metadata changes, catch-up and revocations on a three-node cluster.
 
     tests/bench/catalog.py path/to/tertulia [--objects N] [--operations N] [--rounds N]
 
-Calls between nodes, their bytes and commits for each of --operations changes of a kind; the time of
-making --objects queues, and what a node pulls that was away for the last ten, or for all of them;
-how long a right is accepted that is taken away, --rounds times, also while a node is frozen. 0
-leaves a part out.
+--operations  Performs N changes of each kind, and reports peer calls, bytes and commits per change.
+--objects     Times the creation of N queues. Then measures the catch-up of a node that was offline
+              while the last ten queues, or all of them, were created.
+--rounds      Measures N times how long a revoked permission or session is still accepted. Then
+              repeats the measurement with one node frozen.
+
+Set an option to 0 to skip that part.
 """
 
 import argparse
@@ -23,19 +26,20 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness import PASSWORD, Client, Sandbox, exit_on_sigterm, run_concurrently, wait_until
 
 NODES = 3
-# A user may have so many.
+# Per-user quotas.
 QUEUES_PER_USER = 10_000
 SESSIONS_PER_USER = 100
-LATE = 10
-WORKERS = 12
-# For how long the cluster is watched while nobody asks anything of it.
+# Number of queues that are created last, while one node is offline.
+LATE_QUEUES = 10
+THREADS = 12
+# How long to observe the cluster while it receives no requests.
 IDLE_SECONDS = 10
-# By then the others have asked for the news, and free names are forgotten.
+# Long enough for the peers to pull the changes and for tombstones to be collected.
 SETTLE_SECONDS = 6
 WAIT_SECONDS = 900
 # A node that rate-limits or is overloaded responds with 429 or 503, and the request is retried.
 CLIENT_OPTIONS = {"keep_alive": True, "timeout": 60, "retry_interval": 1}
-# Rounds with a frozen node take some seconds each.
+# Rounds with a frozen node take several seconds each.
 FROZEN_ROUNDS = 3
 
 SERIES = {
@@ -48,21 +52,21 @@ SERIES = {
 }
 
 
-def args():
-    parse = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parse.add_argument("binary")
-    parse.add_argument("--objects", type=int, default=100_000)
-    parse.add_argument("--operations", type=int, default=200)
-    parse.add_argument("--rounds", type=int, default=50)
-    return parse.parse_args()
+def parse_arguments():
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("binary")
+    parser.add_argument("--objects", type=int, default=100_000)
+    parser.add_argument("--operations", type=int, default=200)
+    parser.add_argument("--rounds", type=int, default=50)
+    return parser.parse_args()
 
 
-until = functools.partial(wait_until, timeout=WAIT_SECONDS, interval=0.02)
+wait_for = functools.partial(wait_until, timeout=WAIT_SECONDS, interval=0.02)
 
 
 @contextlib.contextmanager
 def running_cluster(binary):
-    """A cluster with the administrator `root`."""
+    """Runs a cluster with the administrator `root`."""
     with Sandbox(binary) as sandbox:
         cluster = sandbox.cluster(NODES, LOG__LEVEL="warn").start()
         cluster.nodes[0].register("root", **CLIENT_OPTIONS)
@@ -78,53 +82,56 @@ def session_client(node, token):
 
 
 def counters(cluster):
-    """The sums over all running nodes, and the time."""
+    """Returns the counters summed over all running nodes, plus their CPU time and a timestamp."""
     running = [node for node in cluster.nodes if node.process.poll() is None]
     samples = [sample for node in running for sample in node.metrics().items()]
     sums = {name: sum(value for series, value in samples if series.startswith(prefix)) for name, prefix in SERIES.items()}
     return sums | {"cpu": sum(node.cpu_seconds() for node in running), "seconds": time.monotonic()}
 
 
-def rise(before, after):
+def delta(before, after):
     return {name: after[name] - before[name] for name in after}
 
 
-# ---- what a change costs -------------------------------------------------------------------------
+# ---- cost per change -----------------------------------------------------------------------------
 
 
-def operations(cluster, count):
-    """One after the other. Each second in which something changed costs some calls and commits
-    more, whatever it was: that shows where an operation takes long, as a login does."""
+def measure_operations(cluster, count):
+    """Runs each kind of operation `count` times in sequence, and prints its mean cost.
+
+    Every second that contains any change adds a few calls and commits. This overhead is visible in the results of
+    slow operations such as login.
+    """
     root, tokens = root_client(cluster), []
-    visitors = [f"visitor{n}" for n in range(-(-count // SESSIONS_PER_USER))]
-    for name in [*visitors, "guest"]:
+    login_users = [f"visitor{n}" for n in range(-(-count // SESSIONS_PER_USER))]
+    for name in [*login_users, "guest"]:
         body = {"username": name, "password": PASSWORD}
         root.expect(201, "POST", "/v1/users", body)
-    grant = "/v1/queues/made-{}/grants/guest"
+    grant = "/v1/queues/test-{}/grants/guest"
     kinds = {
-        "create a queue": lambda n: root.expect(201, "PUT", f"/v1/queues/made-{n}", {}),
-        "log in": lambda n: tokens.append(cluster.nodes[0].log_in(visitors[n // SESSIONS_PER_USER], **CLIENT_OPTIONS)),
-        "give a grant": lambda n: root.expect(200, "PUT", grant.format(n), {"rights": ["send"]}),
+        "create a queue": lambda n: root.expect(201, "PUT", f"/v1/queues/test-{n}", {}),
+        "log in": lambda n: tokens.append(cluster.nodes[0].log_in(login_users[n // SESSIONS_PER_USER], **CLIENT_OPTIONS)),
+        "add a grant": lambda n: root.expect(200, "PUT", grant.format(n), {"permissions": ["send"]}),
         "revoke a grant": lambda n: root.expect(204, "DELETE", grant.format(n)),
         "log out": lambda n: session_client(cluster.nodes[0], tokens[n]).expect(204, "DELETE", "/v1/sessions/current"),
-        "delete a queue": lambda n: root.expect(204, "DELETE", f"/v1/queues/made-{n}"),
+        "delete a queue": lambda n: root.expect(204, "DELETE", f"/v1/queues/test-{n}"),
     }
-    print(f"\nMean of {count}, less what idle nodes do; calls by class")
+    print(f"\nMean of {count} operations, excluding idle activity; calls are split by class")
     print(f"{'':16}{'control':>9}{'data':>9}{'repair':>9}{'bytes':>9}{'commits':>9}{'ms':>9}")
     names = ["control", "data", "repair", "bytes", "commits"]
-    for label, act in kinds.items():
+    for label, operation in kinds.items():
         before = counters(cluster)
         time.sleep(IDLE_SECONDS)
-        idle = rise(before, counters(cluster))
+        idle = delta(before, counters(cluster))
         before = counters(cluster)
         for n in range(count):
-            act(n)
-        took = time.monotonic() - before["seconds"]
+            operation(n)
+        elapsed = time.monotonic() - before["seconds"]
         time.sleep(SETTLE_SECONDS)
-        cost = rise(before, counters(cluster))
-        share = cost["seconds"] / idle["seconds"]
-        means = [(cost[name] - idle[name] * share) / count for name in names]
-        print(f"{label:16}" + "".join(f"{mean:9.1f}" for mean in [*means, took * 1000 / count]),
+        cost = delta(before, counters(cluster))
+        idle_scale = cost["seconds"] / idle["seconds"]
+        means = [(cost[name] - idle[name] * idle_scale) / count for name in names]
+        print(f"{label:16}" + "".join(f"{mean:9.1f}" for mean in [*means, elapsed * 1000 / count]),
               flush=True)
     print("idle, per second" + "".join(f"{idle[name] / idle['seconds']:9.1f}" for name in names))
 
@@ -132,28 +139,28 @@ def operations(cluster, count):
 # ---- a large catalog -----------------------------------------------------------------------------
 
 
-def fill(cluster, count, through):
-    """Makes queues through some of the nodes at once."""
+def fill(cluster, count, node_indexes):
+    """Creates `count` queues concurrently, using the nodes with the given indexes."""
     owners = [f"owner{n}" for n in range(-(-count // QUEUES_PER_USER))]
     for owner in owners:
         cluster.nodes[0].register(owner, **CLIENT_OPTIONS)
 
-    def make(worker):
-        node = cluster.nodes[through[worker % len(through)]]
+    def create_queues(thread):
+        node = cluster.nodes[node_indexes[thread % len(node_indexes)]]
         clients = [node.client(owner, **CLIENT_OPTIONS) for owner in owners]
-        for n in range(worker, count, WORKERS):
+        for n in range(thread, count, THREADS):
             clients[n // QUEUES_PER_USER].expect(201, "PUT", f"/v1/queues/queue-{n}", {})
 
     before = counters(cluster)
-    run_concurrently(WORKERS, make)
-    cost = rise(before, counters(cluster))
-    print(f"{count} queues made through {len(through)} nodes: {cost['seconds']:.1f} s, "
-          f"{count / cost['seconds']:.0f}/s, {cost['cpu'] * 1000 / count:.1f} ms of processor each",
+    run_concurrently(THREADS, create_queues)
+    cost = delta(before, counters(cluster))
+    print(f"{count} queues created through {len(node_indexes)} nodes: {cost['seconds']:.1f} s, "
+          f"{count / cost['seconds']:.0f}/s, {cost['cpu'] * 1000 / count:.1f} ms of CPU each",
           flush=True)
 
 
-def listed(client):
-    """How many queues a node knows by itself: a list asks no other."""
+def count_queues(client):
+    """Returns the number of queues in a node's local catalog. Listing does not query other nodes."""
     count, cursor = 0, ""
     while cursor is not None:
         page = client.expect(200, "GET", f"/v1/queues?limit=500{cursor}")
@@ -162,168 +169,171 @@ def listed(client):
     return count
 
 
-def has_heard_all(client):
-    """Whether the node has compared its records with those of each other one in this life."""
-    workers = client.expect(200, "GET", "/v1/cluster/workers")["items"]
-    heard = [it for it in workers if it["name"].startswith("records of ")]
-    return len(heard) == NODES - 1 and all(
-        it["state"] == "idle" and "last_run_at" in it for it in heard)
+def has_synced_with_all_peers(client):
+    """Returns whether the node has synced its metadata with every peer since it started."""
+    tasks = client.expect(200, "GET", "/v1/cluster/tasks")["items"]
+    syncs = [task for task in tasks if task["name"].startswith("metadata_sync:")]
+    return len(syncs) == NODES - 1 and all(
+        task["state"] == "idle" and "last_run_at" in task for task in syncs)
 
 
-def comes_back(cluster, missed, count):
-    """Starts the last node, which has missed so many of all queues, and watches it catch up."""
-    def tell(label, cost):
+def measure_catch_up(cluster, missed, count):
+    """Restarts the last node, which has missed `missed` of the `count` queues, and measures its catch-up."""
+    def print_row(label, cost):
         calls = cost["control"] + cost["data"] + cost["repair"]
         print(f"  {label:34}{cost['seconds']:9.1f}{calls:9.0f}{cost['bytes'] / (1 << 20):9.2f}"
               f"{cost['pulled']:9.0f}{cost['cpu']:9.1f}", flush=True)
 
-    print(f"A node comes back that missed {missed} of {count} queues")
+    print(f"Catch-up of a node that missed {missed} of {count} queues")
     print(f"  {'':34}{'s':>9}{'calls':>9}{'MiB':>9}{'pulled':>9}{'cpu s':>9}")
     before, node = counters(cluster), cluster.nodes[-1]
     node.spawn()
-    last = f"/v1/queues/late-{LATE - 1}"
-    until("a response", lambda: node.status(last, "root") == 200)
-    tell("until it answers for the last one", rise(before, counters(cluster)))
+    last = f"/v1/queues/late-{LATE_QUEUES - 1}"
+    wait_for("the node serves the newest queue", lambda: node.status(last, "root") == 200)
+    print_row("until it serves the newest queue", delta(before, counters(cluster)))
     node.wait_until_ready(WAIT_SECONDS)
-    tell("until it is ready", rise(before, counters(cluster)))
+    print_row("until it is ready", delta(before, counters(cluster)))
     root = root_client(cluster, -1)
-    until("caught up", lambda: has_heard_all(root))
+    wait_for("the node has caught up", lambda: has_synced_with_all_peers(root))
     now = counters(cluster)
-    tell("until it has them all", rise(before, now))
+    print_row("until it has all queues", delta(before, now))
     time.sleep(IDLE_SECONDS)
-    tell(f"in the next {IDLE_SECONDS} s", rise(now, counters(cluster)))
-    found = listed(root)
+    print_row(f"in the next {IDLE_SECONDS} s", delta(now, counters(cluster)))
+    found = count_queues(root)
     if found != count:
-        raise SystemExit(f"catalog: it lists {found} queues of {count}")
+        raise SystemExit(f"catalog: the restarted node lists {found} of {count} queues")
 
 
-def make_late(cluster):
-    for n in range(LATE):
+def create_late_queues(cluster):
+    for n in range(LATE_QUEUES):
         root_client(cluster).expect(201, "PUT", f"/v1/queues/late-{n}", {})
-    # What is on its way to the node that is away is given up by then.
+    # Wait until pending requests to the offline node have been abandoned.
     time.sleep(SETTLE_SECONDS)
 
 
-def catalog(binary, count):
+def measure_catalog(binary, count):
     print()
     with running_cluster(binary) as cluster:
         fill(cluster, count, [0, 1, 2])
         cluster.nodes[-1].kill()
-        make_late(cluster)
-        comes_back(cluster, LATE, count + LATE)
+        create_late_queues(cluster)
+        measure_catch_up(cluster, LATE_QUEUES, count + LATE_QUEUES)
     with running_cluster(binary) as cluster:
         cluster.nodes[-1].kill()
         fill(cluster, count, [0, 1])
-        make_late(cluster)
-        comes_back(cluster, count + LATE, count + LATE)
+        create_late_queues(cluster)
+        measure_catch_up(cluster, count + LATE_QUEUES, count + LATE_QUEUES)
 
 
-# ---- how long a right that was taken is accepted -------------------------------------------------
+# ---- revocation latency --------------------------------------------------------------------------
 
 
-class Watch(threading.Thread):
-    """Uses a right at one node all the time."""
+class AccessProbe(threading.Thread):
+    """Repeatedly sends an authorized request to one node, and records when the node starts rejecting it."""
 
     def __init__(self, node, token, request):
         super().__init__(daemon=True)
         self.client, self.request = session_client(node, token), request
-        self.accepted, self.refused, self.over = threading.Event(), None, False
-        # When the last request began that was accepted.
-        self.last = None
+        self.accepted, self.rejected_at, self.stopped = threading.Event(), None, False
+        # Start time of the most recent accepted request.
+        self.last_accepted_at = None
         self.start()
 
     def run(self):
-        while not self.over:
-            began = time.monotonic()
+        while not self.stopped:
+            started = time.monotonic()
             status = self.client.request(*self.request).status
             if status == 200:
-                self.last, self.refused = began, None
+                self.last_accepted_at, self.rejected_at = started, None
                 self.accepted.set()
-            elif status in (401, 403) and self.refused is None:
-                self.refused = time.monotonic()
+            elif status in (401, 403) and self.rejected_at is None:
+                self.rejected_at = time.monotonic()
             time.sleep(0.002)
 
 
-def revoke(cluster, token, request, take, watched):
-    """Takes a right away while it is used: ms until it is answered, and until all refuse."""
-    watches = [Watch(cluster.nodes[at], token, request) for at in watched]
+def time_revocation(cluster, token, request, revoke, node_indexes):
+    """Revokes access while it is in use.
+
+    Returns the milliseconds until the revocation is acknowledged, and until all probed nodes reject the request.
+    """
+    probes = [AccessProbe(cluster.nodes[index], token, request) for index in node_indexes]
     try:
-        if not all(watch.accepted.wait(30) for watch in watches):
-            raise SystemExit(f"catalog: {request}: refused before the right was taken")
-        began = time.monotonic()
-        take()
-        answered = time.monotonic()
-        until("refused", lambda: all(watch.refused for watch in watches), interval=0.005)
+        if not all(probe.accepted.wait(30) for probe in probes):
+            raise SystemExit(f"catalog: {request}: rejected before the revocation")
+        started = time.monotonic()
+        revoke()
+        acknowledged = time.monotonic()
+        wait_for("all nodes reject the request", lambda: all(probe.rejected_at for probe in probes), interval=0.005)
     finally:
-        for watch in watches:
-            watch.over = True
-            watch.join(60)
-    if any(watch.last > answered for watch in watches):
-        raise SystemExit(f"catalog: {request}: accepted after its end was answered")
-    return (answered - began) * 1000, (max(w.refused for w in watches) - began) * 1000
+        for probe in probes:
+            probe.stopped = True
+            probe.join(60)
+    if any(probe.last_accepted_at > acknowledged for probe in probes):
+        raise SystemExit(f"catalog: {request}: accepted after the revocation was acknowledged")
+    return (acknowledged - started) * 1000, (max(probe.rejected_at for probe in probes) - started) * 1000
 
 
-def tell_times(label, times):
-    for name, some in zip(("answered", "refused everywhere"), zip(*times)):
-        some = sorted(some)
-        print(f"{label + ', ' + name:52}{some[len(some) // 2]:9.1f}{some[-1]:9.1f}", flush=True)
+def print_times(label, times):
+    for name, samples in zip(("acknowledged", "rejected everywhere"), zip(*times)):
+        samples = sorted(samples)
+        print(f"{label + ', ' + name:52}{samples[len(samples) // 2]:9.1f}{samples[-1]:9.1f}", flush=True)
 
 
-def revocations(cluster, rounds):
-    cluster.nodes[0].register("holder", **CLIENT_OPTIONS)
-    root, guest = root_client(cluster), cluster.tokens["holder"]
+def measure_revocations(cluster, rounds):
+    cluster.nodes[0].register("grantee", **CLIENT_OPTIONS)
+    root, guest = root_client(cluster), cluster.tokens["grantee"]
     root.expect(201, "PUT", "/v1/queues/shared", {})
-    grant = "/v1/queues/shared/grants/holder"
+    grant = "/v1/queues/shared/grants/grantee"
 
-    def a_grant():
-        root.expect(200, "PUT", grant, {"rights": ["manage"]})
-        # It changes nothing, and needs no other node as long as it is allowed.
+    def prepare_grant():
+        root.expect(200, "PUT", grant, {"permissions": ["manage"]})
+        # An empty PATCH changes nothing, so it involves no other node as long as it is authorized.
         request = ("PATCH", "/v1/queues/shared", {})
         return guest, request, lambda: root.expect(204, "DELETE", grant)
 
-    def a_session():
-        token = cluster.nodes[0].log_in("holder", **CLIENT_OPTIONS)
+    def prepare_session():
+        token = cluster.nodes[0].log_in("grantee", **CLIENT_OPTIONS)
         client = session_client(cluster.nodes[0], token)
         return token, ("GET", "/v1/users/me"), lambda: client.expect(204, "DELETE", "/v1/sessions/current")
 
     print(f"\n{'Revocations, ms':52}{'median':>9}{'max':>9}")
-    for label, make in (("grant", a_grant), ("session", a_session)):
-        tell_times(label, [revoke(cluster, *make(), [1, 2]) for _ in range(rounds)])
-    for label, make in (("grant", a_grant), ("session", a_session)):
-        times, woken = [], []
+    for label, prepare in (("grant", prepare_grant), ("session", prepare_session)):
+        print_times(label, [time_revocation(cluster, *prepare(), [1, 2]) for _ in range(rounds)])
+    for label, prepare in (("grant", prepare_grant), ("session", prepare_session)):
+        times, resumed = [], []
         for _ in range(FROZEN_ROUNDS):
-            token, request, take = make()
+            token, request, revoke = prepare()
             frozen = cluster.nodes[-1]
             client = session_client(frozen, token)
             client.request(*request)
             frozen.process.send_signal(signal.SIGSTOP)
-            times.append(revoke(cluster, token, request, take, [1]))
-            # It lies there when the node wakes up.
+            times.append(time_revocation(cluster, token, request, revoke, [1]))
+            # This request is already waiting in the socket when the node resumes.
             connection = client.send(*request)
-            began = time.monotonic()
+            started = time.monotonic()
             frozen.process.send_signal(signal.SIGCONT)
             status = connection.getresponse().status
-            woken.append(f"{status} after {(time.monotonic() - began) * 1000:.0f} ms")
+            resumed.append(f"{status} after {(time.monotonic() - started) * 1000:.0f} ms")
             if status == 200:
                 raise SystemExit(f"catalog: {request}: accepted by a node that was frozen")
             frozen.wait_until_ready(WAIT_SECONDS)
             time.sleep(2)
-        tell_times(f"{label}, one node frozen", times)
-        print(f"  the frozen node, as it wakes up: {', '.join(woken)}", flush=True)
+        print_times(f"{label}, one node frozen", times)
+        print(f"  first response of the frozen node after resuming: {', '.join(resumed)}", flush=True)
 
 
 def main():
-    given = args()
+    options = parse_arguments()
     exit_on_sigterm()
-    binary = given.binary
-    if given.operations or given.rounds:
+    binary = options.binary
+    if options.operations or options.rounds:
         with running_cluster(binary) as cluster:
-            if given.operations:
-                operations(cluster, given.operations)
-            if given.rounds:
-                revocations(cluster, given.rounds)
-    if given.objects:
-        catalog(binary, given.objects)
+            if options.operations:
+                measure_operations(cluster, options.operations)
+            if options.rounds:
+                measure_revocations(cluster, options.rounds)
+    if options.objects:
+        measure_catalog(binary, options.objects)
 
 
 if __name__ == "__main__":

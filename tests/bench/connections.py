@@ -3,7 +3,7 @@
 
     tests/bench/connections.py BINARY
 
-Needs 12,000 open files.
+Requires an open file limit of at least 12,000.
 """
 
 import argparse
@@ -26,7 +26,7 @@ def connections(node):
 
 def long_polls(node):
     open_streams(node, 100, 100, "POST", "/v1/queues/mallory/leases", "mallory", body=b'{"wait_seconds":30}')
-    node.wait_for_metric("tertulia_receivers_waiting", 10_000)
+    node.wait_for_metric("tertulia_consumers_waiting", 10_000)
 
 
 def event_streams(node):
@@ -48,7 +48,7 @@ def main():
             let_memory_settle(add_victim_and_attacker(node))
             before = node.memory()
             load(node)
-            print(f"{label}: {node.memory() // MIB} MiB; {before // MIB} before, {idle // MIB} at the start")
+            print(f"{label}: {node.memory() // MIB} MiB; {before // MIB} before, {idle // MIB} at startup")
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from harness import ROOT, Sandbox, exit_on_sigterm  # noqa: E402
 
 HERE = Path(__file__).parent
 # Modules start in this order, longest first, so that the workers finish at about the same time. The rest follow.
-# The fifth is short on purpose: xdist queues it at once behind the fuzzer, because that module has only two tests.
+# The fifth module is short on purpose: xdist immediately queues it behind the fuzzer, which has only two tests.
 LONGEST_FIRST = [
     "console", "test_api_fuzzing", "test_generated_clients", "test_guides", "test_security", "test_health",
     "test_swagger_ui", "test_expectations", "test_scripts", "test_problems",
@@ -34,7 +34,7 @@ def pytest_addoption(parser):
     add("--console-queues", type=int, default=10_000, help="queues in the console's largest list: 100 to 10,000")
     add("--console-loads", type=int, default=1, help="page loads for each load time that the console tests print")
     add("--fuzz-examples", type=int, default=40, help="requests that Schemathesis generates for each operation")
-    add("--fuzz-seed", type=int, default=1, help="the seed of Schemathesis")
+    add("--fuzz-seed", type=int, default=1, help="the random seed for Schemathesis")
     add("--fuzz-seconds", type=int, default=0, help="keep generating requests for this long, for each document")
 
 
@@ -123,7 +123,7 @@ def cluster(sandbox):
 
 @pytest.fixture(scope="session")
 def node_modules():
-    """The directory into which run.sh installs the packages of package.json."""
+    """The directory into which run.sh installs the packages listed in package.json."""
     directory = ROOT / "target/e2e/node_modules"
     assert directory.is_dir(), "the npm packages are missing: run `tests/e2e/run.sh --install-only`"
     return directory
@@ -131,7 +131,7 @@ def node_modules():
 
 @pytest.fixture(scope="session")
 def browser():
-    """The system's Chromium, or the one that the variable CHROMIUM names."""
+    """The system's Chromium, or the executable in the CHROMIUM environment variable."""
     from playwright.sync_api import sync_playwright
 
     executable = shutil.which(os.environ.get("CHROMIUM", "chromium"))

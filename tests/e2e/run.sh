@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Installs what the end-to-end tests need, and runs them.
+# Installs the dependencies of the end-to-end tests and runs the tests.
 #
 #   tests/e2e/run.sh                             build the release binary and run all tests
 #   tests/e2e/run.sh --binary PATH               test this binary instead of building one
-#   tests/e2e/run.sh tests/e2e/test_health.py    other arguments go to pytest, too
+#   tests/e2e/run.sh tests/e2e/test_health.py    other arguments are passed to pytest
 #   tests/e2e/run.sh -m 'not exclusive'          only the first pass
 #   tests/e2e/run.sh -m exclusive                only the second pass
 #   tests/e2e/run.sh --install-only

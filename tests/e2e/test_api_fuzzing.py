@@ -23,59 +23,63 @@ from harness import NETWORK_ERRORS, PASSWORD, Client, basic_auth
 ADMIN = "zoe"
 STREAMS = ["stream_messages", "stream_subscription_messages", "stream_events"]
 
-# Why a request that fits its schemas may be refused all the same: what schemas of this version
-# cannot say, or what depends on what there is. By what the answer says.
-BEYOND_SCHEMAS = {
-    "a cursor, a receipt and an etag are what an answer gave": [
-        r"query\.cursor: the cursor is not one that this list gave",
-        r"the receipt is none of this (queue|subscription)",
-        r"its etag is another by now",
+# A request that matches its schema may still be rejected, because OpenAPI 3.0 cannot express the rule or because the
+# outcome depends on the broker's state. Maps each such reason to the patterns of its error messages.
+EXPECTED_REJECTIONS = {
+    "cursors, receipts and etags must come from an earlier response": [
+        r"query\.cursor: cursor was not issued for this list",
+        r"the receipt is not valid for this queue or subscription",
+        r"`If-Match` does not match the current etag",
     ],
-    "one of two, or not both": [
+    "alternative or mutually exclusive fields": [
         r"either body or body_base64",
         r"either delay_seconds or deliver_at",
-        r"header\.Idempotency-Key: not with auto_ack",
+        r"header\.Idempotency-Key: an Idempotency-Key cannot be combined with auto_ack",
         r"El parámetro \w+ viene dos veces",
         r"Falta el parámetro \w+",
     ],
-    "the keys of a map": [r"is no key: 1 to 128 of"],
-    "a pattern that generators do not agree on": [r"no control characters"],
-    "over several lists": [r"ack: 1 to 1000 receipts in all"],
-    "rights of a queue, or of a topic": [r"there is no right to \w+ on a (queue|topic)"],
-    "another field, another object or the time decides": [
-        r"expires_at: a key ends in the future",
-        r"to: it must name another queue of the same owner",
-        r"(more|later) than the retention of",
-        r"the password is not the name",
-        r"current_password: (this is not the current password|changing the own password needs)",
-        r"query\.new_owner: (only with owned=transfer|it is required to transfer|the new owner is)",
-        r"dead_letter: (it must name a queue |dead letters would come back)",
-        r"node: (the (new )?node (is|was|answers|does not answer)|no such node is in the cluster)",
-        r"new_node: (`replace` needs the node|only `replace` has one)",
-        r"weight: (`weights` needs it|only `weights` and `join` have one)",
-        r"is fixed once the \w+ exists",
+    "constraints on the keys of a map": [r"is not a valid (attribute )?key; use 1 to 128"],
+    "a pattern that has no syntax common to all code generators": [r"must (not contain|contain no) control characters"],
+    "a limit on the total length of several lists": [r"ack: the request must have 1 to 1000 receipts in total"],
+    "queues and topics have different permissions": [r"permission `\w+` does not apply to (a )?(queue|topic)"],
+    "validity depends on another field, another object or the current time": [
+        r"expires_at: API key expiry is in the past",
+        r"to: the target queue does not exist",
+        r"exceeds the queue's (or topic's )?retention of",
+        r"password must differ from the username",
+        r"current_password: (password is incorrect|changing your own password requires)",
+        r"query\.new_owner: (allowed only|required) with `owned=transfer`",
+        r"query\.new_owner: the new owner .*is the user being deleted",
+        r"dead_letter_queue: .*dead-letter queue .*(does not exist|leads back)",
+        r"node: the (new )?node (is|was not found in the cluster|belongs to another cluster)",
+        r"new_node: (required|allowed only) when kind is `replace`",
+        r"weight: (required|allowed only) when kind is `set_weight`",
+        r"cannot be changed after the \w+ is created",
         r"`(delay|backoff_min)_seconds` \(\d+\) must not exceed",
-        r"may have \d+ bytes together",
-        r"no subscription of the topic matches",
-        r"each dedup_id at most once",
-        r"this key is known with another message",
-        r"nothing is remembered here: dedup_seconds is 0",
+        r"attributes and content type exceed \d+ bytes in total",
+        r"no subscription (of the topic )?matches the message",
+        r"has the same dedup_id",
+        r"the idempotency key was already used for a different message",
+        r"deduplication is disabled on this queue or topic",
         r"No (existe|tiene) ",
         r"Ya existe ",
         r"Ninguna cola está vinculada",
-        # Of a queue or topic that takes only smaller ones: each has a limit of its own.
+        # Each queue and topic has its own message size limit.
         r"El mensaje o la petición es demasiado grande",
         r"La contraseña ",
     ],
-    # Settings are sent and answered by one type, and what is answered may grow.
-    "a field that a queue, topic or subscription does not have": [r"there is no such field", r"null is not taken here"],
+    # Requests and responses share the settings schemas, which allow unknown fields so that responses can gain new ones.
+    "unknown or null fields in the settings of a queue, topic or subscription": [
+        r"unknown field; check the spelling",
+        r"must not be null; omit the field",
+    ],
 }
 
 
 def produce(node, stop):
-    """Keeps creating the objects that the examples name, and sending to queues and topics."""
+    """Repeatedly creates the objects that the examples refer to, and sends messages to queues and topics."""
     client = Client(node.port, node.ca_file, basic_auth(ADMIN, PASSWORD), keep_alive=True)
-    message = {"body": "hello", "routing_key": "sports.football", "attributes": {"kind": "greeting"}}
+    message = {"body": "hello", "routing_key": "sports.football", "attributes": {"kind": "test"}}
     while not stop.wait(0.3):
         # The generated requests delete and reconfigure these objects, so any of these requests may fail.
         with contextlib.suppress(*NETWORK_ERRORS):
@@ -104,7 +108,7 @@ def node(open_sandbox):
 
 
 def run_schemathesis(sandbox, node, document, options):
-    """Runs Schemathesis and returns the events of its report. Its exit code ignores the exceptions listed here."""
+    """Runs Schemathesis and returns its report's events. The exit code is ignored, because some failures are expected."""
     report = sandbox.directory / "report"
     command = [
         sys.executable, "-m", "schemathesis.cli", "run", f"{node.url}/{document}",
@@ -125,46 +129,46 @@ def run_schemathesis(sandbox, node, document, options):
     return events
 
 
-def body(part):
-    """The body of a request or an answer."""
-    content = (part or {}).get("body") or (part or {}).get("content") or {}
+def decode_body(message):
+    """Returns the body of a recorded request or response."""
+    content = (message or {}).get("body") or (message or {}).get("content") or {}
     return base64.b64decode(content.get("$base64", "")).decode(errors="replace")
 
 
-def excuse(check, request, status, answer):
-    """Why a failed check is none, if it is none."""
-    if check == "negative_data_rejection" and request == "null":
-        return "generated clients say null for a body that they leave out"
-    if check == "negative_data_rejection" and re.search(r'": ?null', request):
-        return "null is a field that is not given; saying so in the schemas would spoil generated clients"
+def ignore_reason(check, request_body, status, response_body):
+    """Returns the reason to ignore a failed check, or None if the failure is real."""
+    if check == "negative_data_rejection" and request_body == "null":
+        return "generated clients send null when the body is omitted"
+    if check == "negative_data_rejection" and re.search(r'": ?null', request_body):
+        return "null means that a field is omitted, but nullable schemas would make generated clients harder to use"
     if check == "ignored_auth" and status == 429:
-        return "wrong credentials have a limit"
+        return "failed authentication attempts are rate limited"
     if check == "positive_data_acceptance" and status in (400, 412, 413, 422):
-        for reason, texts in BEYOND_SCHEMAS.items():
-            if any(re.search(text, answer) for text in texts):
+        for reason, patterns in EXPECTED_REJECTIONS.items():
+            if any(re.search(pattern, response_body) for pattern in patterns):
                 return reason
     return None
 
 
 class Findings:
-    """What the events tell: which operations were called, how they answered, what is wrong."""
+    """Summarizes a report: the operations that were called, those that succeeded, and the checks that failed."""
 
     def __init__(self, document):
         self.operations = [it for it in operations(document) if it.id not in STREAMS]
         self.called, self.succeeded = set(), set()
         self.phases, self.checks = collections.Counter(), 0
-        self.excused, self.found = collections.Counter(), {}
+        self.ignored, self.failures = collections.Counter(), {}
 
-    def operation(self, request):
-        """The operation that a request was for, if its method is one of the document's."""
+    def match_operation(self, request):
+        """Returns the operation that matches the request's method and path, or None."""
         path = urllib.parse.urlsplit(request["uri"]).path
-        fitting = [o for o in self.operations if o.method == request["method"] and o.pattern.match(path)]
-        return min(fitting, key=lambda o: o.path.count("{"), default=None)
+        matches = [o for o in self.operations if o.method == request["method"] and o.pattern.match(path)]
+        return min(matches, key=lambda o: o.path.count("{"), default=None)
 
-    def scenario(self, phase, recorder):
+    def add_scenario(self, phase, recorder):
         for case, exchange in recorder.get("interactions", {}).items():
             self.phases[phase] += 1
-            operation = self.operation(exchange["request"])
+            operation = self.match_operation(exchange["request"])
             if operation:
                 self.called.add(operation.id)
                 if 200 <= (exchange.get("response") or {}).get("status_code", 0) < 300:
@@ -172,27 +176,29 @@ class Findings:
             for check in recorder.get("checks", {}).get(case, []):
                 self.checks += 1
                 if check["status"] == "failure":
-                    self.failure(check, exchange, operation)
+                    self.add_failure(check, exchange, operation)
 
-    def failure(self, check, exchange, operation):
+    def add_failure(self, check, exchange, operation):
         request, response = exchange["request"], exchange.get("response") or {}
-        status, answer = response.get("status_code"), body(response)
-        reason = excuse(check["name"], body(request), status, answer)
+        status, response_body = response.get("status_code"), decode_body(response)
+        reason = ignore_reason(check["name"], decode_body(request), status, response_body)
         if reason:
-            self.excused[reason] += 1
+            self.ignored[reason] += 1
             return
         failure = check["failure_info"]["failure"]
         text = [f"{failure['title']}: {failure['message']}",
-                f"{request['method']} {request['uri']} -> {status}", body(request), answer]
-        detail = re.search(r'"(?:detail|message)": ?"([^"]*)', answer)
-        what = (operation.id if operation else request["method"], check["name"], status,
-                detail and detail[1])
-        self.found.setdefault(what, "\n      ".join(part[:800] for part in text))
+                f"{request['method']} {request['uri']} -> {status}", decode_body(request), response_body]
+        detail = re.search(r'"(?:detail|message)": ?"([^"]*)', response_body)
+        key = (operation.id if operation else request["method"], check["name"], status, detail and detail[1])
+        self.failures.setdefault(key, "\n      ".join(part[:800] for part in text))
 
 
-def is_cut_off(error):
-    """Whether a node closed while a settlement of many receipts was written. A request that succeeded is sent
-    again without credentials; the node answers 401 at once, and closes."""
+def is_early_close(error):
+    """Returns whether the node closed the connection while Schemathesis was still writing a large settlement.
+
+    Schemathesis repeats a successful request without credentials. The node then responds with 401 and closes the
+    connection without reading the body.
+    """
     is_closed = error and error["value"]["type"] in ("SSLError", "ConnectionError")
     return is_closed and error["phase"] == "coverage" and error["label"].endswith("/settlements")
 
@@ -203,16 +209,16 @@ def test_responses_match_the_document(sandbox, node, document, pytestconfig):
     for event in run_schemathesis(sandbox, node, document, pytestconfig.option):
         if "ScenarioFinished" in event:
             scenario = event["ScenarioFinished"]
-            findings.scenario(scenario["phase"], scenario["recorder"])
-        if is_cut_off(event.get("NonFatalError")):
-            findings.excused["a large body without credentials is not waited for"] += 1
+            findings.add_scenario(scenario["phase"], scenario["recorder"])
+        if is_early_close(event.get("NonFatalError")):
+            findings.ignored["the node does not read a large body from an unauthenticated client"] += 1
         elif "NonFatalError" in event or "FatalError" in event:
-            findings.found[json.dumps(event)[:200]] = json.dumps(event)[:2000]
-    print(f"{len(findings.called)} of {len(findings.operations)} operations, {len(findings.succeeded)} with success, "
+            findings.failures[json.dumps(event)[:200]] = json.dumps(event)[:2000]
+    print(f"{len(findings.called)} of {len(findings.operations)} operations, {len(findings.succeeded)} succeeded, "
           f"{findings.checks} checks of {findings.phases.total()} requests ({dict(findings.phases)})")
-    print("no success:", *sorted(findings.called - findings.succeeded))
-    for reason, count in findings.excused.most_common():
-        print(f"{count:6} excused: {reason}")
-    assert not findings.found, "\n".join(f"{what}\n      {text}" for what, text in findings.found.items())
+    print("never succeeded:", *sorted(findings.called - findings.succeeded))
+    for reason, count in findings.ignored.most_common():
+        print(f"{count:6} ignored: {reason}")
+    assert not findings.failures, "\n".join(f"{key}\n      {text}" for key, text in findings.failures.items())
     assert findings.called == {it.id for it in findings.operations}
     assert node.sandbox.panics() == []

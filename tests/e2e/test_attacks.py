@@ -1,7 +1,7 @@
-"""Attacks a node while another user sends, and bounds the node's memory and that user's latency.
+"""Attacks a node while another user sends messages, and checks the node's memory usage and that user's latency.
 
-Each attack gets a new node. Unless an attack says otherwise, the victim has the attacker's address.
-Needs 12,000 open files.
+Each attack gets a new node. Unless a test specifies otherwise, the victim and the attacker share an IP address.
+Needs an open file limit of at least 12,000.
 """
 
 import contextlib
@@ -22,14 +22,14 @@ from harness.load import add_victim_and_attacker, let_memory_settle, raise_open_
 
 pytestmark = pytest.mark.exclusive
 
-# The broker's memory limits: for one address without credentials, for one user, and for connection buffers.
+# The broker's memory limits: for one unauthenticated address, for one user, and for connection buffers.
 ANONYMOUS, USER, BUFFERS = (32 + 16) // 2 * MIB, 768 // 2 * MIB, 512 // 2 * MIB
-# Buffers of a connection, and what the allocator and the store's caches retain regardless of the client.
+# The buffers of one connection, and the memory that the allocator and the store's caches retain for any client.
 CONNECTION, IDLE_CONNECTION, SLACK = 200 << 10, 32 << 10, 64 * MIB
 HASHES, CACHES = 2 * 32 * MIB, (64 + 64 + 64 + 32) * MIB
-# The victim's p99 may be ten times the calm one. Below this many seconds it measures the machine's scheduler.
-# On an idle machine, ATTACKS_CALM_P99_MIN=0 checks the bound without that floor.
-CALM_P99_MIN = float(os.environ.get("ATTACKS_CALM_P99_MIN", 0.025))
+# The victim's p99 may reach ten times its baseline. A baseline below this floor, in seconds, is mostly scheduler noise.
+# On an idle machine, ATTACKS_BASELINE_P99_MIN=0 checks the bound without that floor.
+BASELINE_P99_MIN = float(os.environ.get("ATTACKS_BASELINE_P99_MIN", 0.025))
 JSON = ("content-type", "application/json")
 
 
@@ -44,13 +44,13 @@ def send_as_victim(node, stop, results):
     times, failed, client = [], 0, node.client("victim").connect()
     results.put("sending")
     while not stop.is_set() or len(times) < 200:
-        began = time.monotonic()
+        started = time.monotonic()
         try:
             failed += client.request("POST", "/v1/queues/victim/messages", {"messages": [{"body": "a"}]}).status != 201
         except NETWORK_ERRORS:
             results.put((float("inf"), failed + 1))
             return
-        times.append(time.monotonic() - began)
+        times.append(time.monotonic() - started)
         time.sleep(0.002)
     results.put((sorted(times)[len(times) * 99 // 100], failed))
 
@@ -60,16 +60,16 @@ def measure_fsync(directory, stop, results):
     worst = 0
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         while not stop.wait(0.02):
-            began = time.monotonic()
+            started = time.monotonic()
             file.write(b"a")
             os.fsync(file)
-            worst = max(worst, time.monotonic() - began)
+            worst = max(worst, time.monotonic() - started)
     results.put(worst)
 
 
 @contextlib.contextmanager
 def victim_sending(node):
-    """Yields a list that, after the block, has the victim's p99, its failed sends, and the longest disk stall."""
+    """Yields a list. After the block, it contains the victim's p99, its failed send count and the longest disk stall."""
     context = multiprocessing.get_context("fork")
     stop, results, stalls, measured = context.Event(), context.Queue(), context.Queue(), []
     sender = context.Process(target=send_as_victim, args=(node, stop, results), daemon=True)
@@ -88,26 +88,26 @@ def victim_sending(node):
 
 @contextlib.contextmanager
 def attack(node, max_growth):
-    """Checks that the block grows the node by at most `max_growth` bytes and does not disturb the victim's sends."""
+    """Checks that the node's memory grows by at most `max_growth` bytes and that the victim's sends are unaffected."""
     let_memory_settle(node)
-    with victim_sending(node) as calm:
+    with victim_sending(node) as baseline:
         pass
-    # Resets the peak.
+    # Reset the peak resident set size.
     Path(f"/proc/{node.process.pid}/clear_refs").write_text("5")
     before = node.memory()
     with victim_sending(node) as attacked:
         yield
-    calm_p99, (p99, failed_sends, disk_stall), peak = calm[0], attacked, node.memory("VmHWM")
-    print(f"{before // MIB} -> {peak // MIB} MiB, p99 {calm_p99 * 1e3:.1f} -> {p99 * 1e3:.1f} ms")
+    baseline_p99, (p99, failed_sends, disk_stall), peak = baseline[0], attacked, node.memory("VmHWM")
+    print(f"{before // MIB} -> {peak // MIB} MiB, p99 {baseline_p99 * 1e3:.1f} -> {p99 * 1e3:.1f} ms")
     assert peak - before <= max_growth + SLACK
     assert failed_sends == 0
-    assert p99 <= 10 * max(calm_p99, CALM_P99_MIN) + 2 * disk_stall
+    assert p99 <= 10 * max(baseline_p99, BASELINE_P99_MIN) + 2 * disk_stall
 
 
 def test_websocket_frames(node):
     text = b'{"op":"hello","ref":[' + b'{"":0},' * (8 * MIB // 7) + b"0]}"
     with attack(node, max_growth=ANONYMOUS):
-        def once(_):
+        def send_frame(_):
             with node.connect() as stream, contextlib.suppress(OSError):
                 stream.sendall(b"GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n"
                                b"upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: a2V5\r\n"
@@ -115,7 +115,7 @@ def test_websocket_frames(node):
                 assert stream.recv(4096).startswith(b"HTTP/1.1 101")
                 stream.sendall(b"\x81\xff" + struct.pack(">QI", len(text), 0) + text)
                 stream.recv(4096)
-        run_concurrently(4, once)
+        run_concurrently(4, send_frame)
 
 
 def test_parsed_values(node):
@@ -130,7 +130,7 @@ def test_parsed_values(node):
 
 
 def test_slow_parsing(node):
-    """Bodies that take longest to read: nothing but escapes, and a mistake at the very end."""
+    """Sends the bodies that are slowest to parse: only escape sequences, followed by an unknown field."""
     body = b'{"messages":[{"body":"' + b"\\n" * (10 * MIB) + b'","no such field":0}]}'
     with attack(node, max_growth=USER):
         send = lambda: node.client("mallory").request("POST", "/v1/queues/mallory/messages", body)
@@ -163,8 +163,8 @@ def test_responses_that_are_never_read(node):
 
 def test_costly_filters(node):
     node.client("mallory").expect(201, "PUT", "/v1/topics/t", {})
-    # The longest pattern that the node takes.
-    patterns = ({"filter": {"routing_key": "#." + "a." * words + "b"}} for words in (62, 14))
+    # Use the longest pattern that the node accepts.
+    patterns = ({"filter": {"routing_key": "#." + "a." * segments + "b"}} for segments in (62, 14))
     path, client = "/v1/topics/t/subscriptions/s", node.client("mallory").connect()
     worst = next(it for it in patterns if node.client("mallory").request("PUT", path, it).status == 201)
     for n in range(999):
@@ -189,7 +189,7 @@ def test_long_polls(node):
     node.client("victim").expect(201, "PUT", "/v1/queues/empty", {})
     with attack(node, max_growth=USER + 160 * CONNECTION):
         open_streams(node, 160, 128, "POST", "/v1/queues/mallory/leases", "mallory", body=b'{"wait_seconds":30}')
-        node.wait_for_metric("tertulia_receivers_waiting", 1_000, "victim")
+        node.wait_for_metric("tertulia_consumers_waiting", 1_000, "victim")
         node.client("victim").expect(200, "POST", "/v1/queues/empty/leases", {"wait_seconds": 1})
 
 
@@ -199,43 +199,43 @@ def test_event_streams(node):
         open_streams(node, 41, 124, "GET", "/v1/queues/mallory/stream", "mallory")
         node.wait_for_metric('tertulia_http_requests_total{method="GET",route="/v1/queues/{queue}/stream"', 41 * 124, "victim")
         with contextlib.closing(node.client("victim").send("GET", "/v1/queues/empty/stream")) as connection:
-            assert connection.getresponse().status == 200, "another user gets no event stream"
+            assert connection.getresponse().status == 200, "another user cannot open an event stream"
 
 
 def test_wrong_passwords(node):
     with attack(node, max_growth=ANONYMOUS + HASHES):
-        wrong, right = ({"username": "victim", "password": it} for it in ("a wrong one", PASSWORD))
+        wrong, correct = ({"username": "victim", "password": it} for it in ("a wrong one", PASSWORD))
         open_streams(node, 1, 34, "POST", "/v1/sessions", headers=[JSON], body=json.dumps(wrong).encode(),
                      source="127.0.0.2")
         for _ in range(6):
-            node.client().expect(201, "POST", "/v1/sessions", right)
+            node.client().expect(201, "POST", "/v1/sessions", correct)
 
 
 def test_idle_connections(node):
     with attack(node, max_growth=5_000 * IDLE_CONNECTION):
         for _ in range(10_500):
             node.connect(tls=False)
-        node.wait_for_metric('tertulia_http_refused_total{reason="evicted"', 1, "victim")
+        node.wait_for_metric('tertulia_http_rejected_total{reason="evicted"', 1, "victim")
         for source in ("127.0.0.1", "127.0.0.2"):
-            began = time.monotonic()
+            started = time.monotonic()
             node.client("victim", source=source).expect(200, "GET", "/v1/users/me")
-            assert time.monotonic() - began < 3, "a new client waits until idle connections time out"
+            assert time.monotonic() - started < 3, "a new client had to wait for idle connections to time out"
 
 
 def test_unfinished_tls_handshakes(node):
-    """Each connection begins a TLS handshake with 64,000 bytes, which the node keeps until the rest comes."""
+    """Each connection sends the first 64,000 bytes of a TLS handshake, which the node buffers until the rest arrives."""
     hello = b"\x01\x00\xff\xf0" + bytes(63_996)
-    records = b"".join(b"\x16\x03\x01\x3e\x80" + hello[at:at + 16_000] for at in range(0, len(hello), 16_000))
+    records = b"".join(b"\x16\x03\x01\x3e\x80" + hello[start:start + 16_000] for start in range(0, len(hello), 16_000))
     with attack(node, max_growth=BUFFERS):
         for _ in range(4_900):
             stream = node.connect(tls=False)
             with contextlib.suppress(OSError):
                 stream.sendall(records)
-        node.wait_for_metric('tertulia_http_refused_total{reason="evicted"', 3_000, "victim")
+        node.wait_for_metric('tertulia_http_rejected_total{reason="evicted"', 3_000, "victim")
 
 
 def test_headers_that_never_end(node):
-    """In HTTP/2 each byte of these heads stands for a whole field."""
+    """In the HTTP/2 variant, each byte of the header block expands to a whole header field."""
     fields = frame(HEADERS, 0, 1, b"\x93" * 3_000)
     with attack(node, max_growth=ANONYMOUS + 1_000 * IDLE_CONNECTION):
         for _ in range(500):
@@ -243,20 +243,20 @@ def test_headers_that_never_end(node):
                 node.connect(source="127.0.0.2").sendall(b"GET /livez HTTP/1.1\r\nx: " + b"a" * 60_000)
             with contextlib.suppress(OSError):
                 http2.connect(node, source="127.0.0.2").sendall(fields)
-        node.wait_for_metric('tertulia_http_refused_total{reason="memory_full"', 900, "victim")
+        node.wait_for_metric('tertulia_http_rejected_total{reason="memory_full"', 900, "victim")
         node.client().expect(200, "GET", "/readyz")
 
 
 def test_handshake_flood_on_the_cluster_port(sandbox, node):
     """A new node reaches `cluster.listen` and joins, while an attacker keeps starting handshakes there."""
     stop, port = threading.Event(), sandbox.allocate_ports()
-    own = f"127.0.0.3:{port + 1}"
-    new = sandbox.node(port, SECRET_FILE=node.data_dir / "secret", CLUSTER__LISTEN=own,
-                       CLUSTER__SEEDS=f"127.0.0.1:{node.peer_port},{own}", CLUSTER__BOOTSTRAP_EXPECT=2)
+    address = f"127.0.0.3:{port + 1}"
+    new = sandbox.node(port, SECRET_FILE=node.data_dir / "secret", CLUSTER__LISTEN=address,
+                       CLUSTER__SEEDS=f"127.0.0.1:{node.peer_port},{address}", CLUSTER__BOOTSTRAP_EXPECT=2)
 
     def start_handshake():
         stream = node.connect(tls=False, source="127.0.0.2", port=node.peer_port)
-        # The first bytes of a ClientHello that says it has 60,000.
+        # The first bytes of a ClientHello that declares a length of 60,000 bytes.
         with contextlib.suppress(OSError):
             stream.sendall(b"\x16\x03\x01\x3e\x80\x01\x00\xea\x60" + bytes(15_000))
 
@@ -274,7 +274,7 @@ def test_handshake_flood_on_the_cluster_port(sandbox, node):
         try:
             new.spawn().announced_url("/v1")
             join = {"kind": "join", "node": new.client().request("GET", "/readyz").json["node"]}
-            wait_until("the new node is known",
+            wait_until("the join request is accepted",
                        lambda: node.admin.request("POST", "/v1/cluster/layout/changes", join).status == 202)
             new.wait_until_ready(timeout=25)
         finally:

@@ -1,4 +1,4 @@
-"""A sample of the corruption campaign, which docs/testing.md describes."""
+"""Runs a sample of the corruption campaign described in docs/testing.md."""
 
 import subprocess
 import sys
@@ -10,11 +10,11 @@ from harness import ROOT
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("options", ["--faults 25 --jobs 6", "--faults 50 --jobs 3 --single"], ids=["cluster", "single"])
-def test_random_damage_breaks_no_law(pytestconfig, options):
+def test_random_corruption_violates_no_invariant(pytestconfig, options):
     command = [sys.executable, ROOT / "tests/faults/corruption.py", pytestconfig.option.binary, "--seed", "411"]
     with subprocess.Popen([*command, *options.split()]) as campaign:
         try:
-            assert campaign.wait() == 0, "the captured output names the failed rounds"
+            assert campaign.wait() == 0, "see the captured output for the failed rounds"
         finally:
-            # After SIGTERM the campaign stops its nodes. After SIGKILL they would keep running.
+            # Use SIGTERM so that the campaign stops its nodes. SIGKILL would leave them running.
             campaign.terminate()

@@ -1,6 +1,6 @@
-"""Behavior that users of other brokers expect: one test for each surprise that a user has reported.
+"""Behavior that users of other brokers expect: one test for each pitfall that a user has reported.
 
-The tests share one node, and each has a queue named after it. Needs curl with HTTP/2.
+The tests share one node, and each test gets a queue with the test's name. Needs curl with HTTP/2.
 """
 
 import base64
@@ -27,7 +27,7 @@ def node(open_sandbox):
     with open_sandbox() as sandbox:
         (sandbox.directory / "bin").mkdir()
         (sandbox.directory / "bin/tertulia").symlink_to(sandbox.binary)
-        yield add_victim_and_attacker(sandbox.node(HTTP__CORS_ORIGINS=ORIGIN, HTTP__IDLE_SECONDS=620).start())
+        yield add_victim_and_attacker(sandbox.node(HTTP__CORS_ORIGINS=ORIGIN, HTTP__IDLE_TIMEOUT_SECONDS=620).start())
 
 
 @pytest.fixture
@@ -38,15 +38,15 @@ def queue(request, node):
 
 
 class Queue:
-    """A queue or subscription, as its owner uses it."""
+    """Sends requests for a queue, topic or subscription as its owner."""
 
     def __init__(self, node, name, path=None, **settings):
         self.node, self.name, self.path = node, name, path or f"/v1/queues/{name}"
         self.expect(201, "PUT", "", settings)
 
-    def expect(self, status, method, rest, body=None, **headers):
+    def expect(self, status, method, suffix, body=None, **headers):
         fields = {name.replace("_", "-"): value for name, value in headers.items()}
-        return self.node.client("victim").expect(status, method, self.path + rest, body, headers=fields)
+        return self.node.client("victim").expect(status, method, self.path + suffix, body, headers=fields)
 
     def send(self, *bodies, key=None, **fields):
         messages = {"messages": [{"body": body} | fields for body in bodies]}
@@ -65,7 +65,7 @@ class Queue:
         return self.expect(200, "GET", "")["stats"]
 
     def events(self, query=""):
-        """The lines with messages of an event stream, each read only when it is asked for."""
+        """Opens an event stream and returns a lazy iterator over its `data:` lines."""
         connection = self.node.client("victim").send("GET", f"{self.path}/stream{query}")
         self.node.sandbox.cleanup.callback(connection.close)
         response = connection.getresponse()
@@ -79,13 +79,13 @@ def bodies(messages):
 
 def curl(node, path, *flags):
     command = ["curl", "-sS", "--max-time", "20", "--cacert", str(node.ca_file), *flags]
-    done = subprocess.run([*command, f"https://localhost:{node.port}{path}"], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = subprocess.run([*command, f"https://localhost:{node.port}{path}"], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def shell(node, script, **options):
-    """Runs a line of a script in which `tertulia` is logged in."""
+    """Runs a shell script in an environment where `tertulia` is logged in."""
     env = os.environ | {"TERTULIA_ENDPOINT": f"https://localhost:{node.port}", "TERTULIA_CA": str(node.ca_file),
                         "TERTULIA_TOKEN": node.tokens["victim"], "XDG_CONFIG_HOME": f"{node.data_dir}-profile",
                         "PATH": f"{node.sandbox.directory}/bin:{os.environ['PATH']}"}
@@ -94,12 +94,12 @@ def shell(node, script, **options):
 
 
 def on_terminal(node, script, typed=""):
-    """The exit code of a command whose input and errors are a terminal, and what the terminal shows."""
-    near, far = pty.openpty()
-    os.write(near, typed.encode())
-    code = shell(node, f"export TERM=xterm; {script}", stdin=far, stderr=far).returncode
-    os.write(far, b".")
-    return code, os.read(near, 1 << 16).decode()
+    """Runs a script with stdin and stderr on a pseudoterminal. Returns the exit code and the terminal's output."""
+    controller, terminal = pty.openpty()
+    os.write(controller, typed.encode())
+    code = shell(node, f"export TERM=xterm; {script}", stdin=terminal, stderr=terminal).returncode
+    os.write(terminal, b".")
+    return code, os.read(controller, 1 << 16).decode()
 
 
 def test_any_user_can_subscribe_to_a_legacy_topic(node):
@@ -111,116 +111,116 @@ def test_any_user_can_subscribe_to_a_legacy_topic(node):
 
 
 @pytest.mark.queue_settings(lease_seconds=2)
-def test_a_slow_worker_on_a_stream_gets_its_work_done(queue):
+def test_a_slow_stream_consumer_receives_each_message_once(queue):
     queue.send(*"abcdef")
-    events, done = queue.events(), []
+    events, processed = queue.events(), []
     for _ in range(6):
         message = json.loads(next(events))
-        time.sleep(1)  # The work.
+        time.sleep(1)  # Simulate processing.
         queue.expect(204, "DELETE", f"/leases/{message['receipt']}")
-        done.append((message["body"], message["receive_count"]))
-    assert done == [(body, 1) for body in "abcdef"]
+        processed.append((message["body"], message["receive_count"]))
+    assert processed == [(body, 1) for body in "abcdef"]
 
 
-# It only waits, so it gets its own worker and node instead of delaying the other tests.
+# This test mostly waits, so it gets its own xdist worker and node to avoid delaying the other tests.
 @pytest.mark.xdist_group("websocket_timeout")
 @pytest.mark.queue_settings(lease_seconds=10)
 def test_a_websocket_that_ignores_pings_is_closed_after_a_minute(node, queue):
-    queue.send("held")
-    options, began = json.dumps({"op": "subscribe", "ref": 1, "queue": queue.name, "credit": 5}).encode(), time.monotonic()
+    queue.send("unacked")
+    options, started = json.dumps({"op": "subscribe", "ref": 1, "queue": queue.name, "credit": 5}).encode(), time.monotonic()
     with node.connect() as stream:
         stream.settimeout(120)
         stream.sendall(b"GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: websocket\r\n"
                        b"sec-websocket-version: 13\r\nsec-websocket-key: a2V5\r\nsec-websocket-protocol: tertulia.v1\r\n"
                        b"authorization: " + node.authorization("victim").encode() + b"\r\n\r\n")
-        heard = stream.recv(4096)
+        received = stream.recv(4096)
         stream.sendall(bytes([0x81, 0x80 | len(options), 0, 0, 0, 0]) + options)
-        while b"silent for too long" not in heard:
-            heard += (more := stream.recv(4096))
-            assert more, heard[-200:]
-    assert time.monotonic() - began >= 60, "it was closed early"
-    assert (heard.count(b'"held"'), queue.receive(wait_seconds=20)[0]["failure_count"]) == (1, 1)
+        while b"idle timeout" not in received:
+            received += (chunk := stream.recv(4096))
+            assert chunk, received[-200:]
+    assert time.monotonic() - started >= 60, "the connection was closed too early"
+    assert (received.count(b'"unacked"'), queue.receive(wait_seconds=20)[0]["failure_count"]) == (1, 1)
 
 
 @pytest.mark.queue_settings(lease_seconds=1, max_renewal_seconds=2)
 def test_lease_renewal_stops_at_its_limit(queue):
     queue.send("stuck")
-    events, began = queue.events(), time.monotonic()
+    events, started = queue.events(), time.monotonic()
     assert [json.loads(next(events))["failure_count"] for _ in range(2)] == [0, 1]
-    assert time.monotonic() - began >= 2, "it was not renewed"
+    assert time.monotonic() - started >= 2, "the lease was not renewed"
 
 
 def test_a_released_message_goes_to_the_back_of_the_queue(queue):
     queue.send("bad", "good")
-    queue.release(*queue.receive(), "handed_back")
+    queue.release(*queue.receive(), "requeue")
     assert bodies(queue.receive(auto_ack=True)) == ["good"]
-    queue.release(*queue.receive(), "handed_back")
+    queue.release(*queue.receive(), "requeue")
     assert bodies(queue.receive()) == ["bad"]
 
 
 @pytest.mark.queue_settings(max_failures=0)
 def test_a_failed_message_backs_off_and_then_wakes_a_long_poll(queue):
     queue.send("bad", *map(str, range(20)))
-    [bad], began = queue.receive(), time.monotonic()
+    [bad], started = queue.receive(), time.monotonic()
     queue.release(bad, "failed")
     assert [queue.receive(auto_ack=True)[0]["body"] for _ in range(20)] == list(map(str, range(20)))
     assert bodies(queue.receive(wait_seconds=20)) == ["bad"]
-    assert time.monotonic() - began >= 0.5, "it did not pause"
+    assert time.monotonic() - started >= 0.5, "the message was redelivered without a backoff"
 
 
 @pytest.mark.queue_settings(ordering="group")
 def test_a_group_waits_for_its_failed_message(queue):
-    queue.send("first", "second", group="g")
+    queue.send("first", "second", group_id="g")
     queue.release(*queue.receive(), "failed")
     assert bodies(queue.receive(wait_seconds=20)) == ["first"]
 
 
 def test_a_dead_message_outlives_its_time_to_live(node, queue):
-    letters = Queue(node, "outliving")
-    moving = Queue(node, "moving", dead_letter=letters.name)
-    for each in (queue, moving):
-        each.send("evidence", ttl_seconds=2)
+    dead_letter_queue = Queue(node, "ttl-dead-letters")
+    source = Queue(node, "ttl-source", dead_letter_queue=dead_letter_queue.name)
+    for each in (queue, source):
+        each.send("poisoned", ttl_seconds=2)
         each.release(*each.receive(), "poison")
-    queue.send("witness", ttl_seconds=3)
-    wait_until("the witness expires", lambda: "witness" not in bodies(queue.browse()))
-    assert bodies(queue.browse("&state=dead")) == ["evidence"]
-    assert bodies(letters.receive()) == ["evidence"]
+    queue.send("sentinel", ttl_seconds=3)
+    wait_until("the sentinel message expires", lambda: "sentinel" not in bodies(queue.browse()))
+    assert bodies(queue.browse("&state=dead")) == ["poisoned"]
+    assert bodies(dead_letter_queue.receive()) == ["poisoned"]
 
 
 @pytest.mark.queue_settings(dead_letter_expired=True)
 def test_an_expired_message_can_become_a_dead_letter(queue):
     queue.send("late", ttl_seconds=1)
-    [letter] = queue.receive(**{"from": "dead", "wait_seconds": 20})
-    assert (letter["body"], letter["dead_letter"]["reason"]) == ("late", "expired")
+    [message] = queue.receive(**{"from": "dead", "wait_seconds": 20})
+    assert (message["body"], message["dead_letter"]["reason"]) == ("late", "expired")
 
 
 def test_dead_letters_are_redriven_from_a_dead_letter_queue(node, queue):
-    source = Queue(node, "origin", dead_letter=queue.name)
+    source = Queue(node, "origin", dead_letter_queue=queue.name)
     source.send(*"abcde")
     assert source.expect(200, "POST", "/redrives", {}) == {"moved_count": 0, "remaining_count": 0, "skipped_count": 0}
     for message in source.receive(max_messages=5):
         source.release(message, "poison")
-    wait_until("the letters are moved", lambda: len(queue.browse()) == 5 and not source.browse("&state=dead"))
-    chosen = next(letter["id"] for letter in queue.browse() if letter["body"] == "c")
+    wait_until("the dead letters are moved", lambda: len(queue.browse()) == 5 and not source.browse("&state=dead"))
+    chosen = next(message["id"] for message in queue.browse() if message["body"] == "c")
     assert queue.expect(200, "POST", "/redrives", {"message_ids": [chosen]})["moved_count"] == 1
     assert bodies(source.receive(max_messages=5, auto_ack=True)) == ["c"]
-    some = queue.expect(200, "POST", "/redrives", {"max_messages": 1})
-    assert (some["moved_count"], some["remaining_count"]) == (1, 3)
-    began = time.monotonic()
-    code, shown = on_terminal(node, f"tertulia redrive {queue.name} --rate 2")
-    assert code == 0 and "3 of 3" in shown and time.monotonic() - began >= 1, shown
-    back = source.receive(max_messages=5)
-    assert (sorted(bodies(back)), {message["failure_count"] for message in back}) == (list("abde"), {0})
+    redrive = queue.expect(200, "POST", "/redrives", {"max_messages": 1})
+    assert (redrive["moved_count"], redrive["remaining_count"]) == (1, 3)
+    started = time.monotonic()
+    code, output = on_terminal(node, f"tertulia redrive {queue.name} --rate 2")
+    assert code == 0 and "3 of 3" in output and time.monotonic() - started >= 1, output
+    redriven = source.receive(max_messages=5)
+    assert (sorted(bodies(redriven)), {message["failure_count"] for message in redriven}) == (list("abde"), {0})
     assert queue.browse() == []
 
 
 @pytest.mark.queue_settings(backoff_min_seconds=60)
 def test_a_redrive_counts_each_message_once_in_any_state(node, queue):
-    source = Queue(node, "counted", dead_letter=queue.name)
+    source = Queue(node, "counted", dead_letter_queue=queue.name)
     source.send(*"abcd")
     for message in source.receive(max_messages=4):
         source.release(message, "poison")
-    wait_until("the letters are moved", lambda: len(queue.browse()) == 4 and not source.browse("&state=dead"))
+    wait_until("the dead letters are moved", lambda: len(queue.browse()) == 4 and not source.browse("&state=dead"))
     dead, failed, _ = queue.receive(max_messages=3)
     queue.release(dead, "poison")
     queue.release(failed, "failed")
@@ -228,20 +228,20 @@ def test_a_redrive_counts_each_message_once_in_any_state(node, queue):
     assert len(source.receive(max_messages=5)) == 3
 
 
-def test_a_redrive_into_a_full_queue_moves_what_fits_and_then_says_why(node, queue):
-    source = Queue(node, "narrow", dead_letter=queue.name)
+def test_a_redrive_into_a_full_queue_moves_what_fits_and_then_reports_the_quota(node, queue):
+    source = Queue(node, "size-limited", dead_letter_queue=queue.name)
     source.send(*["x" * 10_000] * 3)
     for message in source.receive(max_messages=3):
         source.release(message, "poison")
-    wait_until("the letters are moved", lambda: len(queue.browse()) == 3 and not source.browse("&state=dead"))
+    wait_until("the dead letters are moved", lambda: len(queue.browse()) == 3 and not source.browse("&state=dead"))
     source.expect(200, "PATCH", "", {"max_bytes": 25_000})
-    some = queue.expect(200, "POST", "/redrives", {})
-    assert (some["moved_count"], some["remaining_count"]) == (2, 1)
+    redrive = queue.expect(200, "POST", "/redrives", {})
+    assert (redrive["moved_count"], redrive["remaining_count"]) == (2, 1)
     error = queue.expect(429, "POST", "/redrives", {})
-    assert error["code"] == "quota" and len(queue.browse()) == 1, error
+    assert error["code"] == "quota-exceeded" and len(queue.browse()) == 1, error
 
 
-def test_concurrent_reschedules_both_succeed_and_one_time_holds(node, queue):
+def test_concurrent_reschedules_both_succeed_without_duplicating_the_message(node, queue):
     for _ in range(20):
         [sent], delays = queue.send("x", delay_seconds=3600), [500, 900]
         path = f"{queue.path}/messages/{sent['id']}"
@@ -296,11 +296,11 @@ def test_http2_advertises_its_stream_limit(node):
     assert dict(struct.iter_unpack(">HI", settings)).get(http2.MAX_CONCURRENT_STREAMS) == 128
 
 
-def test_a_client_that_expects_100_gets_it(node, queue):
+def test_expect_100_continue_is_supported(node, queue):
     for protocol in ("--http1.1", "--http2"):
         post = (queue.path + "/messages", protocol, "-H", "expect: 100-continue", "--expect100-timeout", "15", "-D", "-",
                 "-H", "content-type: application/json", "-d", '{"messages":[{"body":"x"}]}')
-        statuses = lambda *more: re.findall(r"(?m)^HTTP/\S+ (\d+)", curl(node, *post, *more))
+        statuses = lambda *flags: re.findall(r"(?m)^HTTP/\S+ (\d+)", curl(node, *post, *flags))
         assert statuses("-H", "authorization: " + node.authorization("victim")) == ["100", "201"]
         assert statuses()[-1] == "401"
 
@@ -313,7 +313,7 @@ def test_a_stream_ignores_unknown_parameters_and_escapes_line_separators(queue):
     queue.expect(422, "GET", "/messages?lastEventId=x")
 
 
-def test_a_gzip_body_is_read(queue):
+def test_a_gzip_body_is_decompressed(queue):
     plain = b'{"messages":[{"body":"packed"}]}'
     queue.expect(201, "POST", "/messages", gzip.compress(plain), content_encoding="gzip")
     assert bodies(queue.receive()) == ["packed"]
@@ -346,17 +346,17 @@ def test_a_client_that_waits_for_a_challenge_logs_in(node):
 def test_a_password_works_in_any_encoding_and_normalization(node):
     password = "contraseña larga"
     node.client().expect(201, "POST", "/v1/users", {"username": "nuria", "password": password})
-    for spelt in (password.encode(), password.encode("latin-1"), unicodedata.normalize("NFD", password).encode()):
-        authorization = b"Basic " + base64.b64encode(b"nuria:" + spelt)
+    for encoded in (password.encode(), password.encode("latin-1"), unicodedata.normalize("NFD", password).encode()):
+        authorization = b"Basic " + base64.b64encode(b"nuria:" + encoded)
         node.client().expect(200, "GET", "/v1/users/me", headers={"authorization": authorization})
 
 
-def test_wrong_guesses_lock_out_only_their_address(node):
+def test_failed_logins_lock_out_only_their_address(node):
     node.client().expect(201, "POST", "/v1/users", {"username": "guessed", "password": PASSWORD})
 
     def login(password, source):
         return node.client(source=source).request("POST", "/v1/sessions", {"username": "guessed", "password": password}).status
-    wait_until("the guesses are refused", lambda: login("a wrong guess", "127.0.0.9") == 429)
+    wait_until("the attacker is rate limited", lambda: login("a wrong guess", "127.0.0.9") == 429)
     assert login(PASSWORD, "127.0.0.2") == 201
 
 
@@ -364,10 +364,10 @@ def test_whole_floats_and_nulls_are_accepted(queue):
     queue.send("x", ttl_seconds=300.0, delay_seconds=None, attributes=None)
     assert bodies(queue.receive(lease_seconds=300.0, wait_seconds=None)) == ["x"]
     queue.expect(422, "POST", "/leases", {"lease_seconds": 300.5})
-    assert '""' in queue.expect(422, "PATCH", "", {"dead_letter": None})["detail"]
+    assert '""' in queue.expect(422, "PATCH", "", {"dead_letter_queue": None})["detail"]
 
 
-def test_the_openapi_document_suits_every_generator(node):
+def test_the_openapi_document_has_portable_patterns_and_a_short_description(node):
     document = node.client().expect(200, "GET", "/openapi.json")
     patterns = re.findall(r'"pattern": "((?:[^"\\]|\\.)*)"', json.dumps(document))
     assert patterns and not [it for it in patterns if re.search(r"\\[xup]", it)], patterns
@@ -387,15 +387,15 @@ def test_the_root_page_links_to_the_documentation(node):
 
 def test_lines_are_sent_in_batches(node, queue):
     commits = node.metric_sum("tertulia_commits_total")
-    done = shell(node, f"seq 5000 | tertulia send {queue.name} --lines")
-    assert (done.returncode, done.stdout, queue.stats()["ready"]) == (0, "5000 messages are stored\n", 5000)
+    result = shell(node, f"seq 5000 | tertulia send {queue.name} --lines")
+    assert (result.returncode, result.stdout, queue.stats()["ready"]) == (0, "5000 messages stored\n", 5000)
     assert 0 < node.metric_sum("tertulia_commits_total") - commits < 1000
     lines = '{"body":"a"}\n{"body":"b","delay_seconds":-1}\nnothing\n{"body":"c"}\n'
-    done = shell(node, f"tertulia send {queue.name} --json-lines", stdin=None, input=lines)
-    assert (done.returncode, sorted(re.findall(r"line (\d)", done.stderr)), queue.stats()["ready"]) == (1, ["2", "3"], 5002)
+    result = shell(node, f"tertulia send {queue.name} --json-lines", stdin=None, input=lines)
+    assert (result.returncode, sorted(re.findall(r"line (\d)", result.stderr)), queue.stats()["ready"]) == (1, ["2", "3"], 5002)
     file = node.sandbox.directory / "lines"
-    _, shown = on_terminal(node, f"seq 300 >{file}; tertulia send {queue.name} --lines --file {file}")
-    assert "#] 300 stored" in shown, shown
+    _, output = on_terminal(node, f"seq 300 >{file}; tertulia send {queue.name} --lines --file {file}")
+    assert "#] 300 stored" in output, output
 
 
 def test_sending_many_lines_as_one_message_prints_a_hint(node, queue):
@@ -403,37 +403,37 @@ def test_sending_many_lines_as_one_message_prints_a_hint(node, queue):
 
 
 def test_flags_may_precede_the_subcommand(node, queue):
-    done = shell(node, f"tertulia --endpoint $TERTULIA_ENDPOINT --output=json queue show {queue.name}")
-    assert json.loads(done.stdout or "{}").get("name") == queue.name
+    result = shell(node, f"tertulia --endpoint $TERTULIA_ENDPOINT --output=json queue show {queue.name}")
+    assert json.loads(result.stdout or "{}").get("name") == queue.name
 
 
 def test_a_second_broker_on_the_same_port_leaves_no_data_directory(node):
-    done = shell(node, f"cd $(mktemp -d); TERTULIA_HTTP__LISTEN=127.0.0.1:{node.port} tertulia; echo $?; ls -A; rmdir $PWD")
-    assert done.stdout == "1\n" and "stop what listens there" in done.stderr, done
+    result = shell(node, f"cd $(mktemp -d); TERTULIA_HTTP__LISTEN=127.0.0.1:{node.port} tertulia; echo $?; ls -A; rmdir $PWD")
+    assert result.stdout == "1\n" and "stop the process that is using it" in result.stderr, result
 
 
 def test_piping_into_head_acknowledges_only_what_was_read(node, queue):
     queue.send(*map(str, range(30)))
     assert shell(node, f"tertulia receive {queue.name} --follow --ack --body | head -3").stdout == "0\n1\n2\n"
     assert (queue.stats()["ready"], queue.stats()["leased"]) == (27, 0)
-    _, shown = on_terminal(node, f"tertulia receive {queue.name} --follow --ack --body | head -5")
-    assert "messages received: 5," in shown, shown
+    _, output = on_terminal(node, f"tertulia receive {queue.name} --follow --ack --body | head -5")
+    assert "messages received: 5," in output, output
 
 
 def test_purge_and_delete_need_confirmation_on_a_terminal(node, queue):
-    queue.send("precious")
-    for verb in ("purge", "queue delete"):
-        code, shown = on_terminal(node, f"tertulia {verb} {queue.name}", "\n")
-        assert (code, "[y/N]" in shown, queue.stats()["ready"]) == (1, True, 1)
+    queue.send("important")
+    for command in ("purge", "queue delete"):
+        code, output = on_terminal(node, f"tertulia {command} {queue.name}", "\n")
+        assert (code, "[y/N]" in output, queue.stats()["ready"]) == (1, True, 1)
     assert (on_terminal(node, f"tertulia purge {queue.name}", "y\n")[0], queue.stats()["ready"]) == (0, 0)
     assert shell(node, f"tertulia queue delete {queue.name}").returncode == 0
 
 
 def test_names_are_completed_and_suggested(node):
     assert "did you mean victim?" in shell(node, "tertulia send vitcim x").stderr
-    completing = ('. <(tertulia completions bash); COMP_WORDS=(tertulia send vic) COMP_CWORD=2;'
+    script = ('. <(tertulia completions bash); COMP_WORDS=(tertulia send vic) COMP_CWORD=2;'
                   '$(complete -p tertulia | grep -o "_tertulia\\w*") tertulia vic send; echo "${COMPREPLY[@]}"')
-    assert shell(node, completing).stdout == "victim\n"
+    assert shell(node, script).stdout == "victim\n"
 
 
 def test_login_works_after_a_restart_with_a_new_data_directory(sandbox, node):
@@ -444,21 +444,24 @@ def test_login_works_after_a_restart_with_a_new_data_directory(sandbox, node):
         other = sandbox.node(port).start()
         other.client().expect(201, "POST", "/v1/users", {"username": "alice", "password": PASSWORD})
         (directory / "tertulia-data").symlink_to(other.data_dir)
-        done = shell(node, f"unset ${{!TERTULIA_@}}; cd {directory}; XDG_CONFIG_HOME={sandbox.directory} "
+        result = shell(node, f"unset ${{!TERTULIA_@}}; cd {directory}; XDG_CONFIG_HOME={sandbox.directory} "
                            f"tertulia login alice {flags} --password-file - <<<'{PASSWORD}'")
         other.kill()
-        assert done.returncode == 0, done.stderr
+        assert result.returncode == 0, result.stderr
 
 
 def test_ack_defaults_to_the_last_message_printed_on_this_terminal(node, queue):
     queue.send("first", "second", "third")
-    near, far = pty.openpty()
-    seen = lambda verb, rest="", **more: shell(node, f"tertulia {verb} {queue.name} {rest}", stdin=far, stdout=far, **more).returncode
-    assert [seen("receive"), seen("ack", start_new_session=True), seen("ack", "</dev/null"), seen("ack")] == [0, 2, 2, 0]
-    assert [seen("receive"), seen("receive", "| cat"), seen("ack")] == [0, 0, 2]
-    left = queue.browse()
-    assert [(it["body"], it["state"]) for it in left] == [("second", "leased"), ("third", "leased")]
-    assert seen("release", f"--id {left[0]['id']}") == 0
+    controller, terminal = pty.openpty()
+
+    def run(command, args="", **options):
+        script = f"tertulia {command} {queue.name} {args}"
+        return shell(node, script, stdin=terminal, stdout=terminal, **options).returncode
+    assert [run("receive"), run("ack", start_new_session=True), run("ack", "</dev/null"), run("ack")] == [0, 2, 2, 0]
+    assert [run("receive"), run("receive", "| cat"), run("ack")] == [0, 0, 2]
+    remaining = queue.browse()
+    assert [(it["body"], it["state"]) for it in remaining] == [("second", "leased"), ("third", "leased")]
+    assert run("release", f"--id {remaining[0]['id']}") == 0
     assert bodies(queue.receive()) == ["second"]
 
 
@@ -466,10 +469,10 @@ def test_the_cli_uses_plain_http_only_on_loopback(sandbox, node):
     plain = sandbox.node(HTTP__TLS="false")
     flags = ["--data-dir", plain.settings.pop("DATA_DIR"), "--http-listen", plain.settings.pop("HTTP__LISTEN")]
     url = plain.spawn(args=flags).announced_url("/v1").removesuffix("/v1")
-    done = shell(node, f"""set -e; unset ${{!TERTULIA_@}}; export XDG_CONFIG_HOME={sandbox.directory}
+    result = shell(node, f"""set -e; unset ${{!TERTULIA_@}}; export XDG_CONFIG_HOME={sandbox.directory}
         tertulia user create alice --endpoint {url} --password-file - <<<'{PASSWORD}'
         tertulia login alice --endpoint {url} --password-file - <<<'{PASSWORD}'
         tertulia queue create q; tertulia send q hello; tertulia receive q --ack --body""")
-    assert url.startswith("http://") and done.stdout.endswith("hello"), done
-    refused = shell(node, "tertulia queue list --endpoint http://broker.example:7420")
-    assert refused.returncode == 2 and "only one on this machine" in refused.stderr, refused
+    assert url.startswith("http://") and result.stdout.endswith("hello"), result
+    rejected = shell(node, "tertulia queue list --endpoint http://broker.example:7420")
+    assert rejected.returncode == 2 and "only for loopback hosts" in rejected.stderr, rejected

@@ -7,7 +7,7 @@ import pytest
 from harness import ROOT
 
 SCRIPT = ROOT / "openapi/clients/run.sh"
-LANGUAGES = re.findall(r"^in_(\w+)\(\)", SCRIPT.read_text(), re.M)
+LANGUAGES = re.findall(r"^check_(\w+)\(\)", SCRIPT.read_text(), re.M)
 TIMEOUT_SECONDS = 1200
 
 

@@ -62,13 +62,13 @@ def disk(sandbox):
     subprocess.run(["umount", "--lazy", path], check=True)
 
 
-def fill(directory, left=0):
-    """Fills a disk until `left` bytes are free. If that is 0, also uses up the inodes."""
+def fill(directory, free_bytes=0):
+    """Fills a disk until only `free_bytes` are free. If that is 0, also uses up the inodes."""
     with contextlib.suppress(OSError), open(f"{directory}/filler", "ab", 0) as filler:
-        while (free := shutil.disk_usage(directory).free) > left:
-            filler.write(bytes(min(free - left, MIB)))
+        while (free := shutil.disk_usage(directory).free) > free_bytes:
+            filler.write(bytes(min(free - free_bytes, MIB)))
     with contextlib.suppress(OSError):
-        while not left:
+        while not free_bytes:
             os.close(tempfile.mkstemp(dir=directory)[0])
 
 
@@ -80,14 +80,14 @@ def test_a_filling_disk_is_reported_early_and_blocks_only_sends(sandbox, disk):
     for path in ("queues/other", "topics/t", "topics/t/subscriptions/s", "topics/t/subscriptions/stays"):
         node.admin.expect(201, "PUT", f"/v1/{path}", {})
     assert node.admin.expect(200, "GET", "/readyz") == {"ready": True}
-    fill(disk, left=200 * MIB)
-    wait_until("the metric warns", lambda: node.metrics()["tertulia_store_low"])
-    wait_until("the log warns", lambda: re.search("WARN.*nearly full", node.log()))
+    fill(disk, free_bytes=200 * MIB)
+    wait_until("the metric reports low disk space", lambda: node.metrics()["tertulia_store_low"])
+    wait_until("a warning is logged", lambda: re.search("WARN.*nearly full", node.log()))
     for path in ("/readyz", "/v1/cluster"):
         assert "nearly full" in str(node.admin.expect(200, "GET", path)["problems"]), path
     send(node, 1)
 
-    # Another program takes every byte and inode, also those that come free.
+    # Simulate another program that uses up every byte and inode, including those that the node frees.
     for stop in (node.kill, node.stop):
         fill(disk)
         stop()
@@ -111,7 +111,7 @@ def test_a_filling_disk_is_reported_early_and_blocks_only_sends(sandbox, disk):
     fill(disk)
     assert receive(node.start()) == []
     os.truncate(f"{disk}/filler", 0)
-    wait_until("all is well", lambda: node.admin.expect(200, "GET", "/readyz") == {"ready": True})
+    wait_until("/readyz reports no problems", lambda: node.admin.expect(200, "GET", "/readyz") == {"ready": True})
     send(node, 1)
 
 
@@ -127,7 +127,7 @@ def test_an_unread_log_blocks_nothing_and_reports_dropped_lines(sandbox):
     flood()
     assert node.metrics()["tertulia_log_lines_dropped_total"] > 0
     with open(unread) as lines:
-        assert next(line for line in lines if "lines of this log are missing" in line)
+        assert next(line for line in lines if "dropped log lines" in line)
         flood()
         node.stop()
     os.close(output)
@@ -147,48 +147,53 @@ def test_a_killed_node_causes_one_warning_per_peer_and_shows_in_the_metrics(node
     first, second, third = nodes
     send(first, 3)
     total = lambda name, nodes: sum(node.metrics()[name] for node in nodes)
-    wait_until("each message counts once", lambda: total('tertulia_messages{state="ready"}', (first, second, third)) == 3)
-    before = [len(node.log()) for node in (first, second)]
+    wait_until("each message is counted once",
+               lambda: total('tertulia_messages{state="ready"}', (first, second, third)) == 3)
+    log_offsets = [len(node.log()) for node in (first, second)]
     third.kill()
-    wait_until("a replica is missed", lambda: total("tertulia_queues_under_replicated", (first, second)) == 1)
-    for node, known in zip((first, second), before):
-        wait_until("it is dead",
+    wait_until("the queue is reported as under-replicated",
+               lambda: total("tertulia_queues_under_replicated", (first, second)) == 1)
+    for node, offset in zip((first, second), log_offsets):
+        wait_until("the killed node is reported as dead",
                    lambda: "dead" in [it["state"] for it in node.admin.expect(200, "GET", "/v1/cluster")["members"]])
-        # The warning comes with the next attempt to connect, after a pause.
-        wait_until("it is warned of", lambda: re.search(f"not connected.*:{third.port + 1}: Connection refused", node.log()))
-        lines = [line for line in node.log()[known:].splitlines() if "not connected" in line]
-        # An attempt that meets the process while it dies has another error, and a warning of its own.
+        # The warning is logged on the next connection attempt, after a backoff.
+        wait_until("a warning is logged",
+                   lambda: re.search(f"peer not connected.*:{third.port + 1}: Connection refused", node.log()))
+        lines = [line for line in node.log()[offset:].splitlines() if "peer not connected" in line]
+        # An attempt made while the process is exiting fails with a different error, which is logged separately.
         refused = sum("Connection refused" in line for line in lines)
         assert refused <= 1 and len(lines) - refused <= 1, lines
-    wait_until("the others count its messages", lambda: total('tertulia_messages{state="ready"}', (first, second)) == 3)
+    wait_until("the remaining nodes count all messages",
+               lambda: total('tertulia_messages{state="ready"}', (first, second)) == 3)
 
 
 def test_every_node_counts_each_message_once_across_a_restart_and_a_kill(nodes):
     first, second, third = nodes
     names = [f"q{n}" for n in range(12)]
     wait_until("each node has queried the others",
-               lambda: all(len(node.admin.expect(200, "GET", "/v1/history")["samples"]) > 1 for node in nodes))
+               lambda: all(len(node.admin.expect(200, "GET", "/v1/stats/history")["samples"]) > 1 for node in nodes))
     for count, name in enumerate(names, 1):
         first.admin.expect(201, "PUT", f"/v1/queues/{name}", {})
         send(second, count, queue=name)
-    backlogs = lambda node: node.admin.expect(200, "GET", "/v1/backlogs?sort=ready&limit=12")["items"]
-    table = lambda node: [(it["name"], it["ready"]) for it in backlogs(node)]
-    wanted = [(name, count) for count, name in enumerate(names, 1)][::-1]
-    wait_until("each node has all counts", lambda: all(table(node) == wanted for node in nodes))
+    stats = lambda node: node.admin.expect(200, "GET", "/v1/stats?sort=ready&limit=12")["items"]
+    ready_counts = lambda node: [(it["name"], it["ready"]) for it in stats(node)]
+    expected = [(name, count) for count, name in enumerate(names, 1)][::-1]
+    wait_until("each node has the stats of all queues", lambda: all(ready_counts(node) == expected for node in nodes))
     with contextlib.closing(third.admin.send("GET", "/v1/events")) as connection:
         events = connection.getresponse()
-        assert (events.readline(), json.loads(events.readline()[5:])["ready"]) == (b"event: counts\n", 78)
+        assert (events.readline(), json.loads(events.readline()[5:])["ready"]) == (b"event: stats\n", 78)
         third.stop()
         assert b'event: closing\ndata: {"reason":"stopping"}' in events.read()
     third.start()
-    wait_until("the restarted node has all counts", lambda: table(third) == wanted)
+    wait_until("the restarted node has the stats of all queues", lambda: ready_counts(third) == expected)
     second.kill()
     for name in names:
         send(first, 1, queue=name)
-    wait_until("the others have taken over", lambda: table(first) == [(name, count + 1) for name, count in wanted])
-    samples = lambda: first.admin.expect(200, "GET", "/v1/history")["samples"]
-    wait_until("the history has it", lambda: samples()[-1]["ready"] == 90)
-    # Messages that come just before a replica takes over may be missing in the rates. None is there twice.
+    wait_until("the remaining nodes have taken over",
+               lambda: ready_counts(first) == [(name, count + 1) for name, count in expected])
+    samples = lambda: first.admin.expect(200, "GET", "/v1/stats/history")["samples"]
+    wait_until("the history includes the new messages", lambda: samples()[-1]["ready"] == 90)
+    # The rates may miss messages that arrive just before a replica takes over, but never count a message twice.
     arrived = round(10 * sum(sample["in_per_second"] for sample in samples()))
     assert 78 <= arrived <= 90, arrived
 
@@ -198,35 +203,36 @@ def test_queue_metrics_respect_permissions_and_are_bounded(node, client):
     node.register("bob")
     send(node, 7)
     send(node, 2, delay_seconds=600)
-    held = receive(node, max_messages=4, lease_seconds=600)
-    node.admin.expect(204, "POST", f"/v1/queues/q/leases/{held[0]['receipt']}/releases", {"outcome": "poison"})
-    assert node.metrics()["tertulia_messages_dead_total"] == 1
+    leased = receive(node, max_messages=4, lease_seconds=600)
+    node.admin.expect(204, "POST", f"/v1/queues/q/leases/{leased[0]['receipt']}/releases", {"outcome": "poison"})
+    assert node.metrics()["tertulia_messages_dead_lettered_total"] == 1
     for n in range(205):
         node.admin.expect(201, "PUT", f"/v1/queues/small-{n}", {})
         send(node, 1, queue=f"small-{n}")
-    node.admin.expect(200, "PUT", "/v1/queues/small-0/grants/bob", {"rights": ["receive"]})
-    # Nobody has used the queues since this start.
+    node.admin.expect(200, "PUT", "/v1/queues/small-0/grants/bob", {"permissions": ["receive"]})
+    # After a restart, the metrics must include queues that no client has used yet.
     node.kill()
     node.start()
-    named = lambda user: {name.split('"')[1] for name in node.metrics(user) if "queue=" in name}
-    wait_until("all are counted", lambda: node.metrics("alice")["tertulia_queues_left_out"] == 6)
-    assert (len(named("alice")), named("bob"), named(None)) == (200, {"small-0"}, set())
-    states, shown = ("ready", "leased", "delayed", "dead"), node.metrics("alice")
-    assert [shown[f'tertulia_queue_messages{{queue="q",state="{state}"}}'] for state in states] == [3, 3, 2, 1]
+    visible_queues = lambda user: {name.split('"')[1] for name in node.metrics(user) if "queue=" in name}
+    wait_until("all queues are counted", lambda: node.metrics("alice")["tertulia_queues_left_out"] == 6)
+    assert (len(visible_queues("alice")), visible_queues("bob"), visible_queues(None)) == (200, {"small-0"}, set())
+    states, metrics = ("ready", "leased", "delayed", "dead"), node.metrics("alice")
+    assert [metrics[f'tertulia_queue_messages{{queue="q",state="{state}"}}'] for state in states] == [3, 3, 2, 1]
     assert [node.metrics()[f'tertulia_messages{{state="{state}"}}'] for state in states] == [208, 3, 2, 1]
-    wait_until("it ages", lambda: 0 < node.metrics("alice")['tertulia_queue_oldest_age_seconds{queue="q"}'] < 60)
+    wait_until("the age of the oldest message is reported",
+               lambda: 0 < node.metrics("alice")['tertulia_queue_oldest_age_seconds{queue="q"}'] < 60)
 
 
-def test_a_manager_releases_the_lease_of_a_dead_consumer_through_any_node(nodes):
+def test_the_lease_of_a_dead_consumer_can_be_force_released_through_any_node(nodes):
     nodes[0].admin.expect(200, "PATCH", "/v1/queues/q", {"backoff_min_seconds": 0})
-    end = f"/v1/queues/q/messages/{send(nodes[0], 1)['results'][0]['id']}/releases"
-    assert nodes[0].admin.expect(409, "POST", end, {})["code"] == "not-leased"
-    held = receive(nodes[0], lease_seconds=43_200)[0]
-    for node, outcome, failures in zip(nodes, ("handed_back", "failed", "failed"), (0, 1, 2)):
-        node.admin.expect(204, "POST", end, {"outcome": outcome})
-        assert node.admin.expect(409, "DELETE", f"/v1/queues/q/leases/{held['receipt']}")["code"] == "lease-lost"
-        old, held = held, receive(node, lease_seconds=43_200, wait_seconds=10)[0]
-        assert (held["failure_count"], held["fence"] > old["fence"]) == (failures, True)
+    release_path = f"/v1/queues/q/messages/{send(nodes[0], 1)['results'][0]['id']}/releases"
+    assert nodes[0].admin.expect(409, "POST", release_path, {})["code"] == "not-leased"
+    lease = receive(nodes[0], lease_seconds=43_200)[0]
+    for node, outcome, failures in zip(nodes, ("requeue", "failed", "failed"), (0, 1, 2)):
+        node.admin.expect(204, "POST", release_path, {"outcome": outcome})
+        assert node.admin.expect(409, "DELETE", f"/v1/queues/q/leases/{lease['receipt']}")["code"] == "lease-lost"
+        previous, lease = lease, receive(node, lease_seconds=43_200, wait_seconds=10)[0]
+        assert (lease["failure_count"], lease["fencing_token"] > previous["fencing_token"]) == (failures, True)
 
 
 @pytest.mark.root
@@ -249,7 +255,7 @@ def test_a_node_runs_as_any_user_on_a_group_volume_with_a_read_only_root(sandbox
 @pytest.mark.root
 @pytest.mark.exclusive
 def test_concurrent_logins_and_large_sends_fit_in_a_256_mb_container(sandbox):
-    # The node reads its limit where Linux tells it. Nothing enforces the limit here: the peak is checked instead.
+    # The node reads its memory limit from the cgroup file. The limit is not enforced here, so the test checks the peak.
     mounts = 'mount -t tmpfs tmpfs /sys/fs/cgroup && echo 256000000 >/sys/fs/cgroup/memory.max && exec "$@"'
     node = with_queue(sandbox.node().start(wrapper=["unshare", "--mount", "sh", "-c", mounts, "-"]))
     post = lambda path, body: node.admin.request("POST", f"/v1/queues/q/{path}", body).status
@@ -258,17 +264,17 @@ def test_concurrent_logins_and_large_sends_fit_in_a_256_mb_container(sandbox):
         consume = lambda: [post("leases", {"max_messages": 100, "auto_ack": True}) for _ in range(25)]
         load = [pool.submit(work) for work in [produce] * 24 + [consume] * 4]
         logins = collections.Counter(pool.map(log_in_status, [node] * 16))
-        statuses = collections.Counter(status for done in load for status in done.result())
-    # On a busy machine the last logins of one address wait too long for their turn, and are told to come again.
+        statuses = collections.Counter(status for future in load for status in future.result())
+    # On a busy machine, the last logins from one address time out while queued and get a 503.
     assert logins[201] >= 2 and set(logins) <= {201, 503}, logins
     assert {200, 201} <= set(statuses) <= {200, 201, 503}, statuses
     assert post("messages", {"messages": [{"body": "x" * 40_000}] * 100}) == 413
-    # A page of large messages has to fit into the user's smaller share, too.
+    # A page of large messages must also fit in the user's reduced share of memory.
     node.admin.expect(200, "DELETE", "/v1/queues/q/messages")
     [send(node, 1, "x" * 1_000_000) for _ in range(10)]
     assert node.admin.expect(200, "GET", "/v1/queues/q/messages?include=body")["items"] and receive(node, max_messages=100)
     peak = node.memory("VmHWM")
-    print(f"  the node took {peak / 1e6:.0f} MB at most; logins: {dict(logins)}; load: {dict(statuses)}")
+    print(f"  peak memory: {peak / 1e6:.0f} MB; logins: {dict(logins)}; load: {dict(statuses)}")
     assert peak < 256e6
 
 
@@ -285,7 +291,7 @@ def test_a_deleted_or_demoted_first_administrator_is_not_restored(sandbox):
     node.stop()
     node.start().admin.expect(404, "GET", "/v1/users/root")
     node.stop()
-    # The way back for an operator who is locked out.
+    # An operator who is locked out regains access by configuring a new administrator name.
     node.settings["AUTH__ADMIN_USERNAME"] = "rescue"
     rescue = {"authorization": basic_auth("rescue", PASSWORD)}
     assert node.start().client().expect(200, "GET", "/v1/users/me", headers=rescue)["roles"] == ["admin"]
@@ -294,25 +300,25 @@ def test_a_deleted_or_demoted_first_administrator_is_not_restored(sandbox):
     node.start()
 
 
-def test_systemd_is_notified_and_requests_succeed_during_the_shutdown_notice(sandbox):
+def test_systemd_is_notified_and_requests_succeed_during_the_shutdown_delay(sandbox):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(address := f"{sandbox.directory}/notify")
         manager.settimeout(20)
-        node = sandbox.node(SHUTDOWN__NOTICE_SECONDS=4).spawn(env={"NOTIFY_SOCKET": address})
+        node = sandbox.node(SHUTDOWN__DELAY_SECONDS=4).spawn(env={"NOTIFY_SOCKET": address})
         while not (message := manager.recv(4096)).startswith(b"READY=1\n"):
             assert message.startswith(b"STATUS="), message
         with_queue(node).process.terminate()
-        began = time.monotonic()
+        started = time.monotonic()
         while not manager.recv(4096).startswith(b"STOPPING=1\n"):
             pass
     assert [node.client().request("GET", path).status for path in ("/readyz", "/livez")] == [503, 200]
     send(node, 1)
     assert node.process.wait(20) == 0
-    assert time.monotonic() - began > 3.5
+    assert time.monotonic() - started > 3.5
 
 
 def start_haproxy(sandbox, nodes):
-    """Starts HAProxy with cluster/haproxy.cfg, moved to this test's ports. Returns its port and its certificate."""
+    """Starts HAProxy with cluster/haproxy.cfg, adapted to this test's ports. Returns its port and its certificate."""
     port, directory = sandbox.allocate_ports(), sandbox.directory
     ports = dict(zip(("7500", "7520", "7530", "7540"), (port, *(node.port for node in nodes))))
     config = (ROOT / "cluster/haproxy.cfg").read_text().replace("./ca.pem", str(nodes[0].ca_file))
@@ -325,23 +331,23 @@ def start_haproxy(sandbox, nodes):
     def is_listening():
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
-    wait_until("HAProxy listens", is_listening)
+    wait_until("HAProxy is listening", is_listening)
     return port, directory / "lb.crt"
 
 
-# It mostly waits for shutdown notices, so it runs in parallel with the other tests of this module.
+# This test mostly waits out shutdown delays, so it runs in parallel with the other tests in this module.
 @pytest.mark.xdist_group("rolling_restart")
 @pytest.mark.timeout(600)
 def test_a_rolling_restart_behind_haproxy_fails_no_request(sandbox):
     nodes = sandbox.cluster(LOG__LEVEL="warn").start().nodes
     alice = with_queue(nodes[0]).authorization("alice")
     port, certificate = start_haproxy(sandbox, nodes)
-    is_over, failed, sent, settled = threading.Event(), [], [], []
+    stop, failed, sent, settled = threading.Event(), [], [], []
 
-    def work():
-        """Sends, receives and acknowledges. Nothing is repeated, and nothing has a key."""
+    def run_client():
+        """Sends, receives and acknowledges messages, without retries or idempotency keys."""
         client = Client(port, certificate, alice, keep_alive=True, timeout=30)
-        while not is_over.wait(0.02):
+        while not stop.wait(0.02):
             try:
                 stored = client.expect(201, "POST", "/v1/queues/q/messages", {"messages": [{"body": "x"}]})
                 sent.append(stored["results"][0]["id"])
@@ -353,16 +359,16 @@ def test_a_rolling_restart_behind_haproxy_fails_no_request(sandbox):
                 client.close()
 
     with ThreadPoolExecutor(4) as pool:
-        workers = [pool.submit(work) for _ in range(4)]
+        futures = [pool.submit(run_client) for _ in range(4)]
         try:
             for node in nodes * ROUNDS:
                 node.stop()
                 node.start()
         finally:
-            is_over.set()
-        [worker.result() for worker in workers]
-    print(f"  {3 * ROUNDS} restarts, {len(sent)} sends, {len(settled)} acknowledgements, {len(failed)} requests failed")
+            stop.set()
+        [future.result() for future in futures]
+    print(f"  {3 * ROUNDS} restarts, {len(sent)} sends, {len(settled)} acknowledgments, {len(failed)} requests failed")
     assert failed == []
     assert [id for id, count in collections.Counter(settled).items() if count > 1] == []
-    left = lambda: sum(nodes[0].admin.expect(200, "GET", "/v1/queues/q")["stats"][it] for it in ("ready", "leased", "delayed"))
-    wait_until("no message is lost", lambda: settled and left() == len(sent) - len(settled))
+    remaining = lambda: sum(nodes[0].admin.expect(200, "GET", "/v1/queues/q")["stats"][it] for it in ("ready", "leased", "delayed"))
+    wait_until("no message is lost", lambda: settled and remaining() == len(sent) - len(settled))

@@ -1,6 +1,6 @@
-"""Regression tests for messages that were lost, delivered again after a 204, late or out of order.
+"""Regression tests for messages that were lost, redelivered after an ack, or delivered late or out of order.
 
-The simulation checks the same laws under random faults. These tests pin the reported cases on real processes.
+The simulation checks the same invariants under random faults. These tests reproduce the reported cases on real nodes.
 """
 
 import threading
@@ -28,12 +28,12 @@ class Source:
     def receive(self, **request):
         return self.call(200, "POST", "/leases", {"max_messages": 100, **request})["messages"]
 
-    def take(self, count):
-        """The bodies of the next `count` messages, which are acknowledged."""
+    def consume(self, count):
+        """Receives and acknowledges the next `count` messages, and returns their bodies."""
         bodies = []
         while len(bodies) < count:
             messages = self.receive(auto_ack=True, wait_seconds=15, max_messages=min(100, count - len(bodies)))
-            assert messages, f"only {bodies}"
+            assert messages, f"expected {count} messages, but received only {bodies}"
             bodies += [message["body"] for message in messages]
         return bodies
 
@@ -44,26 +44,26 @@ class Source:
         return [message["state"] for message in self.call(200, "GET", "/messages")["items"]]
 
 
-def test_a_key_is_free_after_its_window_on_every_path(client):
+def test_dedup_key_is_reusable_after_its_window_on_every_path(client):
     dead, linked = Source(client, "queues/dead"), Source(client, "queues/linked")
-    waiting = Source(client, "queues/waiting", dedup_seconds=1)
-    failing = Source(client, "queues/failing", dedup_seconds=1, dead_letter="dead")
-    topic = Source(client, "topics/cron", dedup_seconds=1)
+    waiting = Source(client, "queues/waiting", dedup_window_seconds=1)
+    failing = Source(client, "queues/failing", dedup_window_seconds=1, dead_letter_queue="dead")
+    topic = Source(client, "topics/cron", dedup_window_seconds=1)
     Source(client, "topics/cron/subscriptions/link", deliver_to="linked")
     for _ in range(3):
         for target in (waiting, failing, topic):
             assert target.send("job", dedup_id="job")[0]["status"] == "stored"
         failing.poison(*failing.receive())
         time.sleep(1.1)
-    assert [queue.take(3) for queue in (waiting, dead, linked)] == [["job"] * 3] * 3
+    assert [queue.consume(3) for queue in (waiting, dead, linked)] == [["job"] * 3] * 3
 
 
-def test_a_message_keeps_the_window_of_its_send(client):
-    queue = Source(client, "queues/jobs", dedup_seconds=1)
+def test_dedup_window_is_fixed_at_send_time(client):
+    queue = Source(client, "queues/jobs", dedup_window_seconds=1)
     queue.send("job", dedup_id="short")
-    queue.call(200, "PATCH", body={"dedup_seconds": 600})
+    queue.call(200, "PATCH", body={"dedup_window_seconds": 600})
     [first] = queue.send("job", dedup_id="long")
-    queue.call(200, "PATCH", body={"dedup_seconds": 1})
+    queue.call(200, "PATCH", body={"dedup_window_seconds": 1})
     time.sleep(1.1)
     assert queue.send("job", dedup_id="short")[0]["status"] == "stored"
     [retry] = queue.send("job", dedup_id="long")
@@ -71,12 +71,12 @@ def test_a_message_keeps_the_window_of_its_send(client):
 
 
 @pytest.mark.parametrize("operation", ["moves", "redrives"])
-def test_a_message_is_either_consumed_or_moved(node, client, operation):
+def test_message_is_either_consumed_or_moved(node, client, operation):
     source = Source(client, "queues/source")
-    target = Source(client, "queues/target", dead_letter="source")
+    target = Source(client, "queues/target", dead_letter_queue="source")
     bodies = [str(number) for number in range(600)]
-    for at in range(0, len(bodies), 100):
-        (source if operation == "moves" else target).send(*bodies[at:at + 100])
+    for start in range(0, len(bodies), 100):
+        (source if operation == "moves" else target).send(*bodies[start:start + 100])
     while messages := target.receive():
         releases = [{"receipt": message["receipt"], "outcome": "poison"} for message in messages]
         target.call(200, "POST", "/settlements", {"release": releases})
@@ -84,28 +84,28 @@ def test_a_message_is_either_consumed_or_moved(node, client, operation):
     acked, is_moved = [], threading.Event()
 
     def run(number):
-        own = node.client("alice", keep_alive=True)
+        thread_client = node.client("alice", keep_alive=True)
         if number == 0:
             request = {"max_messages": 50, **({"to": "target"} if operation == "moves" else {})}
             try:
-                while own.expect(200, "POST", f"{source.path}/{operation}", request)["remaining_count"]:
+                while thread_client.expect(200, "POST", f"{source.path}/{operation}", request)["remaining_count"]:
                     pass
             finally:
                 is_moved.set()
         while not is_moved.is_set():
-            for message in own.expect(200, "POST", f"{source.path}/leases", {"max_messages": 3})["messages"]:
-                own.expect(204, "DELETE", f"{source.path}/leases/{message['receipt']}")
+            for message in thread_client.expect(200, "POST", f"{source.path}/leases", {"max_messages": 3})["messages"]:
+                thread_client.expect(204, "DELETE", f"{source.path}/leases/{message['receipt']}")
                 acked.append(message["body"])
 
     run_concurrently(4, run)
-    left = []
+    remaining = []
     for queue in (source, target):
         while messages := queue.receive(auto_ack=True):
-            left += [message["body"] for message in messages]
-    assert acked and left and sorted(acked + left) == sorted(bodies)
+            remaining += [message["body"] for message in messages]
+    assert acked and remaining and sorted(acked + remaining) == sorted(bodies)
 
 
-def test_an_expired_lease_cannot_acknowledge_a_moved_message_after_a_restart(node, client):
+def test_expired_lease_cannot_ack_moved_message_after_restart(node, client):
     source, target = Source(client, "queues/source"), Source(client, "queues/target")
     source.send("slow")
     [message] = source.receive(lease_seconds=1)
@@ -114,11 +114,11 @@ def test_an_expired_lease_cannot_acknowledge_a_moved_message_after_a_restart(nod
     node.kill()
     node.start()
     assert source.call(409, "DELETE", f"/leases/{message['receipt']}")["code"] == "lease-lost"
-    assert target.take(1) == ["slow"]
+    assert target.consume(1) == ["slow"]
 
 
-def test_ordinary_messages_hide_no_dead_letters_from_a_redrive(client):
-    dead, queue = Source(client, "queues/dead"), Source(client, "queues/jobs", dead_letter="dead")
+def test_redrive_finds_dead_letters_behind_ordinary_messages(client):
+    dead, queue = Source(client, "queues/dead"), Source(client, "queues/jobs", dead_letter_queue="dead")
     for _ in range(7):
         dead.send(*["ordinary"] * 100)
     queue.send("numbered")
@@ -127,36 +127,36 @@ def test_ordinary_messages_hide_no_dead_letters_from_a_redrive(client):
         queue.poison(message)
     wait_until("the dead letters have arrived", lambda: dead.call(200, "GET")["stats"]["ready"] == 702)
     assert dead.call(200, "POST", "/redrives", {}) == {"moved_count": 2, "remaining_count": 0, "skipped_count": 0}
-    assert sorted(queue.take(2)) == ["keyed", "numbered"]
+    assert sorted(queue.consume(2)) == ["keyed", "numbered"]
 
 
-def test_a_rescheduled_message_keeps_its_id_and_its_place(client):
+def test_rescheduling_preserves_message_id_and_position(client):
     queue = Source(client, "queues/jobs", ordering="group")
-    [first] = queue.send("first", group="g", delay_seconds=3600, dedup_id="1")
-    [cancelled] = queue.send("cancelled", group="g", delay_seconds=3600)
-    queue.send("last", group="g")
+    [first] = queue.send("first", group_id="g", delay_seconds=3600, dedup_id="1")
+    [cancelled] = queue.send("cancelled", group_id="g", delay_seconds=3600)
+    queue.send("last", group_id="g")
     for message, delay in ((first, 7200), (cancelled, 60), (first, 0)):
         assert queue.call(200, "PATCH", f"/messages/{message['id']}", {"delay_seconds": delay})["id"] == message["id"]
     queue.call(204, "DELETE", f"/messages/{cancelled['id']}")
-    assert queue.take(2) == ["first", "last"]
+    assert queue.consume(2) == ["first", "last"]
     assert queue.states() == []
 
 
-def test_a_group_keeps_its_order_through_a_link_and_on_a_subscription(client):
+def test_group_order_is_preserved_through_links_and_subscriptions(client):
     topic, queue = Source(client, "topics/feed"), Source(client, "queues/ordered", ordering="group")
     link = Source(client, "topics/feed/subscriptions/link", deliver_to="ordered", paused=True)
     direct = Source(client, "topics/feed/subscriptions/direct", ordering="group")
     bodies = [str(number) for number in range(301)]
-    for at in range(0, 300, 100):
-        topic.send(*bodies[at:at + 100], group="g")
+    for start in range(0, 300, 100):
+        topic.send(*bodies[start:start + 100], group_id="g")
     link.call(200, "PATCH", body={"paused": False})
-    topic.send(bodies[-1], group="g")
-    assert queue.take(len(bodies)) == bodies
+    topic.send(bodies[-1], group_id="g")
+    assert queue.consume(len(bodies)) == bodies
     assert [message["body"] for message in direct.receive()] == ["0"]
 
 
-def test_deadlines_survive_growth(sandbox):
-    first, *later = sandbox.cluster().nodes
+def test_delay_and_ttl_survive_cluster_growth(sandbox):
+    first, *new_nodes = sandbox.cluster().nodes
     del first.settings["CLUSTER__SEEDS"], first.settings["CLUSTER__BOOTSTRAP_EXPECT"]
     client = first.start().register("alice")
     queues = [Source(client, f"queues/q{number}") for number in range(6)]
@@ -165,14 +165,14 @@ def test_deadlines_survive_growth(sandbox):
         queue.send("delayed", delay_seconds=20)
         queue.send("expiring", ttl_seconds=20)
     time.sleep(10)
-    for node in later:
+    for node in new_nodes:
         node.spawn()
-    for node in later:
-        def id_of_newcomer():
+    for node in new_nodes:
+        def joining_node_id():
             response = node.status("/readyz") and node.client().request("GET", "/readyz")
             return response and response.code == "not-a-member" and response.json["node"]
 
-        join = {"kind": "join", "node": wait_until("the node waits to join", id_of_newcomer)}
+        join = {"kind": "join", "node": wait_until("the node is waiting to join", joining_node_id)}
         wait_until("the join is accepted", lambda: client.request("POST", "/v1/cluster/layout/changes", join).status == 202)
     wait_until("the cluster has grown", lambda: len(queues[0].call(200, "GET")["stats"]["replicas"]) == 3, timeout=90)
     time.sleep(max(0, sent + 24 - time.monotonic()))
@@ -180,7 +180,7 @@ def test_deadlines_survive_growth(sandbox):
         assert [message["body"] for message in queue.receive()] == ["delayed"]
 
 
-def test_racing_sends_have_one_winner_and_a_restarted_node_lists_all_of_them(cluster):
+def test_conflicting_sends_have_one_winner_and_restarted_node_lists_all_winners(cluster):
     queue = Source(cluster.nodes[0].client("alice"), "queues/race")
 
     def race(nodes, key):
@@ -199,8 +199,8 @@ def test_racing_sends_have_one_winner_and_a_restarted_node_lists_all_of_them(clu
     assert len(restarted.expect(200, "GET", f"{queue.path}/messages")["items"]) == 20
 
 
-def test_a_move_by_id_keeps_the_order_of_a_group(client):
+def test_move_by_id_preserves_group_order(client):
     source, target = (Source(client, f"queues/{name}", ordering="group") for name in ("from", "to"))
-    sent = source.send("0", "1", "2", group="g")
+    sent = source.send("0", "1", "2", group_id="g")
     source.call(200, "POST", "/moves", {"to": "to", "message_ids": [result["id"] for result in reversed(sent)]})
-    assert target.take(3) == ["0", "1", "2"]
+    assert target.consume(3) == ["0", "1", "2"]

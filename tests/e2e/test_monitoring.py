@@ -1,6 +1,6 @@
-"""Runs the queries of docker/dashboard.json and the rules of docker/alerts.yml against three nodes.
+"""Runs the queries in docker/dashboard.json and the rules in docker/alerts.yml against a three-node cluster.
 
-Needs `prometheus` and `promtool`. Prometheus runs with docker/prometheus.yml, first without an API key and then with one.
+Requires `prometheus` and `promtool`. Prometheus uses docker/prometheus.yml, first without an API key and then with one.
 """
 
 import contextlib
@@ -15,22 +15,22 @@ import pytest
 from harness import ROOT, wait_for_value
 
 DOCKER = ROOT / "docker"
-# What each queue is to hold. All sums differ, so that no number can stand in for another.
+# The message counts to set up in each queue. All totals differ, so a query for the wrong state cannot pass by accident.
 QUEUES = {
     "orders": {"ready": 11, "leased": 5, "delayed": 3, "dead": 2},
     "mail": {"ready": 7, "leased": 1, "delayed": 6, "dead": 0},
     "reports": {"ready": 4, "leased": 2, "delayed": 1, "dead": 4},
 }
-# Alerts that may be raised with reason. How fast the disk fills is up to the machine. The dead letters above count as
-# new if a scrape falls between two of them.
-EITHER_WAY = {"TertuliaDiskLow", "TertuliaNewDeadLetters"}
+# Alerts that can legitimately trigger during the test. Disk usage depends on the machine, and the dead letters above
+# count as new if a scrape happens while they are being created.
+IGNORED_ALERTS = {"TertuliaDiskSpaceLow", "TertuliaNewDeadLetters"}
 
 
 wait_for = functools.partial(wait_for_value, timeout=30, interval=0.3)
 
 
 class Prometheus:
-    """A Prometheus that scrapes the nodes every second, with the API key in `key_file`."""
+    """A Prometheus server that scrapes the nodes every second, using the API key in `key_file`."""
 
     def __init__(self, sandbox, nodes):
         directory = sandbox.directory
@@ -48,13 +48,13 @@ class Prometheus:
 
     def get(self, path, **query):
         url = f"http://{self.address}/api/v1/{path}?{urllib.parse.urlencode(query)}"
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=10) as it:
-            return json.load(it)["data"]
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=10) as response:
+            return json.load(response)["data"]
 
     def values(self, query, label=""):
-        """The current results of a query, by one of their labels."""
-        found = self.get("query", query=query.replace("$__rate_interval", "1m"))["result"]
-        return {it["metric"].get(label, ""): float(it["value"][1]) for it in found if it["value"][1] != "NaN"}
+        """Returns the current results of a query, keyed by the value of `label`."""
+        series = self.get("query", query=query.replace("$__rate_interval", "1m"))["result"]
+        return {it["metric"].get(label, ""): float(it["value"][1]) for it in series if it["value"][1] != "NaN"}
 
     def nodes_up(self):
         with contextlib.suppress(OSError):
@@ -64,14 +64,14 @@ class Prometheus:
         return [rule for group in self.get("rules")["groups"] for rule in group["rules"]]
 
     def alerts(self):
-        """The alerts that are pending or firing."""
-        return {it["name"] for it in self.rules() if it["state"] != "inactive"} - EITHER_WAY
+        """Returns the names of the pending and firing alerts."""
+        return {it["name"] for it in self.rules() if it["state"] != "inactive"} - IGNORED_ALERTS
 
 
 @pytest.fixture
 def prometheus(sandbox, cluster):
     prometheus = Prometheus(sandbox, cluster.nodes)
-    wait_for("nodes that Prometheus reaches", prometheus.nodes_up, len(cluster.nodes))
+    wait_for("scrape targets up", prometheus.nodes_up, len(cluster.nodes))
     return prometheus
 
 
@@ -79,31 +79,31 @@ def post(client, path, body, status):
     return client.expect(status, "POST", f"/v1/{path}", body)
 
 
-def fill(client, path, ready=0, leased=0, delayed=0, dead=0, done=0):
-    """Leaves so many messages in each state. `done` more are sent, received and acknowledged."""
-    messages = [{"body": "now"}] * (ready + leased + dead + done)
+def fill(client, path, ready=0, leased=0, delayed=0, dead=0, acked=0):
+    """Puts the given number of messages in each state. Another `acked` messages are sent, received and acknowledged."""
+    messages = [{"body": "now"}] * (ready + leased + dead + acked)
     messages += [{"body": "later", "delay_seconds": 3600}] * delayed
     post(client, f"{path.split('/subscriptions')[0]}/messages", {"messages": messages}, 201)
-    for n in range(leased + dead + done):
-        got = post(client, f"{path}/leases", {"lease_seconds": 600, "wait_seconds": 10}, 200)
-        lease = f"{path}/leases/{got['messages'][0]['receipt']}"
+    for n in range(leased + dead + acked):
+        response = post(client, f"{path}/leases", {"lease_seconds": 600, "wait_seconds": 10}, 200)
+        lease = f"{path}/leases/{response['messages'][0]['receipt']}"
         if n < dead:
             post(client, f"{lease}/releases", {"outcome": "poison"}, 204)
-        elif n < dead + done:
+        elif n < dead + acked:
             client.expect(204, "DELETE", f"/v1/{lease}")
 
 
 def check_counts(prometheus, panels, by_queue):
-    """The panels show what the queues hold: each message once."""
+    """Checks that the panels match the contents of the queues, and count each message exactly once."""
     totals = {state: sum(it[state] for it in QUEUES.values()) for state in QUEUES["orders"]}
-    shown = [(state.title(), "", {"": count}) for state, count in totals.items()]
-    shown.append(("Messages by state", "state", totals))
+    checks = [(state.title(), "", {"": count}) for state, count in totals.items()]
+    checks.append(("Messages by state", "state", totals))
     if by_queue:
         for title, states in (("Backlog", ["ready", "leased"]), ("Dead letters", ["dead"])):
-            held = {name: sum(it[state] for state in states) for name, it in QUEUES.items()}
-            shown.append((f"{title} by queue", "queue", held | {"news/all": 0}))
-    for title, label, wanted in shown:
-        wait_for(title, lambda: prometheus.values(panels[title][0], label), wanted)
+            counts = {name: sum(it[state] for state in states) for name, it in QUEUES.items()}
+            checks.append((f"{title} by queue", "queue", counts | {"news/all": 0}))
+    for title, label, expected in checks:
+        wait_for(title, lambda: prometheus.values(panels[title][0], label), expected)
 
 
 def test_alert_rules_are_valid(sandbox):
@@ -115,39 +115,39 @@ def test_dashboard_and_alerts_reflect_the_cluster(cluster, prometheus):
     clients = [node.client("alice", timeout=60, retry_interval=1) for node in cluster.nodes]
     panels = json.loads((DOCKER / "dashboard.json").read_text())["panels"]
     panels = {it["title"]: [target["expr"] for target in it["targets"]] for it in panels}
-    queries = [query for some in panels.values() for query in some]
-    root, news = clients[0], "topics/news/subscriptions/all"
-    for path in ["topics/news", news, *(f"queues/{name}" for name in QUEUES)]:
-        root.expect(201, "PUT", f"/v1/{path}", {})
-    fill(root, news, done=1)
-    for at, (name, counts) in enumerate(QUEUES.items()):
-        fill(clients[at], f"queues/{name}", **counts, done=2)
+    queries = [query for targets in panels.values() for query in targets]
+    admin, subscription = clients[0], "topics/news/subscriptions/all"
+    for path in ["topics/news", subscription, *(f"queues/{name}" for name in QUEUES)]:
+        admin.expect(201, "PUT", f"/v1/{path}", {})
+    fill(admin, subscription, acked=1)
+    for index, (name, counts) in enumerate(QUEUES.items()):
+        fill(clients[index], f"queues/{name}", **counts, acked=2)
 
     check_counts(prometheus, panels, by_queue=False)
-    wait_for("queues named without a key", lambda: values("tertulia_queue_messages", "queue"), {})
-    prometheus.key_file.write_text(post(root, "api-keys", {"name": "prometheus"}, 201)["secret"] + "\n")
+    wait_for("per-queue metrics without an API key", lambda: values("tertulia_queue_messages", "queue"), {})
+    prometheus.key_file.write_text(post(admin, "api-keys", {"name": "prometheus"}, 201)["secret"] + "\n")
     check_counts(prometheus, panels, by_queue=True)
 
-    # A rate needs requests between two scrapes.
-    fill(root, news, done=1)
+    # rate() needs traffic between two scrapes.
+    fill(admin, subscription, acked=1)
     wait_for("queries without series", lambda: [it for it in queries if not values(it)], [])
     assert queries
 
-    wait_for("rules that fail", lambda: [it["name"] for it in rules() if it["health"] != "ok"], [])
+    wait_for("failing rules", lambda: [it["name"] for it in rules() if it["health"] != "ok"], [])
     assert rules()
     names = set(re.findall(r"tertulia_\w+", " ".join(queries + [it["query"] for it in rules()])))
     wait_for("unknown metrics", lambda: names - set(prometheus.get("label/__name__/values")), set())
     assert names
 
-    # An alert may be pending for a moment: its rule has a `for` to that end.
-    fired = 'count_over_time(ALERTS{alertstate="firing"}[1h])'
-    raised = values(fired, "alertname").keys() - EITHER_WAY
-    wait_for("alerts of a healthy cluster", lambda: raised | alerts(), set())
+    # An alert may be pending briefly, which is what its `for` clause allows, but none may have fired.
+    fired_query = 'count_over_time(ALERTS{alertstate="firing"}[1h])'
+    fired = values(fired_query, "alertname").keys() - IGNORED_ALERTS
+    wait_for("alerts on a healthy cluster", lambda: fired | alerts(), set())
     wait_for("nodes down", lambda: values(panels["Nodes down"][0]), {"": 0})
-    # The node that dispatches the most, so that the others have to take over.
-    held = values("sum by (instance) (tertulia_messages)", "instance")
-    max(cluster.nodes, key=lambda node: held[f"localhost:{node.port}"]).kill()
-    wait_for("alerts after a kill", alerts, {"TertuliaNodeDown", "TertuliaUnderReplicated"})
-    for title, wanted in (("Nodes down", 1), ("Under-replicated", len(QUEUES) + 1)):
-        wait_for(title, lambda: values(panels[title][0]), {"": wanted})
+    # Kill the node that dispatches the most messages, to force a failover.
+    dispatched = values("sum by (instance) (tertulia_messages)", "instance")
+    max(cluster.nodes, key=lambda node: dispatched[f"localhost:{node.port}"]).kill()
+    wait_for("alerts after killing a node", alerts, {"TertuliaNodeDown", "TertuliaQueuesUnderReplicated"})
+    for title, expected in (("Nodes down", 1), ("Under-replicated", len(QUEUES) + 1)):
+        wait_for(title, lambda: values(panels[title][0]), {"": expected})
     check_counts(prometheus, panels, by_queue=True)

@@ -1,8 +1,8 @@
-"""Provokes every problem code in the OpenAPI document that a node serves, and checks each response against it.
+"""Triggers every problem code in the OpenAPI document that a node serves, and validates each response against it.
 
-This is one ordered scenario: most codes come from a single node, the rest from three (`tertulia dev`). A code that is
-neither provoked nor in EXEMPT is a failure, and so is one that is both. `-rP` shows the pairs of operation and code
-that were not provoked.
+The test is one ordered scenario. Most codes come from a single node, and the rest from a three-node cluster
+(`tertulia dev`). Each code must be either triggered or listed in EXEMPT, but not both. Pass `-rP` to list the
+combinations of operation and code that were not triggered.
 """
 
 import contextlib
@@ -19,25 +19,28 @@ import time
 from contract import operations, resolve, schema_errors
 from harness import Response, basic_auth, wait_until
 
-# What cannot be brought about within this run.
+# Codes that this test cannot trigger, and why.
 EXEMPT = {
-    "internal": "only a mistake in the program answers it",
+    "internal": "only a bug in the broker causes it",
 }
-# For how long a body may be silent.
-BODY_SECONDS = 60
-# Codes of requests that belong to no operation: the contract names them, the document cannot.
-OUTSIDE = {"not-found": 404, "method-not-allowed": 405}
-# What a head is refused with, before anybody knows which operation it wants.
-HEADS = {"too-large": 431, "malformed": 400}
+# How long a node waits for more of a request body.
+BODY_TIMEOUT_SECONDS = 60
+# Codes for requests that match no operation. They are part of the API, but OpenAPI has no way to list them.
+ROUTING_CODES = {"not-found": 404, "method-not-allowed": 405}
+# Codes for an invalid request line or headers, which the node rejects before routing.
+REQUEST_HEAD_CODES = {"too-large": 431, "malformed-request": 400}
 
 TIMEOUT = 15
 METHODS = ["GET", "PUT", "POST", "PATCH", "DELETE", "OPTIONS"]
-PHRASE = "a phrase as long as {} likes"
 OPAQUE = re.compile(r"[A-Za-z0-9_-]+")
 
 
-def basic(name, phrase):
-    return {"authorization": basic_auth(name, phrase)}
+def password_for(name):
+    return f"a long password for {name}"
+
+
+def basic(name, password):
+    return {"authorization": basic_auth(name, password)}
 
 
 def bearer(token):
@@ -49,7 +52,7 @@ class CheckingClient:
 
     def __init__(self):
         self.http = self.document = self.operations = None
-        self.provoked, self.request_ids = set(), itertools.count()
+        self.triggered, self.request_ids = set(), itertools.count()
 
     def connect(self, node):
         self.http = node.client(keep_alive=True, timeout=TIMEOUT)
@@ -63,15 +66,15 @@ class CheckingClient:
     def operation(self, name):
         return next(o for o in self.operations if o.id == name)
 
-    def row(self, method, path):
+    def match_operation(self, method, path):
         path = path.partition("?")[0]
-        rows = [o for o in self.operations if o.pattern.match(path)]
-        exact = [o for o in rows if "{" not in o.path]
+        matches = [o for o in self.operations if o.pattern.match(path)]
+        exact = [o for o in matches if "{" not in o.path]
         method = "GET" if method == "HEAD" else method
-        return next((o for o in exact or rows if o.method == method), None)
+        return next((o for o in exact or matches if o.method == method), None)
 
     def call(self, method, path, value=None, auth=None, headers=None, raw=None, chunked=False):
-        """Sends a request, and makes the checks that apply to every response."""
+        """Sends a request and runs the checks that apply to every response."""
         request_id = f"problems-{next(self.request_ids)}"
         body, content_type = (raw, None) if value is None else (json.dumps(value).encode(), "application/json")
         sent = {"x-request-id": request_id, "content-type": content_type, **(auth or {}), **(headers or {})}
@@ -79,10 +82,10 @@ class CheckingClient:
         if sent["x-request-id"] == request_id:
             assert response.headers.get("x-request-id") == request_id, response
         check = self.check_problem if response.status >= 400 else self.check_success
-        check(response, self.row(method, path), method)
+        check(response, self.match_operation(method, path), method)
         return response
 
-    def check_problem(self, response, row, method):
+    def check_problem(self, response, operation, method):
         headers, status = response.headers, response.status
         assert headers.get("content-type") == "application/problem+json", response
         assert headers.get("cache-control") == "no-store", response
@@ -90,11 +93,11 @@ class CheckingClient:
             assert headers.get("www-authenticate", "").startswith(("Bearer", "Basic ")), response
         if status == 405:
             assert headers.get("allow"), response
-        after = headers.get("retry-after")
+        retry_after = headers.get("retry-after")
         if status in (429, 503):
-            assert re.fullmatch(r"[1-9]\d*", after or ""), response
+            assert re.fullmatch(r"[1-9]\d*", retry_after or ""), response
         else:
-            assert not after, response
+            assert not retry_after, response
         if method == "HEAD":
             return
         problem = response.json
@@ -109,30 +112,30 @@ class CheckingClient:
         assert problem.get("request_id") == headers.get("x-request-id"), response
         assert problem.get("retryable") is (status in (408, 429) or status >= 500), response
         seconds = problem.get("retry_after_seconds")
-        assert (after or None) == (None if seconds is None else str(seconds)), response
-        if code == "validation":
+        assert (retry_after or None) == (None if seconds is None else str(seconds)), response
+        if code == "validation-failed":
             errors = problem.get("errors") or []
             assert errors, response
             assert all(e.get("message") and e.get("code") for e in errors), response
-            # Only what is wrong with the body as a whole has no field to name.
+            # Every error names a field, unless the body itself has the wrong type.
             assert all(e.get("field") or e.get("code") == "type" for e in errors), response
             assert "expected struct" not in problem.get("detail", ""), response
-        if row is None:
-            self.provoked.add(("-", code))
-            assert status in (OUTSIDE.get(code), HEADS.get(code), 413), response
+        if operation is None:
+            self.triggered.add(("-", code))
+            assert status in (ROUTING_CODES.get(code), REQUEST_HEAD_CODES.get(code), 413), response
             return
-        self.provoked.add((row.id, code))
-        assert str(status) in row.responses, response
-        assert code in row.codes(status), response
-        for name in row.responses.get(str(status), {}).get("headers", {}):
+        self.triggered.add((operation.id, code))
+        assert str(status) in operation.responses, response
+        assert code in operation.codes(status), response
+        for name in operation.responses.get(str(status), {}).get("headers", {}):
             assert name.lower() in headers, response
 
-    def check_success(self, response, row, method):
+    def check_success(self, response, operation, method):
         assert response.headers.get("x-request-id"), response
-        if row is None:
+        if operation is None:
             return
         assert response.headers.get("cache-control") == "no-store", response
-        documented = row.responses.get(str(response.status))
+        documented = operation.responses.get(str(response.status))
         assert documented is not None, response
         for name in documented.get("headers", {}):
             assert name.lower() in response.headers, response
@@ -146,15 +149,15 @@ class CheckingClient:
         if isinstance(response.json, dict) and "etag" in response.json:
             assert response.headers.get("etag") == f'"{response.json["etag"]}"', response
         else:
-            assert "etag" not in response.headers, f"{response}: ETag without a field etag"
+            assert "etag" not in response.headers, f"{response}: ETag header without an `etag` field"
 
-    def ok(self, status, method, path, value=None, auth=None, **more):
-        response = self.call(method, path, value, auth, **more)
+    def ok(self, status, method, path, value=None, auth=None, **options):
+        response = self.call(method, path, value, auth, **options)
         assert response.status == status, response
         return response
 
-    def problem(self, code, method, path, value=None, auth=None, field=None, **more):
-        response = self.call(method, path, value, auth, **more)
+    def problem(self, code, method, path, value=None, auth=None, field=None, **options):
+        response = self.call(method, path, value, auth, **options)
         assert response.code == code, response
         if field is not None:
             fields = [e.get("field") for e in response.json.get("errors") or []]
@@ -162,231 +165,231 @@ class CheckingClient:
         return response
 
 
-def path_of(operation, names=None, **more):
-    """A path of an operation, from the parameters' examples or other values."""
+def path_of(operation, names=None, **overrides):
+    """Returns the operation's path with its parameters filled in. `names` and `overrides` replace the defaults."""
     path = operation.path
-    given = {"queue": "orders", "username": "bob", "session_id": "AAAA", "api_key_id": "AAAA",
-             "receipt": "AAAA", "message_id": "AAAA",
-             "topic": "news", "subscription": "sports", **(names or {}), **more}
-    for name, value in given.items():
+    values = {"queue": "orders", "username": "bob", "session_id": "AAAA", "api_key_id": "AAAA",
+              "receipt": "AAAA", "message_id": "AAAA",
+              "topic": "news", "subscription": "sports", **(names or {}), **overrides}
+    for name, value in values.items():
         path = path.replace("{" + name + "}", value)
     return path
 
 
 def register(client, name, auth=None):
-    value = {"username": name, "password": PHRASE.format(name)}
+    value = {"username": name, "password": password_for(name)}
     client.ok(201, "POST", "/v1/users", value, auth)
 
 
 def log_in(client, name):
-    value = {"username": name, "password": PHRASE.format(name)}
+    value = {"username": name, "password": password_for(name)}
     response = client.ok(201, "POST", "/v1/sessions", value)
     return bearer(response.json["token"])
 
 
-# ---- what every operation of a kind refuses ------------------------------------------------------
+# ---- Errors that many operations share -----------------------------------------------------------
 
 
-def credentials(client, alice):
-    gone = client.ok(201, "POST", "/v1/api-keys", {"name": "gone"}, alice).json
-    client.ok(204, "DELETE", f"/v1/api-keys/{gone['api_key_id']}", auth=alice)
-    wrong = [bearer("tts_nobody"), {"authorization": "Digest x"}, bearer(gone["secret"]),
-             {"authorization": "Basic !!"}]
-    secured = [o for o in client.operations if o.secured and not o.may("registration-closed")]
+def check_credentials(client, alice):
+    deleted = client.ok(201, "POST", "/v1/api-keys", {"name": "deleted"}, alice).json
+    client.ok(204, "DELETE", f"/v1/api-keys/{deleted['api_key_id']}", auth=alice)
+    invalid = [bearer("tts_unknown"), {"authorization": "Digest x"}, bearer(deleted["secret"]),
+               {"authorization": "Basic !!"}]
+    secured = [o for o in client.operations if o.secured and not o.can_return("registration-closed")]
     for index, operation in enumerate(secured):
         path = path_of(operation)
         client.problem("unauthenticated", operation.method, path)
-        auth = wrong[index % len(wrong)]
+        auth = invalid[index % len(invalid)]
         client.problem("unauthenticated", operation.method, path, operation.example, auth)
-    client.problem("unauthenticated", "POST", "/v1/users", {}, bearer("tts_nobody"))
-    client.problem("unauthenticated", "GET", "/v1/users/me", auth=basic("nobody", "wrong phrase"))
+    client.problem("unauthenticated", "POST", "/v1/users", {}, bearer("tts_unknown"))
+    client.problem("unauthenticated", "GET", "/v1/users/me", auth=basic("missing", "wrong password"))
 
 
-def bodies(client, auth):
-    """Not JSON, not the right type, and what the schemas' bounds refuse."""
+def check_bodies(client, auth):
+    """Sends bodies that are not valid JSON, have the wrong type, or violate the bounds of their schema."""
     for operation in (o for o in client.operations if o.schema):
         method, path = operation.method, path_of(operation, receipt="AAAA")
-        kind = {"content-type": "application/json"}
+        json_headers = {"content-type": "application/json"}
 
-        def raw(code, body, headers=kind, field=None):
+        def expect_problem(code, body, headers=json_headers, field=None):
             client.problem(code, method, path, auth=auth, raw=body, headers=headers, field=field)
 
-        raw("malformed", b"not json")
-        raw("malformed", b'{"a":')
-        raw("malformed", b'{} {}')
-        raw("malformed", b'{"a":"\xff"}')
-        raw("malformed", b"\xef\xbb\xbf{}")
-        raw("unsupported-media-type", b"{}", {"content-type": "text/plain"})
-        raw("unsupported-media-type", b"{}", {"content-type": "application/json;charset=latin1"})
-        raw("unsupported-media-type", b"{}", {})
+        expect_problem("malformed-request", b"not json")
+        expect_problem("malformed-request", b'{"a":')
+        expect_problem("malformed-request", b'{} {}')
+        expect_problem("malformed-request", b'{"a":"\xff"}')
+        expect_problem("malformed-request", b"\xef\xbb\xbf{}")
+        expect_problem("unsupported-media-type", b"{}", {"content-type": "text/plain"})
+        expect_problem("unsupported-media-type", b"{}", {"content-type": "application/json;charset=latin1"})
+        expect_problem("unsupported-media-type", b"{}", {})
         for text in (b"[]", b"5", b'"text"'):
-            raw("validation", text)
+            expect_problem("validation-failed", text)
         if operation.id in ("register_user", "create_api_key", "send_messages"):
-            # An object's fields by place are no object.
-            value = ["byplace", "long phrase"] if operation.id == "register_user" else None
-            raw("validation", json.dumps(value or list(operation.example.values())).encode())
+            # An array of field values must not be accepted in place of an object.
+            value = ["positional", "long password"] if operation.id == "register_user" else None
+            expect_problem("validation-failed", json.dumps(value or list(operation.example.values())).encode())
         if operation.schema.get("required"):
-            raw("malformed", b"", kind)
-            raw("validation", b"null")
-        mutations(client, operation, path, auth)
+            expect_problem("malformed-request", b"", json_headers)
+            expect_problem("validation-failed", b"null")
+        check_invalid_fields(client, operation, path, auth)
 
 
-def mutations(client, operation, path, auth):
-    """Each property of the schema with each kind of wrong value."""
+def check_invalid_fields(client, operation, path, auth):
+    """Sends each kind of invalid value for each property of the schema."""
     example = operation.example or {}
 
-    def refused(value, field):
-        client.problem("validation", operation.method, path, value, auth, field=field)
+    def expect_invalid(value, field):
+        client.problem("validation-failed", operation.method, path, value, auth, field=field)
 
-    refused({**example, "nonsense": 1}, "nonsense")
+    expect_invalid({**example, "nonsense": 1}, "nonsense")
     for name in operation.schema.get("required", []):
-        refused({k: v for k, v in example.items() if k != name}, name)
-    double = json.dumps(example)[:-1] + (", " if example else "")
+        expect_invalid({k: v for k, v in example.items() if k != name}, name)
+    prefix = json.dumps(example)[:-1] + (", " if example else "")
     name = next(iter(operation.schema["properties"]))
     text = json.dumps(example.get(name, 1))
-    known = "" if name in example else f'"{name}": {text}, '
-    client.problem("validation", operation.method, path, auth=auth, field=name,
-                   raw=f'{double}{known}"{name}": {text}}}'.encode(),
+    first_occurrence = "" if name in example else f'"{name}": {text}, '
+    client.problem("validation-failed", operation.method, path, auth=auth, field=name,
+                   raw=f'{prefix}{first_occurrence}"{name}": {text}}}'.encode(),
                    headers={"content-type": "application/json"})
     for name, schema in operation.schema["properties"].items():
         schema = resolve(client.document, (schema.get("allOf") or [schema])[0])
         if operation.method == "PATCH" or name in operation.schema.get("required", []):
-            refused({**example, name: None}, name)
-        refused({**example, name: {"other": 1} if schema["type"] != "object" else 5}, name)
-        for value in beyond(schema):
-            refused({**example, name: value}, name)
+            expect_invalid({**example, name: None}, name)
+        expect_invalid({**example, name: {"other": 1} if schema["type"] != "object" else 5}, name)
+        for value in out_of_bounds_values(schema):
+            expect_invalid({**example, name: value}, name)
 
 
-def beyond(schema):
-    """Values just outside the bounds of a schema."""
-    found = []
+def out_of_bounds_values(schema):
+    """Returns values just outside the bounds of a schema."""
+    values = []
     if "minimum" in schema:
-        found.append(schema["minimum"] - 1)
+        values.append(schema["minimum"] - 1)
     if "maximum" in schema:
-        found += [schema["maximum"] + 1, 2**63, 1.5]
-        found += [2**31] if schema["maximum"] < 2**31 else []
+        values += [schema["maximum"] + 1, 2**63, 1.5]
+        values += [2**31] if schema["maximum"] < 2**31 else []
     if schema.get("minLength"):
-        found.append("a" * (schema["minLength"] - 1))
+        values.append("a" * (schema["minLength"] - 1))
     if "maxLength" in schema:
-        found.append("a" * (schema["maxLength"] + 1))
+        values.append("a" * (schema["maxLength"] + 1))
     if "enum" in schema:
-        found += ["nonsense", "", 5]
+        values += ["nonsense", "", 5]
     if schema["type"] == "boolean":
-        found += ["true", 1]
+        values += ["true", 1]
     if schema.get("format") == "date-time":
-        found += ["2026-01-01", "soon"]
+        values += ["2026-01-01", "soon"]
     if "items" in schema and schema.get("minItems"):
-        found.append([])
-    return found
+        values.append([])
+    return values
 
 
-# Parameters of a path of which a malformed one is as good as an unknown one.
-OWN_CODE = {"receipt": "receipt-invalid", "message_id": "message-not-found"}
+# For these path parameters, a malformed value returns the same code as an unknown one.
+PATH_PARAMETER_CODES = {"receipt": "invalid-receipt", "message_id": "message-not-found"}
 
 
-def parameters(client, auth):
-    """Names, queries and headers that no operation takes."""
+def check_parameters(client, auth):
+    """Sends invalid path parameters, query parameters and headers to every operation."""
     for operation in client.operations:
         if not operation.path.startswith("/v1/"):
             continue
         method, path, value = operation.method, path_of(operation), operation.example
 
-        def refused(query, field, headers=None, at=path):
-            client.problem("validation", method, at + query, value, auth, field=field,
+        def expect_invalid(query, field, headers=None, path=path):
+            client.problem("validation-failed", method, path + query, value, auth, field=field,
                            headers=headers)
 
         if not operation.id.startswith("stream_"):
-            refused("?nonsense=1", "query.nonsense")
+            expect_invalid("?nonsense=1", "query.nonsense")
         for parameter in operation.parameters:
             name, schema = parameter["name"], resolve(client.document, parameter["schema"])
             if parameter["in"] == "path":
-                for wrong in ("-bad", "a%20b", "a%2Fb", "a" * (schema["maxLength"] + 1), "%C3%B1"):
+                for invalid in ("-bad", "a%20b", "a%2Fb", "a" * (schema["maxLength"] + 1), "%C3%B1"):
                     if name in ("queue", "username"):
-                        refused("", f"path.{name}", at=path_of(operation, {name: wrong}))
-                    elif name in OWN_CODE:
-                        wrong = path_of(operation, {name: wrong.replace("-", ".")})
-                        client.problem(OWN_CODE[name], method, wrong, value, auth)
+                        expect_invalid("", f"path.{name}", path=path_of(operation, {name: invalid}))
+                    elif name in PATH_PARAMETER_CODES:
+                        invalid_path = path_of(operation, {name: invalid.replace("-", ".")})
+                        client.problem(PATH_PARAMETER_CODES[name], method, invalid_path, value, auth)
                     else:
-                        wrong = wrong.replace("-", ".")
-                        refused("", f"path.{name}", at=path_of(operation, {name: wrong}))
-                # Not even text: a wrong parameter all the same.
-                client.problem(OWN_CODE.get(name, "validation"), method,
+                        invalid = invalid.replace("-", ".")
+                        expect_invalid("", f"path.{name}", path=path_of(operation, {name: invalid}))
+                # A value that is not UTF-8 is treated like any other invalid value.
+                client.problem(PATH_PARAMETER_CODES.get(name, "validation-failed"), method,
                                path_of(operation, {name: "%FF"}), value, auth)
             elif parameter["in"] == "query":
-                outside = [v for v in beyond(schema) if schema["type"] != "boolean" or v != "true"]
-                for wrong in [str(v) for v in outside] + ["%00", "%FF"]:
-                    refused(f"?{name}={wrong}", f"query.{name}")
-                fine = {"limit": "5", "cursor": "AAAA"}.get(name) or schema.get("enum", ["a"])[0]
-                refused(f"?{name}={fine}&{name}={fine}", f"query.{name}")
+                out_of_bounds = [v for v in out_of_bounds_values(schema) if schema["type"] != "boolean" or v != "true"]
+                for invalid in [str(v) for v in out_of_bounds] + ["%00", "%FF"]:
+                    expect_invalid(f"?{name}={invalid}", f"query.{name}")
+                valid = {"limit": "5", "cursor": "AAAA"}.get(name) or schema.get("enum", ["a"])[0]
+                expect_invalid(f"?{name}={valid}&{name}={valid}", f"query.{name}")
                 if name == "cursor":
-                    refused("?cursor=AAAA", "query.cursor")
+                    expect_invalid("?cursor=AAAA", "query.cursor")
             else:
-                many = "a" * (schema["maxLength"] + 1)
-                wrongs = {"If-Match": ('"two", "tags"', "a b", '"'),
-                          "Idempotency-Key": ("a b", "\u00e9", many)}
-                for wrong in wrongs[name]:
-                    refused("", f"header.{name}", {name: wrong})
+                too_long = "a" * (schema["maxLength"] + 1)
+                invalid_values = {"If-Match": ('"two", "tags"', "a b", '"'),
+                                  "Idempotency-Key": ("a b", "\u00e9", too_long)}
+                for invalid in invalid_values[name]:
+                    expect_invalid("", f"header.{name}", {name: invalid})
 
 
-def rights(client, alice, bob, carol):
-    """Bob has rights on alice's queue, but owns nothing of it; carol has none."""
+def check_permissions(client, alice, bob, carol):
+    """Bob has permissions on Alice's queue but does not own it. Carol has no permissions."""
     for operation in client.operations:
         method, value = operation.method, operation.example
         if "{queue}" in operation.path and "queue-not-found" in operation.codes(404):
             path = path_of(operation, queue="missing")
             client.problem("queue-not-found", method, path, value, alice)
-        lacking = operation.may("forbidden") and not operation.may("not-owner")
+        needs_permission = operation.can_return("forbidden") and not operation.can_return("not-owner")
         if "{topic}" in operation.path and "topic-not-found" in operation.codes(404):
             path = path_of(operation, topic="missing")
             client.problem("topic-not-found", method, path, value, alice)
-        if "{subscription}" in operation.path and operation.may("subscription-not-found"):
+        if "{subscription}" in operation.path and operation.can_return("subscription-not-found"):
             path = path_of(operation, subscription="missing")
             client.problem("subscription-not-found", method, path, value, alice)
-        if lacking and (operation.may("queue-not-found") or operation.may("topic-not-found")):
+        if needs_permission and (operation.can_return("queue-not-found") or operation.can_return("topic-not-found")):
             client.problem("forbidden", method, path_of(operation), value, carol)
-        if operation.may("not-owner"):
+        if operation.can_return("not-owner"):
             client.problem("not-owner", method, path_of(operation), value, bob)
             client.problem("not-owner", method, path_of(operation), value, carol)
         if operation.id in ("get_user", "update_user", "delete_user", "list_users"):
-            for name in ("alice", "nobody"):
+            for name in ("alice", "missing"):
                 path = path_of(operation, username=name)
                 client.problem("forbidden", method, path, value, bob)
         if "{username}" in operation.path:
-            path = path_of(operation, username="nobody")
+            path = path_of(operation, username="missing")
             client.problem("user-not-found", method, path, value, alice)
-        if operation.has("header", "If-Match"):
+        if operation.has_parameter("header", "If-Match"):
             path = path_of(operation)
             stale = {"if-match": '"stale"'}
             value = {} if value else None
             client.problem("precondition-failed", method, path, value, alice, headers=stale)
-    scopes(client, alice)
-    client.problem("name-taken", "PUT", "/v1/queues/orders", {}, carol)
-    client.problem("validation", "PATCH", "/v1/users/bob", {"roles": [None]}, alice)
-    client.problem("validation", "PATCH", "/v1/users/bob", {"roles": ["owner"]}, alice)
+    check_scopes(client, alice)
+    client.problem("already-exists", "PUT", "/v1/queues/orders", {}, carol)
+    client.problem("validation-failed", "PATCH", "/v1/users/bob", {"roles": [None]}, alice)
+    client.problem("validation-failed", "PATCH", "/v1/users/bob", {"roles": ["owner"]}, alice)
     client.problem("forbidden", "PATCH", "/v1/users/bob", {"roles": ["admin"]}, bob)
     client.problem("forbidden", "PATCH", "/v1/users/alice", {"roles": []}, alice)
     client.problem("forbidden", "PATCH", "/v1/users/alice", {"disabled": True}, alice)
 
 
-def scopes(client, alice):
-    """Alice administers and owns the queue, but her key lets her browse it and nothing else."""
-    made = client.ok(201, "POST", "/v1/api-keys", {"name": "k", "scopes": ["browse"]}, alice).json
-    key = bearer(made["secret"])
-    assert (made["scopes"], made["limited"]) == (["browse"], True), f"a key with the scope browse says {made}"
-    browsing = ("get_queue", "browse_messages", "get_message", "get_queue_history")
+def check_scopes(client, alice):
+    """Alice is an administrator and owns the queue, but her API key allows only browsing."""
+    created = client.ok(201, "POST", "/v1/api-keys", {"name": "k", "scopes": ["browse"]}, alice).json
+    key = bearer(created["secret"])
+    assert created["scopes"] == ["browse"], f"the API key has unexpected scopes: {created}"
+    allowed = ("get_queue", "browse_messages", "get_message", "get_queue_stats_history")
     for operation in client.operations:
-        if operation.secured and operation.may("forbidden") and operation.id not in browsing:
+        if operation.secured and operation.can_return("forbidden") and operation.id not in allowed:
             value = operation.example
             client.problem("forbidden", operation.method, path_of(operation), value, key)
-    rights = client.ok(200, "GET", "/v1/queues/orders", auth=key).json["my_rights"]
-    assert rights == ["browse"], f"a key with the scope browse has the rights {rights}"
-    for wrong in ([], ["send", "send"], ["own"]):
-        value = {"name": "k", "scopes": wrong}
-        client.problem("validation", "POST", "/v1/api-keys", value, alice)
-    client.ok(204, "DELETE", f"/v1/api-keys/{made['api_key_id']}", auth=alice)
+    permissions = client.ok(200, "GET", "/v1/queues/orders", auth=key).json["my_permissions"]
+    assert permissions == ["browse"], f"an API key scoped to `browse` has the permissions {permissions}"
+    for invalid in ([], ["send", "send"], ["own"]):
+        value = {"name": "k", "scopes": invalid}
+        client.problem("validation-failed", "POST", "/v1/api-keys", value, alice)
+    client.ok(204, "DELETE", f"/v1/api-keys/{created['api_key_id']}", auth=alice)
 
 
-def routes(client, auth):
+def check_routes(client, auth):
     for path in ("/v1", "/v1/", "/v1/queues/", "/v1/queues/orders/", "/V1/users", "/v2/users",
                  "/v1/queues/orders/nothing", "/docs/nothing", "/openapi.xml", "/v1//users",
                  "/v1/queues//messages", "/%FF", "/v1/topics%2Fnews"):
@@ -396,14 +399,14 @@ def routes(client, auth):
     for operation in client.operations:
         paths.setdefault(operation.path, []).append(operation)
     paths.update({p: [] for p in ("/openapi.json", "/openapi.yaml", "/docs/")})
-    for path, rows in paths.items():
-        allowed = {row.method for row in rows} or {"GET"}
+    for path, path_operations in paths.items():
+        allowed = {operation.method for operation in path_operations} or {"GET"}
         allowed |= {"HEAD"} if "GET" in allowed else set()
-        at = path_of(rows[0]) if rows else path
+        target = path_of(path_operations[0]) if path_operations else path
         for method in METHODS + ["BREW"]:
             if method in allowed:
                 continue
-            response = client.problem("method-not-allowed", method, at, auth=auth)
+            response = client.problem("method-not-allowed", method, target, auth=auth)
             listed = set(re.split(r",\s*", response.headers.get("allow", "")))
             if response.status == 405:
                 assert listed == allowed, response
@@ -413,132 +416,132 @@ def routes(client, auth):
     client.ok(404, "HEAD", "/nowhere")
 
 
-# ---- what single operations refuse ---------------------------------------------------------------
+# ---- Errors of individual operations -------------------------------------------------------------
 
 
-def users(client, alice, bob):
-    taken = {"username": "alice", "password": PHRASE.format("alice")}
-    client.problem("name-taken", "POST", "/v1/users", taken)
-    for name, phrase, field in (("me", "long enough", "username"), ("-a", "long enough", "username"),
-                                ("a" * 129, "long enough", "username"), ("ñ", "long enough", "username"),
-                                ("dora", "short", "password"), ("dora", "a" * 129, "password"),
-                                ("doradora", "doradora", "password")):
-        value = {"username": name, "password": phrase}
-        client.problem("validation", "POST", "/v1/users", value, field=field)
-    wrong = {"username": "bob", "password": "wrong phrase"}
-    client.problem("bad-credentials", "POST", "/v1/sessions", wrong)
-    client.problem("bad-credentials", "POST", "/v1/sessions", {**wrong, "username": "no name!"})
-    patch = {"password": "another long phrase"}
-    client.problem("validation", "PATCH", "/v1/users/bob", patch, bob, field="current_password")
-    patch["current_password"] = "wrong phrase"
-    client.problem("validation", "PATCH", "/v1/users/bob", patch, bob, field="current_password")
-    client.problem("validation", "PATCH", "/v1/users/bob", {"password": "bob" * 43}, alice,
+def check_users(client, alice, bob):
+    existing = {"username": "alice", "password": password_for("alice")}
+    client.problem("already-exists", "POST", "/v1/users", existing)
+    for name, password, field in (("me", "long enough", "username"), ("-a", "long enough", "username"),
+                                  ("a" * 129, "long enough", "username"), ("ñ", "long enough", "username"),
+                                  ("dora", "short", "password"), ("dora", "a" * 129, "password"),
+                                  ("doradora", "doradora", "password")):
+        value = {"username": name, "password": password}
+        client.problem("validation-failed", "POST", "/v1/users", value, field=field)
+    bad_login = {"username": "bob", "password": "wrong password"}
+    client.problem("bad-credentials", "POST", "/v1/sessions", bad_login)
+    client.problem("bad-credentials", "POST", "/v1/sessions", {**bad_login, "username": "no name!"})
+    patch = {"password": "another long password"}
+    client.problem("validation-failed", "PATCH", "/v1/users/bob", patch, bob, field="current_password")
+    patch["current_password"] = "wrong password"
+    client.problem("validation-failed", "PATCH", "/v1/users/bob", patch, bob, field="current_password")
+    client.problem("validation-failed", "PATCH", "/v1/users/bob", {"password": "bob" * 43}, alice,
                    field="password")
     for query, field in (("owned=transfer", "new_owner"), ("new_owner=alice", "new_owner"),
                          ("owned=transfer&new_owner=bob", "new_owner")):
-        client.problem("validation", "DELETE", f"/v1/users/bob?{query}", auth=alice,
+        client.problem("validation-failed", "DELETE", f"/v1/users/bob?{query}", auth=alice,
                        field=f"query.{field}")
-    client.problem("user-not-found", "DELETE", "/v1/users/bob?owned=transfer&new_owner=nobody",
+    client.problem("user-not-found", "DELETE", "/v1/users/bob?owned=transfer&new_owner=missing",
                    auth=alice)
     client.problem("forbidden", "DELETE", "/v1/users/bob?owned=transfer&new_owner=alice", auth=bob)
     client.ok(201, "PUT", "/v1/queues/bobs", {}, bob)
-    client.problem("still-owns", "DELETE", "/v1/users/bob", auth=bob)
-    client.problem("still-owns", "DELETE", "/v1/users/bob", auth=alice)
+    client.problem("user-owns-resources", "DELETE", "/v1/users/bob", auth=bob)
+    client.problem("user-owns-resources", "DELETE", "/v1/users/bob", auth=alice)
     client.problem("forbidden", "DELETE", "/v1/users/alice", auth=alice)
     client.problem("session-not-found", "DELETE", "/v1/sessions/AAAA", auth=alice)
     client.problem("api-key-not-found", "DELETE", "/v1/api-keys/AAAA", auth=alice)
     key = client.ok(201, "POST", "/v1/api-keys", {"name": "one"}, bob).json
     client.problem("session-not-found", "DELETE", "/v1/sessions/current",
                    auth=bearer(key["secret"]))
-    mine = client.ok(200, "GET", "/v1/sessions", auth=alice).json["items"][0]["session_id"]
-    client.problem("session-not-found", "DELETE", f"/v1/sessions/{mine}", auth=bob)
+    alice_session = client.ok(200, "GET", "/v1/sessions", auth=alice).json["items"][0]["session_id"]
+    client.problem("session-not-found", "DELETE", f"/v1/sessions/{alice_session}", auth=bob)
     client.problem("api-key-not-found", "DELETE", f"/v1/api-keys/{'A' * 22}", auth=bob)
     for operation, path in (("list_users", "/v1/users"), ("list_queues", "/v1/queues")):
         first = client.ok(200, "GET", f"{path}?limit=1", auth=alice).json
         cursor = first.get("next_cursor", "")
         assert OPAQUE.fullmatch(cursor), f"{operation}: the cursor is not opaque"
         client.ok(200, "GET", f"{path}?limit=1&cursor={cursor}", auth=alice)
-        flipped = cursor[:-2] + ("A" if cursor[-2:-1] != "A" else "B") + cursor[-1:]
-        client.problem("validation", "GET", f"{path}?cursor={flipped}", auth=alice,
+        tampered = cursor[:-2] + ("A" if cursor[-2:-1] != "A" else "B") + cursor[-1:]
+        client.problem("validation-failed", "GET", f"{path}?cursor={tampered}", auth=alice,
                        field="query.cursor")
-        # A cursor of one list is foreign to all others.
+        # A cursor is valid only for the list that issued it.
         for other in ("/v1/users", "/v1/queues", "/v1/sessions", "/v1/api-keys",
                       "/v1/queues/orders/grants", f"{path}?prefix=o"):
             if other != path:
-                at = f"{other}{'&' if '?' in other else '?'}cursor={cursor}"
-                client.problem("validation", "GET", at, auth=alice, field="query.cursor")
+                target = f"{other}{'&' if '?' in other else '?'}cursor={cursor}"
+                client.problem("validation-failed", "GET", target, auth=alice, field="query.cursor")
 
 
-def queues(client, alice, bob):
-    response = client.problem("config-differs", "PUT", "/v1/queues/orders",
-                            {"lease_seconds": 31, "replicas": 1}, alice, field="lease_seconds")
+def check_queues(client, alice, bob):
+    response = client.problem("config-conflict", "PUT", "/v1/queues/orders",
+                              {"lease_seconds": 31, "replicas": 1}, alice, field="lease_seconds")
     assert len((response.json or {}).get("errors") or []) == 2, response
-    client.problem("validation", "PATCH", "/v1/queues/orders", {"replicas": 1}, alice,
+    client.problem("validation-failed", "PATCH", "/v1/queues/orders", {"replicas": 1}, alice,
                    field="replicas")
-    client.problem("validation", "PATCH", "/v1/queues/orders", {"ordering": "group"}, alice,
+    client.problem("validation-failed", "PATCH", "/v1/queues/orders", {"ordering": "group"}, alice,
                    field="ordering")
-    for wrong in ({"delay_seconds": 61, "retention_seconds": 60}, {"backoff_min_seconds": 601}):
-        for method, queue in (("PUT", "unmade"), ("PATCH", "orders")):
-            client.problem("validation", method, f"/v1/queues/{queue}", wrong, alice,
-                           field=next(iter(wrong)))
+    for invalid in ({"delay_seconds": 61, "retention_seconds": 60}, {"backoff_min_seconds": 601}):
+        for method, queue in (("PUT", "new"), ("PATCH", "orders")):
+            client.problem("validation-failed", method, f"/v1/queues/{queue}", invalid, alice,
+                           field=next(iter(invalid)))
     bounded = {"max_in_flight": 1, "max_bytes": 1}
     client.ok(201, "PUT", "/v1/queues/bounded", bounded, alice)
     sent = {"messages": [{"body": "a"}]}
-    client.problem("quota", "POST", "/v1/queues/bounded/messages", sent, alice)
+    client.problem("quota-exceeded", "POST", "/v1/queues/bounded/messages", sent, alice)
     client.ok(200, "PATCH", "/v1/queues/bounded", {"max_bytes": 0}, alice)
     client.ok(201, "POST", "/v1/queues/bounded/messages", sent, alice)
     client.ok(200, "POST", "/v1/queues/bounded/leases", {}, alice)
     client.problem("in-flight-limit", "POST", "/v1/queues/bounded/leases", {}, alice)
     client.ok(204, "DELETE", "/v1/queues/bounded", auth=alice)
     grants = "/v1/queues/orders/grants"
-    for wrong in ([], ["nonsense"], ["send", "send"], ["publish"], ["send", "subscribe"], "send", [5], [None]):
-        response = client.problem("validation", "PUT", f"{grants}/bob", {"rights": wrong}, alice)
+    for invalid in ([], ["nonsense"], ["send", "send"], ["publish"], ["send", "subscribe"], "send", [5], [None]):
+        response = client.problem("validation-failed", "PUT", f"{grants}/bob", {"permissions": invalid}, alice)
         fields = [e["field"] for e in (response.json or {}).get("errors") or []]
-        assert all(field.startswith("rights") for field in fields), response
-    client.ok(200, "PUT", f"{grants}/%2A", {"rights": ["send"]}, alice)
+        assert all(field.startswith("permissions") for field in fields), response
+    client.ok(200, "PUT", f"{grants}/%2A", {"permissions": ["send"]}, alice)
     client.ok(204, "DELETE", f"{grants}/*", auth=alice)
     client.ok(204, "DELETE", f"{grants}/*", auth=alice)
 
     client.ok(201, "PUT", "/v1/queues/drained", {}, alice)
     client.ok(201, "POST", "/v1/queues/drained/messages", {"messages": [{"body": "a"}]}, alice)
-    client.problem("not-empty", "DELETE", "/v1/queues/drained?messages=refuse", auth=alice)
+    client.problem("not-empty", "DELETE", "/v1/queues/drained?messages=if_empty", auth=alice)
     lease = client.ok(200, "POST", "/v1/queues/drained/leases", {}, alice).json["messages"][0]
-    client.problem("not-empty", "DELETE", "/v1/queues/drained?messages=refuse", auth=alice)
+    client.problem("not-empty", "DELETE", "/v1/queues/drained?messages=if_empty", auth=alice)
     client.ok(202, "DELETE", "/v1/queues/drained?messages=drain", auth=alice)
     client.ok(202, "DELETE", "/v1/queues/drained?messages=drain", auth=alice)
     sent = {"messages": [{"body": "b"}]}
     client.problem("draining", "POST", "/v1/queues/drained/messages", sent, alice)
-    # Declared at every start: whatever it answers must be in the document.
+    # Applications declare their queues on every start, so the response for a draining queue must be documented.
     for value in ({}, {"lease_seconds": 77}):
         response = client.call("PUT", "/v1/queues/drained", value, alice)
         assert response.status in (200, 409), response
-    client.problem("name-taken", "PUT", "/v1/queues/drained", {}, bob)
-    client.problem("not-empty", "DELETE", "/v1/queues/drained?messages=refuse", auth=alice)
+    client.problem("already-exists", "PUT", "/v1/queues/drained", {}, bob)
+    client.problem("not-empty", "DELETE", "/v1/queues/drained?messages=if_empty", auth=alice)
     response = client.ok(200, "GET", "/v1/queues/drained", auth=alice)
     assert (response.json or {}).get("state") == "draining", response
     client.call("PATCH", "/v1/queues/drained", {"lease_seconds": 40}, alice)
-    client.call("PUT", "/v1/queues/drained/grants/bob", {"rights": ["receive"]}, alice)
+    client.call("PUT", "/v1/queues/drained/grants/bob", {"permissions": ["receive"]}, alice)
     client.ok(200, "POST", "/v1/queues/drained/leases", {}, alice)
     client.ok(204, "DELETE", f"/v1/queues/drained/leases/{lease['receipt']}", auth=alice)
     wait_until("a draining queue is deleted once its last message is settled",
                lambda: client.call("GET", "/v1/queues/drained", auth=alice).status == 404, timeout=3)
 
 
-def topics(client, alice, bob):
-    response = client.problem("config-differs", "PUT", "/v1/topics/news",
-                            {"max_bytes": 7, "replicas": 1}, alice, field="max_bytes")
+def check_topics(client, alice, bob):
+    response = client.problem("config-conflict", "PUT", "/v1/topics/news",
+                              {"max_bytes": 7, "replicas": 1}, alice, field="max_bytes")
     assert len((response.json or {}).get("errors") or []) == 2, response
-    client.problem("name-taken", "PUT", "/v1/topics/news", {}, bob)
-    client.problem("validation", "PATCH", "/v1/topics/news", {"replicas": 1}, alice,
+    client.problem("already-exists", "PUT", "/v1/topics/news", {}, bob)
+    client.problem("validation-failed", "PATCH", "/v1/topics/news", {"replicas": 1}, alice,
                    field="replicas")
-    for wrong in ([], ["send"], ["publish", "publish"]):
-        client.problem("validation", "PUT", "/v1/topics/news/grants/bob", {"rights": wrong}, alice)
+    for invalid in ([], ["send"], ["publish", "publish"]):
+        client.problem("validation-failed", "PUT", "/v1/topics/news/grants/bob", {"permissions": invalid}, alice)
     sports, bobs = (f"/v1/topics/news/subscriptions/{name}" for name in ("sports", "bobs"))
-    client.problem("name-taken", "PUT", sports, {}, bob)
-    client.problem("config-differs", "PUT", sports, {"filter": {}}, alice, field="filter")
+    client.problem("already-exists", "PUT", sports, {}, bob)
+    client.problem("config-conflict", "PUT", sports, {"filter": {}}, alice, field="filter")
     for field, value in (("filter", {"routing_key": "a"}), ("start", "earliest"),
                          ("deliver_to", "orders")):
-        client.problem("validation", "PATCH", sports, {field: value}, alice, field=field)
+        client.problem("validation-failed", "PATCH", sports, {field: value}, alice, field=field)
     for value, field in (({"filter": {"routing_key": "a..b"}}, "filter.routing_key"),
                          ({"filter": {"routing_key": ""}}, "filter.routing_key"),
                          ({"filter": {"routing_key": 5}}, "filter.routing_key"),
@@ -547,10 +550,10 @@ def topics(client, alice, bob):
                          ({"filter": {"extra": 1}}, "filter.extra"),
                          ({"filter": []}, "filter"), ({"start": "middle"}, "start"),
                          ({"deliver_to": ""}, "deliver_to"), ({"deliver_to": "-a"}, "deliver_to"),
-                         ({"dead_letter": "orders"}, "dead_letter"),
-                         ({"dead_letter": "nowhere"}, "dead_letter"),
+                         ({"dead_letter_queue": "orders"}, "dead_letter_queue"),
+                         ({"dead_letter_queue": "nowhere"}, "dead_letter_queue"),
                          ({"backoff_min_seconds": 601}, "backoff_min_seconds")):
-        client.problem("validation", "PUT", bobs, value, bob, field=field)
+        client.problem("validation-failed", "PUT", bobs, value, bob, field=field)
     client.problem("queue-not-found", "PUT", bobs, {"deliver_to": "nowhere"}, bob)
     client.problem("forbidden", "PUT", bobs, {"deliver_to": "second"}, bob)
     client.ok(201, "PUT", bobs, {"deliver_to": "orders"}, bob)
@@ -558,30 +561,30 @@ def topics(client, alice, bob):
     client.problem("unroutable", "POST", "/v1/topics/other/messages?require_route=true",
                    {"messages": [{"body": "a"}]}, alice)
     linked = client.ok(200, "GET", "/v1/queues/orders", auth=alice).json
-    assert linked.get("linked_from") == [{"topic": "news", "subscription": "bobs"}], (
-        f"a linked queue says {linked.get('linked_from')}")
+    assert linked.get("source_subscriptions") == [{"topic": "news", "subscription": "bobs"}], (
+        f"the queue has unexpected source subscriptions: {linked.get('source_subscriptions')}")
     client.ok(204, "DELETE", "/v1/queues/orders/grants/bob", auth=alice)
     assert client.ok(200, "GET", bobs, auth=bob).json.get("status") == "suspended", (
         "the subscription is active although its owner may no longer send to the queue")
-    given = {"rights": ["send", "receive"]}
-    client.ok(200, "PUT", "/v1/queues/orders/grants/bob", given, alice)
+    grant = {"permissions": ["send", "receive"]}
+    client.ok(200, "PUT", "/v1/queues/orders/grants/bob", grant, alice)
     assert client.ok(200, "GET", bobs, auth=bob).json.get("status") == "active", (
         "the subscription is suspended although its owner may send to the queue again")
-    # What a view says may be put back.
+    # The config from a GET response is accepted unchanged by PUT.
     config = client.ok(200, "GET", bobs, auth=bob).json["config"]
     client.ok(200, "PUT", bobs, config, bob)
     first = client.ok(200, "GET", "/v1/topics/news/subscriptions?limit=1", auth=alice).json
     client.ok(200, "GET", f"/v1/topics/news/subscriptions?cursor={first['next_cursor']}",
               auth=alice)
-    client.problem("validation", "GET", f"/v1/topics?cursor={first['next_cursor']}", auth=alice,
+    client.problem("validation-failed", "GET", f"/v1/topics?cursor={first['next_cursor']}", auth=alice,
                    field="query.cursor")
     client.ok(204, "DELETE", bobs, auth=alice)
-    client.ok(204, "DELETE", "/v1/topics/other?messages=refuse", auth=alice)
+    client.ok(204, "DELETE", "/v1/topics/other?messages=if_empty", auth=alice)
     client.problem("topic-not-found", "GET", "/v1/topics/other", auth=alice)
 
 
-def messages(client, alice):
-    at = "/v1/queues/orders"
+def check_messages(client, alice):
+    path = "/v1/queues/orders"
     for message, field in (
         ({}, "messages[0].body"),
         ({"body": "a", "body_base64": "AA=="}, "messages[0].body_base64"),
@@ -602,7 +605,7 @@ def messages(client, alice):
         ({"body": "a", "attributes": {f"k{n}": "" for n in range(33)}}, "messages[0].attributes"),
         ({"body": "a", "routing_key": "a..b"}, "messages[0].routing_key"),
         ({"body": "a", "routing_key": "a" * 256}, "messages[0].routing_key"),
-        ({"body": "a", "group": ""}, "messages[0].group"),
+        ({"body": "a", "group_id": ""}, "messages[0].group_id"),
         ({"body": "a", "dedup_id": "a" * 129}, "messages[0].dedup_id"),
         ({"body": "a", "delay_seconds": -1}, "messages[0].delay_seconds"),
         ({"body": "a", "delay_seconds": 1209601}, "messages[0].delay_seconds"),
@@ -614,91 +617,91 @@ def messages(client, alice):
         ({"body": "a", "ttl_seconds": 1209601}, "messages[0].ttl_seconds"),
     ):
         value = {"messages": [message]}
-        client.problem("validation", "POST", f"{at}/messages", value, alice, field=field)
-        second = {"messages": [{"body": "fine"}, message]}
-        client.problem("validation", "POST", f"{at}/messages", second, alice,
+        client.problem("validation-failed", "POST", f"{path}/messages", value, alice, field=field)
+        second = {"messages": [{"body": "valid"}, message]}
+        client.problem("validation-failed", "POST", f"{path}/messages", second, alice,
                        field=field.replace("[0]", "[1]"))
-    many = {"messages": [{"body": "a"}] * 101}
-    client.problem("validation", "POST", f"{at}/messages", many, alice, field="messages")
-    client.ok(201, "POST", f"{at}/messages?durability=all", {"messages": [
+    too_many = {"messages": [{"body": "a"}] * 101}
+    client.problem("validation-failed", "POST", f"{path}/messages", too_many, alice, field="messages")
+    client.ok(201, "POST", f"{path}/messages?durability=all", {"messages": [
         {"body": "", "attributes": {"k" * 128: "v" * 1024}, "content_type": "a" * 255}]}, alice)
-    client.ok(200, "POST", f"{at}/leases", {"auto_ack": True}, alice)
+    client.ok(200, "POST", f"{path}/leases", {"auto_ack": True}, alice)
 
-    keyed(client, alice, at)
+    check_idempotency(client, alice, path)
     small = {"max_message_bytes": 40}
     client.ok(201, "PUT", "/v1/queues/small", small, alice)
     big = {"body": "a" * 41}
     client.problem("too-large", "POST", "/v1/queues/small/messages", {"messages": [big, big]},
                    alice, field="messages[1]")
     response = client.ok(201, "POST", "/v1/queues/small/messages",
-                       {"messages": [big, {"body": "a", "content_type": "b"}]}, alice)
+                         {"messages": [big, {"body": "a", "content_type": "b"}]}, alice)
     results = (response.json or {}).get("results") or [{}, {}]
     assert (results[0].get("code"), results[1].get("status")) == ("too-large", "stored"), response
 
 
-def keyed(client, alice, at):
-    """The same key twice: the same message is a duplicate, another one is refused."""
+def check_idempotency(client, alice, path):
+    """Reuses an idempotency key. The same message is reported as a duplicate, and a different one is rejected."""
     key, one = {"idempotency-key": "a!~"}, {"messages": [{"body": "one"}]}
-    first = client.ok(201, "POST", f"{at}/messages", one, alice, headers=key).json["results"][0]
-    again = client.ok(201, "POST", f"{at}/messages", one, alice, headers=key).json["results"][0]
+    first = client.ok(201, "POST", f"{path}/messages", one, alice, headers=key).json["results"][0]
+    again = client.ok(201, "POST", f"{path}/messages", one, alice, headers=key).json["results"][0]
     assert (again["status"], again["id"]) == ("duplicate", first["id"]), (
-        f"the same send under the same key: {first}, then {again}")
-    client.problem("idempotency-mismatch", "POST", f"{at}/messages",
+        f"the retry was not deduplicated: got {first}, then {again}")
+    client.problem("idempotency-mismatch", "POST", f"{path}/messages",
                    {"messages": [{"body": "two"}]}, alice, headers=key, field="messages[0]")
-    twice = {"messages": [{"body": "a", "dedup_id": "d"}, {"body": "b", "dedup_id": "d"}]}
-    client.problem("validation", "POST", f"{at}/messages", twice, alice,
+    same_dedup_id = {"messages": [{"body": "a", "dedup_id": "d"}, {"body": "b", "dedup_id": "d"}]}
+    client.problem("validation-failed", "POST", f"{path}/messages", same_dedup_id, alice,
                    field="messages[1].dedup_id")
-    client.problem("validation", "POST", f"{at}/leases", {"auto_ack": True}, alice, headers=key,
+    client.problem("validation-failed", "POST", f"{path}/leases", {"auto_ack": True}, alice, headers=key,
                    field="header.Idempotency-Key")
-    client.ok(200, "POST", f"{at}/leases", {"auto_ack": True}, alice)
+    client.ok(200, "POST", f"{path}/leases", {"auto_ack": True}, alice)
     config = client.document["components"]["schemas"]["QueueConfig"]["properties"]
     if "max_bytes" in config:
         client.ok(201, "PUT", "/v1/queues/full", {"max_bytes": 1}, alice)
-        client.problem("quota", "POST", "/v1/queues/full/messages", one, alice)
+        client.problem("quota-exceeded", "POST", "/v1/queues/full/messages", one, alice)
 
 
-def receipts(client, alice):
+def check_receipts(client, alice):
     def lease(queue):
         client.ok(201, "POST", f"/v1/queues/{queue}/messages", {"messages": [{"body": "a"}]}, alice)
-        found = client.ok(200, "POST", f"/v1/queues/{queue}/leases", None, alice).json["messages"]
-        return found[0]["receipt"] if found else "AAAA"
+        messages = client.ok(200, "POST", f"/v1/queues/{queue}/leases", None, alice).json["messages"]
+        return messages[0]["receipt"] if messages else "AAAA"
 
-    settling = [client.operation(n) for n in ("ack_message", "extend_lease", "release_message")]
+    lease_operations = [client.operation(n) for n in ("ack_message", "extend_lease", "release_message")]
 
-    def all_refuse(code, queue, receipt):
-        for operation in settling:
+    def expect_all_fail(code, queue, receipt):
+        for operation in lease_operations:
             path = path_of(operation, queue=queue, receipt=receipt)
             client.problem(code, operation.method, path, operation.example, alice)
 
     client.ok(201, "PUT", "/v1/queues/once", {}, alice)
     client.ok(201, "PUT", "/v1/queues/other", None, alice)
     receipt, foreign = lease("once"), lease("other")
-    # The second-last sign: the last one may hold bits that mean nothing.
-    flipped = receipt[:-2] + ("A" if receipt[-2] != "A" else "B") + receipt[-1]
-    for wrong in ("A", "A" * 512, flipped, receipt[:-4], receipt + "AAAA", foreign):
-        all_refuse("receipt-invalid", "once", wrong)
+    # Change the second-to-last character, because the last one may contain unused bits.
+    tampered = receipt[:-2] + ("A" if receipt[-2] != "A" else "B") + receipt[-1]
+    for invalid in ("A", "A" * 512, tampered, receipt[:-4], receipt + "AAAA", foreign):
+        expect_all_fail("invalid-receipt", "once", invalid)
     client.ok(200, "PATCH", f"/v1/queues/once/leases/{receipt}", {"lease_seconds": 60}, alice)
     client.ok(204, "POST", f"/v1/queues/once/leases/{receipt}/releases", None, alice)
-    for operation in settling[:2]:
+    for operation in lease_operations[:2]:
         path = path_of(operation, queue="once", receipt=receipt)
         client.problem("lease-lost", operation.method, path, operation.example, alice)
-    client.problem("validation", "POST", f"/v1/queues/once/leases/{receipt}/releases",
+    client.problem("validation-failed", "POST", f"/v1/queues/once/leases/{receipt}/releases",
                    {"delay_seconds": 1209601}, alice, field="delay_seconds")
-    # Released, then leased by another: all three have lost it.
+    # Once the released message is leased again, all three operations reject the old receipt.
     client.ok(200, "POST", "/v1/queues/once/leases", {}, alice)
-    for operation in settling:
+    for operation in lease_operations:
         path = path_of(operation, queue="once", receipt=receipt)
         client.problem("lease-lost", operation.method, path,
-                       {"outcome": "failed"} if operation is settling[2] else operation.example,
+                       {"outcome": "failed"} if operation is lease_operations[2] else operation.example,
                        alice)
-    # Gone with its queue; lost when the name begins anew.
+    # Deleting the queue invalidates the receipt, even if a queue with the same name is created later.
     receipt = lease("other")
     client.ok(204, "DELETE", "/v1/queues/other", auth=alice)
-    all_refuse("queue-not-found", "other", receipt)
+    expect_all_fail("queue-not-found", "other", receipt)
     client.ok(201, "PUT", "/v1/queues/other", None, alice)
-    all_refuse("lease-lost", "other", receipt)
+    expect_all_fail("lease-lost", "other", receipt)
 
-    at = "/v1/queues/once/settlements"
+    path = "/v1/queues/once/settlements"
     for value, field in (
         ({}, "ack"), ({"ack": []}, "ack"), ({"ack": ["a"] * 1001}, "ack"),
         ({"ack": [""]}, "ack[0]"), ({"ack": ["a" * 513]}, "ack[0]"), ({"ack": [5]}, "ack[0]"),
@@ -713,25 +716,26 @@ def receipts(client, alice):
          "release[0].delay_seconds"),
         ({"extend": [["a", 5]]}, "extend[0]"),
     ):
-        client.problem("validation", "POST", at, value, alice, field=field)
-    client.ok(200, "POST", at, {"ack": ["AAAA", receipt]}, alice)
+        client.problem("validation-failed", "POST", path, value, alice, field=field)
+    client.ok(200, "POST", path, {"ack": ["AAAA", receipt]}, alice)
 
 
-def successful_responses(client, alice):
-    """Answers that succeed, for what holds of every answer."""
+def check_successful_responses(client, alice):
+    """Sends valid requests, so that successful responses are validated too."""
     for operation in (o for o in client.operations if o.method == "GET"):
-        # Ids are looked up where messages are; a stream has no end, so tests/integration/binary/push.rs reads those.
+        # check_message_management covers message ids. Event streams never finish, so they are tested in
+        # tests/integration/binary/push.rs.
         if "{message_id}" not in operation.path and not operation.id.startswith("stream_"):
             client.ok(200, "GET", path_of(operation), auth=alice)
-    message_management(client, alice)
-    for given in ("visible-~!", "a" * 64):
-        client.ok(200, "GET", "/livez", headers={"x-request-id": given})
-        got = client.http.request("GET", "/livez", headers={"x-request-id": given})
-        assert got.headers.get("x-request-id") == given, got
-    for given in ("a" * 65, "a b", "\t"):
-        got = client.http.request("GET", "/nowhere", headers={"x-request-id": given})
-        own = got.headers.get("x-request-id")
-        assert own != given and OPAQUE.fullmatch(own or ""), got
+    check_message_management(client, alice)
+    for request_id in ("visible-~!", "a" * 64):
+        client.ok(200, "GET", "/livez", headers={"x-request-id": request_id})
+        response = client.http.request("GET", "/livez", headers={"x-request-id": request_id})
+        assert response.headers.get("x-request-id") == request_id, response
+    for request_id in ("a" * 65, "a b", "\t"):
+        response = client.http.request("GET", "/nowhere", headers={"x-request-id": request_id})
+        generated = response.headers.get("x-request-id")
+        assert generated != request_id and OPAQUE.fullmatch(generated or ""), response
     for name in ("/v1/users/bob", "/v1/queues/orders"):
         etag = client.ok(200, "GET", name, auth=alice).headers.get("etag", "")
         for tag in (etag, etag.strip('"'), "*"):
@@ -739,64 +743,64 @@ def successful_responses(client, alice):
         client.ok(200, "PATCH", name, None, alice)
 
 
-def message_management(client, alice):
-    """Messages looked at, deleted, purged and driven back; none of them stays."""
-    at = "/v1/queues/second"
+def check_message_management(client, alice):
+    """Browses, reschedules, deletes, redrives and purges messages. Leaves the queue empty."""
+    path = "/v1/queues/second"
     sent = {"messages": [{"body": "a"}, {"body_base64": "AA==", "delay_seconds": 600}]}
-    ids = [r["id"] for r in client.ok(201, "POST", f"{at}/messages", sent, alice).json["results"]]
+    ids = [r["id"] for r in client.ok(201, "POST", f"{path}/messages", sent, alice).json["results"]]
     for query, count in (("", 2), ("?state=delayed&include=body", 1), ("?state=dead", 0)):
-        found = client.ok(200, "GET", f"{at}/messages{query}", auth=alice)
-        assert len(found.json["items"]) == count, found
-    page = client.ok(200, "GET", f"{at}/messages?limit=1", auth=alice).json
-    client.ok(200, "GET", f"{at}/messages?limit=1&cursor={page['next_cursor']}", auth=alice)
-    client.problem("validation", "GET", f"{at}/messages?state=dead&cursor={page['next_cursor']}",
+        response = client.ok(200, "GET", f"{path}/messages{query}", auth=alice)
+        assert len(response.json["items"]) == count, response
+    page = client.ok(200, "GET", f"{path}/messages?limit=1", auth=alice).json
+    client.ok(200, "GET", f"{path}/messages?limit=1&cursor={page['next_cursor']}", auth=alice)
+    client.problem("validation-failed", "GET", f"{path}/messages?state=dead&cursor={page['next_cursor']}",
                    auth=alice, field="query.cursor")
-    client.ok(200, "GET", f"{at}/messages/{ids[0]}", auth=alice)
-    client.problem("not-leased", "POST", f"{at}/messages/{ids[0]}/releases", None, alice)
-    client.problem("not-delayed", "PATCH", f"{at}/messages/{ids[0]}", {"delay_seconds": 60}, alice)
-    ids[1] = client.ok(200, "PATCH", f"{at}/messages/{ids[1]}", {"delay_seconds": 60}, alice).json["id"]
-    client.ok(204, "DELETE", f"{at}/messages/{ids[1]}", auth=alice)
-    client.ok(204, "DELETE", f"{at}/messages/{ids[1]}", auth=alice)
-    client.problem("message-not-found", "GET", f"{at}/messages/{ids[1]}", auth=alice)
+    client.ok(200, "GET", f"{path}/messages/{ids[0]}", auth=alice)
+    client.problem("not-leased", "POST", f"{path}/messages/{ids[0]}/releases", None, alice)
+    client.problem("not-delayed", "PATCH", f"{path}/messages/{ids[0]}", {"delay_seconds": 60}, alice)
+    ids[1] = client.ok(200, "PATCH", f"{path}/messages/{ids[1]}", {"delay_seconds": 60}, alice).json["id"]
+    client.ok(204, "DELETE", f"{path}/messages/{ids[1]}", auth=alice)
+    client.ok(204, "DELETE", f"{path}/messages/{ids[1]}", auth=alice)
+    client.problem("message-not-found", "GET", f"{path}/messages/{ids[1]}", auth=alice)
     client.problem("message-not-found", "GET", f"/v1/queues/orders/messages/{ids[0]}", auth=alice)
     client.ok(200, "GET", "/v1/queues?include=stats", auth=alice)
-    client.ok(200, "POST", f"{at}/redrives", None, alice)
-    purged = client.ok(200, "DELETE", f"{at}/messages", auth=alice)
+    client.ok(200, "POST", f"{path}/redrives", None, alice)
+    purged = client.ok(200, "DELETE", f"{path}/messages", auth=alice)
     assert purged.json["purged_count"] == 1, purged
 
 
-def rates(client, alice, bob):
-    """Last on a node: afterwards this address may not log in for a minute."""
+def check_rate_limits(client, alice, bob):
+    """Must run last on a node, because it blocks logins from this address for a minute."""
     for n in range(120):
         response = client.call("POST", "/v1/api-keys", {"name": f"key {n}"}, bob)
         if response.status != 201:
             break
-    assert response.code == "quota", response
-    taken = {"username": "alice", "password": PHRASE.format("alice")}
+    assert response.code == "quota-exceeded", response
+    existing = {"username": "alice", "password": password_for("alice")}
     for n in range(130):
-        response = client.call("POST", "/v1/users", taken)
-        if response.code != "name-taken":
+        response = client.call("POST", "/v1/users", existing)
+        if response.code != "already-exists":
             break
     assert response.code == "rate-limited", response
-    wrong = {"username": "carol", "password": "wrong phrase"}
+    bad_login = {"username": "carol", "password": "wrong password"}
     for n in range(12):
-        response = client.call("POST", "/v1/sessions", wrong)
+        response = client.call("POST", "/v1/sessions", bad_login)
         if response.code != "bad-credentials":
             break
     assert response.code == "rate-limited", response
-    # The name has had its tries: from here on each costs nothing, but counts for the address.
+    # The username is now rate limited. Further attempts are cheap, but still count against the address.
     for n in range(300):
-        client.http.expect(429, "POST", "/v1/sessions", wrong)
+        client.http.expect(429, "POST", "/v1/sessions", bad_login)
     for operation in (o for o in client.operations if o.secured):
         client.problem("rate-limited", operation.method, path_of(operation), operation.example,
-                       basic("alice", PHRASE.format("alice")))
-    client.problem("rate-limited", "POST", "/v1/sessions", taken)
-    patch = {"password": "another long phrase", "current_password": PHRASE.format("alice")}
+                       basic("alice", password_for("alice")))
+    client.problem("rate-limited", "POST", "/v1/sessions", existing)
+    patch = {"password": "another long password", "current_password": password_for("alice")}
     client.problem("rate-limited", "PATCH", "/v1/users/alice", patch, alice)
     client.ok(200, "GET", "/v1/users/me", auth=alice)
 
 
-def open_node_errors(client, node):
+def check_open_registration_errors(client, node):
     client.use(node)
     client.problem("unauthenticated", "GET", "/v1/users/me")
     for name in ("alice", "bob", "carol"):
@@ -804,40 +808,40 @@ def open_node_errors(client, node):
     alice, bob, carol = (log_in(client, name) for name in ("alice", "bob", "carol"))
     client.ok(201, "PUT", "/v1/queues/orders", {}, alice)
     client.ok(201, "PUT", "/v1/queues/second", {}, alice)
-    client.ok(200, "PUT", "/v1/queues/orders/grants/bob", {"rights": ["send", "receive"]}, alice)
+    client.ok(200, "PUT", "/v1/queues/orders/grants/bob", {"permissions": ["send", "receive"]}, alice)
     for topic in ("news", "other"):
         client.ok(201, "PUT", f"/v1/topics/{topic}", {}, alice)
-    rights_given = {"rights": ["publish", "subscribe"]}
-    client.ok(200, "PUT", "/v1/topics/news/grants/bob", rights_given, alice)
+    grant = {"permissions": ["publish", "subscribe"]}
+    client.ok(200, "PUT", "/v1/topics/news/grants/bob", grant, alice)
     filtered = client.operation("put_subscription").example
     client.ok(201, "PUT", "/v1/topics/news/subscriptions/sports", filtered, alice)
-    successful_responses(client, alice)
-    credentials(client, alice)
-    bodies(client, alice)
-    parameters(client, alice)
-    rights(client, alice, bob, carol)
-    routes(client, alice)
-    early_response(client, node, alice)
-    invalid_request_heads(client, node)
-    users(client, alice, bob)
-    queues(client, alice, bob)
-    topics(client, alice, bob)
-    messages(client, alice)
-    receipts(client, alice)
-    rates(client, alice, bob)
+    check_successful_responses(client, alice)
+    check_credentials(client, alice)
+    check_bodies(client, alice)
+    check_parameters(client, alice)
+    check_permissions(client, alice, bob, carol)
+    check_routes(client, alice)
+    check_early_response(client, node, alice)
+    check_invalid_request_heads(client, node)
+    check_users(client, alice, bob)
+    check_queues(client, alice, bob)
+    check_topics(client, alice, bob)
+    check_messages(client, alice)
+    check_receipts(client, alice)
+    check_rate_limits(client, alice, bob)
 
 
-# ---- a node that is closed and small; the same on a full disk -------------------------------------
+# ---- A node with closed registration and a small body limit, later with a full disk --------------
 
-BODY_BYTES = 2048
+MAX_BODY_BYTES = 2048
 
 
-def closed_node_errors(client, node):
+def check_closed_registration_errors(client, node):
     client.use(node)
     admin = log_in(client, "root")
     register(client, "eva", admin)
     eva = log_in(client, "eva")
-    dora = {"username": "dora", "password": PHRASE.format("dora")}
+    dora = {"username": "dora", "password": password_for("dora")}
     client.problem("registration-closed", "POST", "/v1/users", dora)
     client.problem("registration-closed", "POST", "/v1/users", dora, eva)
     client.ok(201, "PUT", "/v1/queues/orders", {}, admin)
@@ -845,27 +849,27 @@ def closed_node_errors(client, node):
     sent = {"messages": [{"body": "a"}, {"body": "b"}]}
     client.ok(201, "POST", "/v1/queues/orders/messages", sent, admin)
     lease = client.ok(200, "POST", "/v1/queues/orders/leases", {"lease_seconds": 600}, admin)
-    big = b'{"a":"' + b"a" * BODY_BYTES + b'"}'
-    kind = {"content-type": "application/json"}
+    big = b'{"a":"' + b"a" * MAX_BODY_BYTES + b'"}'
+    json_headers = {"content-type": "application/json"}
     for operation in client.operations:
-        if operation.schema or operation.may("too-large"):
+        if operation.schema or operation.can_return("too-large"):
             for chunked in (False, True):
                 client.problem("too-large", operation.method, path_of(operation), auth=admin,
-                               raw=big, headers=kind, chunked=chunked)
-    # Far more than the node takes at once: the answer comes all the same.
+                               raw=big, headers=json_headers, chunked=chunked)
+    # The client must receive the response even if the body is far larger than the limit.
     client.problem("too-large", "PUT", "/v1/queues/orders", auth=admin, raw=b" " * (4 << 20),
-                   headers=kind)
-    exact = b"{" + b" " * (BODY_BYTES - 2) + b"}"
-    client.ok(200, "PUT", "/v1/queues/orders", auth=admin, raw=exact, headers=kind)
-    expect_continue(client, node, admin)
+                   headers=json_headers)
+    exact = b"{" + b" " * (MAX_BODY_BYTES - 2) + b"}"
+    client.ok(200, "PUT", "/v1/queues/orders", auth=admin, raw=exact, headers=json_headers)
+    check_expect_continue(client, node, admin)
     return admin, lease.json["messages"][0]["receipt"]
 
 
-def full_disk_errors(client, node, admin, receipt):
-    """The disk is full up to its reserve: nothing grows, settling and deleting go on."""
+def check_full_disk_errors(client, node, admin, receipt):
+    """With only the reserve left on the disk, the node rejects new data but still settles and deletes messages."""
     client.use(node)
-    dora = {"username": "dora", "password": PHRASE.format("dora")}
-    root = {"username": "root", "password": PHRASE.format("root")}
+    dora = {"username": "dora", "password": password_for("dora")}
+    root = {"username": "root", "password": password_for("root")}
     sent = {"messages": [{"body": "a"}, {"body": "b"}]}
     client.problem("overloaded", "POST", "/v1/queues/orders/messages", sent, admin,
                    field="messages[1]")
@@ -873,20 +877,20 @@ def full_disk_errors(client, node, admin, receipt):
     client.problem("overloaded", "PUT", "/v1/topics/more", {}, admin)
     client.problem("overloaded", "PUT", "/v1/topics/news/subscriptions/more", {}, admin)
     client.problem("overloaded", "POST", "/v1/users", dora, admin)
-    # Whoever empties queues has to get in.
+    # Logins must still work, so that users can empty their queues.
     client.ok(201, "POST", "/v1/sessions", root)
     client.problem("overloaded", "POST", "/v1/api-keys", {"name": "one"}, admin)
     client.ok(200, "GET", "/v1/queues/orders", auth=admin)
     client.ok(204, "DELETE", f"/v1/queues/orders/leases/{receipt}", auth=admin)
-    found = client.ok(200, "POST", "/v1/queues/orders/leases", {"auto_ack": True}, admin)
-    assert [m.get("body") for m in (found.json or {}).get("messages", [])] == ["b"], found
-    shutdown(client, node, admin)
+    response = client.ok(200, "POST", "/v1/queues/orders/leases", {"auto_ack": True}, admin)
+    assert [m.get("body") for m in (response.json or {}).get("messages", [])] == ["b"], response
+    check_shutdown(client, node, admin)
 
 
-def expect_continue(client, node, auth):
-    """Who asks before sending a body that is too large is told at once."""
+def check_expect_continue(client, node, auth):
+    """With `Expect: 100-continue`, an oversized body is rejected before the client sends it."""
     head = (f"PUT /v1/queues/orders HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n"
-            f"Content-Type: application/json\r\nContent-Length: {BODY_BYTES + 1}\r\n"
+            f"Content-Type: application/json\r\nContent-Length: {MAX_BODY_BYTES + 1}\r\n"
             f"Authorization: {auth['authorization']}\r\n\r\n")
     with node.connect(timeout=TIMEOUT) as stream:
         stream.sendall(head.encode())
@@ -894,31 +898,31 @@ def expect_continue(client, node, auth):
     check_raw(client, response, "PUT", "/v1/queues/orders", "too-large")
 
 
-def early_response(client, node, auth):
-    """A request refused before its body came: the connection goes on, or the answer says that not."""
+def check_early_response(client, node, auth):
+    """If the node responds before the body arrives, it keeps the connection usable or sends `Connection: close`."""
     body = b'{"max_messages": 1}'
     head = (f"POST /v1/queues/orders/leases?nonsense=1 HTTP/1.1\r\nHost: localhost\r\n"
             f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
             f"Authorization: {auth['authorization']}\r\n\r\n")
     with node.connect(timeout=TIMEOUT) as stream:
         stream.sendall(head.encode())
-        # Until the answer comes; should the node wait for the body, it gets it in the end.
+        # Wait briefly for the response. Then send the body anyway, in case the node is waiting for it.
         select.select([stream], [], [], 2)
         with contextlib.suppress(OSError):
             stream.sendall(body)
-        what = "POST /v1/queues/orders/leases?nonsense=1, its body after the response"
-        response = Response.read_from(stream, what)
-        check_raw(client, response, "POST", "/v1/queues/orders/leases", "validation")
+        description = "POST /v1/queues/orders/leases?nonsense=1 with the body sent after the response"
+        response = Response.read_from(stream, description)
+        check_raw(client, response, "POST", "/v1/queues/orders/leases", "validation-failed")
         if response.headers.get("connection", "").lower() == "close":
             return
         with contextlib.suppress(OSError):
             stream.sendall(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        after = Response.read_from(stream, "GET /livez after it on the same connection")
-        assert after.status == 200, response
+        next_response = Response.read_from(stream, "GET /livez on the same connection")
+        assert next_response.status == 200, response
 
 
-def invalid_request_heads(client, node):
-    """Heads that no operation gets to see: too large, or no HTTP. The answer says that it ends."""
+def check_invalid_request_heads(client, node):
+    """An oversized or malformed request head is rejected before routing, with `Connection: close`."""
     get = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"
     fields = b"".join(b"x-%d: a\r\n" % n for n in range(200))
     for code, head in (
@@ -926,22 +930,22 @@ def invalid_request_heads(client, node):
         ("too-large", get + b"x-long: " + b"a" * (4 << 20) + b"\r\n\r\n"),
         ("too-large", get + fields + b"\r\n"),
         ("too-large", b"GET /" + b"a" * (70 << 10) + b" HTTP/1.1\r\nHost: localhost\r\n\r\n"),
-        ("malformed", b"what is this\r\n\r\n"),
-        ("malformed", b"\x16\x03\x01\x02\x00\x01\r\n\r\n"),
-        ("malformed", b"GET /livez HTTP/3.0\r\nHost: localhost\r\n\r\n"),
-        ("malformed", b"GET /a b HTTP/1.1\r\nHost: localhost\r\n\r\n"),
-        ("malformed", b"GET /\x01 HTTP/1.1\r\nHost: localhost\r\n\r\n"),
-        ("malformed", get + b"no field\r\n\r\n"),
-        ("malformed", get + b"a b: c\r\n\r\n"),
-        ("malformed", get + b"content-length: x\r\n\r\n"),
-        ("malformed", get + b"content-length: 1\r\ncontent-length: 2\r\n\r\n"),
-        ("malformed", get + b"transfer-encoding: none\r\n\r\n"),
+        ("malformed-request", b"what is this\r\n\r\n"),
+        ("malformed-request", b"\x16\x03\x01\x02\x00\x01\r\n\r\n"),
+        ("malformed-request", b"GET /livez HTTP/3.0\r\nHost: localhost\r\n\r\n"),
+        ("malformed-request", b"GET /a b HTTP/1.1\r\nHost: localhost\r\n\r\n"),
+        ("malformed-request", b"GET /\x01 HTTP/1.1\r\nHost: localhost\r\n\r\n"),
+        ("malformed-request", get + b"no field\r\n\r\n"),
+        ("malformed-request", get + b"a b: c\r\n\r\n"),
+        ("malformed-request", get + b"content-length: x\r\n\r\n"),
+        ("malformed-request", get + b"content-length: 1\r\ncontent-length: 2\r\n\r\n"),
+        ("malformed-request", get + b"transfer-encoding: none\r\n\r\n"),
     ):
         with node.connect(timeout=TIMEOUT) as stream:
             stream.sendall(head)
-            response = Response.read_from(stream, f"the head {head[:60]!r} of {len(head)} bytes")
+            response = Response.read_from(stream, f"request head {head[:60]!r} ({len(head)} bytes)")
         client.check_problem(response, None, "GET")
-        assert (response.code, response.status) == (code, HEADS[code]), response
+        assert (response.code, response.status) == (code, REQUEST_HEAD_CODES[code]), response
         assert response.headers.get("connection") == "close", response
         assert OPAQUE.fullmatch(response.headers.get("x-request-id", "")), response
 
@@ -960,116 +964,116 @@ def send_signal(node, number):
     os.kill(int((node.data_dir / "pid").read_text()), number)
 
 
-def cluster_errors(client, nodes):
-    """Errors that only a member of a cluster returns."""
-    until = functools.partial(wait_until, timeout=30, interval=0.2)
+def check_cluster_errors(client, nodes):
+    """Triggers the errors that only a multi-node cluster returns."""
+    eventually = functools.partial(wait_until, timeout=30, interval=0.2)
     client.use(nodes[0])
-    silent = nodes[0].connect()
-    silent.sendall(b"POST /v1/sessions HTTP/1.1\r\nHost: localhost\r\n"
-                   b"Content-Type: application/json\r\nContent-Length: 9\r\n\r\n{")
-    phrase = PHRASE.format("zoe")
-    client.ok(201, "POST", "/v1/users", {"username": "zoe", "password": phrase})
-    zoe, changes = basic("zoe", phrase), "/v1/cluster/layout/changes"
+    stalled = nodes[0].connect()
+    stalled.sendall(b"POST /v1/sessions HTTP/1.1\r\nHost: localhost\r\n"
+                    b"Content-Type: application/json\r\nContent-Length: 9\r\n\r\n{")
+    password = password_for("zoe")
+    client.ok(201, "POST", "/v1/users", {"username": "zoe", "password": password})
+    zoe, changes = basic("zoe", password), "/v1/cluster/layout/changes"
     ids = []
     for node in nodes:
         client.connect(node)
         ids.append(client.ok(200, "GET", "/v1/cluster", auth=zoe).json["node"])
     client.connect(nodes[0])
 
-    def change(status, kind, node, **more):
-        return client.ok(status, "POST", changes, {"kind": kind, "node": node, **more}, zoe)
+    def change(status, kind, node, **options):
+        return client.ok(status, "POST", changes, {"kind": kind, "node": node, **options}, zoe)
 
-    # The third has the only copy of something, and does not answer.
+    # Create queues until the third node holds the only replica of one, then make that node unreachable.
     for name in range(200):
         client.ok(201, "PUT", f"/v1/queues/single-{name}", {"replicas": 1}, zoe)
         if change(200, "remove", ids[2], dry_run=True).json["at_risk"]:
             break
     send_signal(nodes[2], signal.SIGSTOP)
-    lost = {"kind": "remove", "node": ids[2], "dry_run": True}
-    until("a node that has the only copy of a queue is missed",
-          lambda: client.call("POST", changes, lost, zoe).code == "would-lose-data")
-    client.problem("validation", "POST", changes, {"kind": "drain", "node": ids[2]}, zoe, "node")
+    remove = {"kind": "remove", "node": ids[2], "dry_run": True}
+    eventually("removing the unreachable node would lose data",
+               lambda: client.call("POST", changes, remove, zoe).code == "would-lose-data")
+    client.problem("validation-failed", "POST", changes, {"kind": "drain", "node": ids[2]}, zoe, "node")
     send_signal(nodes[2], signal.SIGCONT)
     drain = {"kind": "drain", "node": ids[2]}
-    until("it is heard of again", lambda: client.call("POST", changes, drain, zoe).status == 202)
-    rest = {"kind": "rest", "node": ids[0]}
-    client.problem("layout-changed", "POST", changes, rest, zoe)
+    eventually("the node is reachable again", lambda: client.call("POST", changes, drain, zoe).status == 202)
+    exclude = {"kind": "exclude", "node": ids[0]}
+    client.problem("layout-change-in-progress", "POST", changes, exclude, zoe)
     client.connect(nodes[2])
-    until("a drained node is no member",
-          lambda: client.call("GET", "/readyz").code == "not-a-member")
+    eventually("the drained node is no longer a member",
+               lambda: client.call("GET", "/readyz").code == "not-a-member")
     client.connect(nodes[0])
     layout = client.ok(200, "GET", "/v1/cluster/layout", auth=zoe).json
     assert "change" not in layout and {m["node"] for m in layout["members"]} == set(ids[:2]), (
-        f"the drained node is still there: {layout}")
-    # Of two members one is no majority.
+        f"the drained node is still in the layout: {layout}")
+    # One of two members is not a quorum.
     send_signal(nodes[1], signal.SIGKILL)
-    until("one of two is no majority",
-          lambda: client.call("PUT", "/v1/queues/late", {}, zoe).code == "not-enough-replicas")
-    silent.settimeout(BODY_SECONDS + TIMEOUT)
-    response = Response.read_from(silent, "POST /v1/sessions whose body does not come")
+    eventually("the cluster has lost its quorum",
+               lambda: client.call("PUT", "/v1/queues/late", {}, zoe).code == "not-enough-replicas")
+    stalled.settimeout(BODY_TIMEOUT_SECONDS + TIMEOUT)
+    response = Response.read_from(stalled, "POST /v1/sessions with an incomplete body")
     check_raw(client, response, "POST", "/v1/sessions", "body-timeout")
 
 
 def check_raw(client, response, method, path, code):
-    client.check_problem(response, client.row(method, path), method)
+    client.check_problem(response, client.match_operation(method, path), method)
     assert response.code == code, response
 
 
-def shutdown(client, node, auth):
-    """SIGTERM: waits end early, and a request that had begun learns that the node is not ready."""
+def check_shutdown(client, node, auth):
+    """After SIGTERM, long polls return early, and a /readyz request that is in progress gets `not-ready`."""
     client.ok(200, "GET", "/readyz")
     wait = json.dumps({"wait_seconds": 20}).encode()
     poll = (f"POST /v1/queues/orders/leases HTTP/1.1\r\nHost: localhost\r\nAuthorization: "
             f"{auth['authorization']}\r\nContent-Type: application/json\r\n"
             f"Content-Length: {len(wait)}\r\n\r\n").encode() + wait
-    half = b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n"
-    with node.connect(timeout=TIMEOUT) as waiting, node.connect(timeout=TIMEOUT) as open_one:
+    partial_head = b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n"
+    with node.connect(timeout=TIMEOUT) as waiting, node.connect(timeout=TIMEOUT) as probe:
         waiting.sendall(poll)
-        open_one.sendall(half)
-        wait_until("the long poll is waiting", lambda: node.metrics()["tertulia_receivers_waiting"] == 1, timeout=5)
+        probe.sendall(partial_head)
+        wait_until("the long poll is waiting", lambda: node.metrics()["tertulia_consumers_waiting"] == 1, timeout=5)
         signaled_at = time.monotonic()
         node.process.send_signal(signal.SIGTERM)
         response = Response.read_from(waiting, "a long poll while the node stops")
         assert response.status == 200 and (response.json or {}).get("messages") == [], response
         assert time.monotonic() - signaled_at <= 5, "a long poll does not return early while the node stops"
-        open_one.sendall(b"X-Request-Id: late\r\n\r\n")
-        response = Response.read_from(open_one, "GET /readyz while the node stops")
+        probe.sendall(b"X-Request-Id: late\r\n\r\n")
+        response = Response.read_from(probe, "GET /readyz while the node stops")
         check_raw(client, response, "GET", "/readyz", "not-ready")
     assert node.process.wait(TIMEOUT) == 0
 
 
-def test_every_documented_problem_code_is_provoked(sandbox):
+def test_every_documented_problem_code_is_triggered(sandbox):
     client = CheckingClient()
     node = sandbox.node(AUTH__REGISTRATION="open").start()
-    open_node_errors(client, node)
+    check_open_registration_errors(client, node)
     node.kill()
 
     password_file = sandbox.directory / "password"
-    password_file.write_text(PHRASE.format("root") + "\n")
+    password_file.write_text(password_for("root") + "\n")
     node = sandbox.node(AUTH__REGISTRATION="closed", AUTH__ADMIN_USERNAME="root",
-                        AUTH__ADMIN_PASSWORD_FILE=password_file, HTTP__MAX_BODY_BYTES=BODY_BYTES).start()
-    admin, receipt = closed_node_errors(client, node)
+                        AUTH__ADMIN_PASSWORD_FILE=password_file, HTTP__MAX_BODY_BYTES=MAX_BODY_BYTES).start()
+    admin, receipt = check_closed_registration_errors(client, node)
     node.kill()
     node.settings["STORE__RESERVE_BYTES"] = shutil.disk_usage(sandbox.directory).free + (1 << 40)
-    full_disk_errors(client, node.start(), admin, receipt)
+    check_full_disk_errors(client, node.start(), admin, receipt)
 
     nodes = start_dev_cluster(sandbox)
-    cluster_errors(client, nodes)
+    check_cluster_errors(client, nodes)
     nodes[0].process.terminate()
     nodes[0].process.wait(30)
-    # One member starts without the others, with the settings that `dev` left in its data directory.
-    alone = sandbox.node(nodes[0].port, DATA_DIR=nodes[0].data_dir)
-    del alone.settings["HTTP__LISTEN"]
-    alone.spawn()
-    wait_until("the node listens", lambda: alone.status("/readyz") == 503)
-    client.connect(alone)
+    # Start one member without its peers, using the settings that `dev` left in its data directory.
+    member = sandbox.node(nodes[0].port, DATA_DIR=nodes[0].data_dir)
+    del member.settings["HTTP__LISTEN"]
+    member.spawn()
+    wait_until("the node is listening", lambda: member.status("/readyz") == 503)
+    client.connect(member)
     client.problem("starting", "GET", "/readyz")
     assert sandbox.panics() == []
 
     pairs = {(it.id, code) for it in client.operations for status in it.responses for code in it.codes(status)}
-    documented = {code for _, code in pairs} | OUTSIDE.keys()
-    provoked = {code for _, code in client.provoked}
-    print(f"{len(provoked)} of {len(documented)} codes, {len(pairs & client.provoked)} of {len(pairs)} pairs")
-    print("not provoked:", *(f"{operation}:{code}" for operation, code in sorted(pairs - client.provoked)))
+    documented = {code for _, code in pairs} | ROUTING_CODES.keys()
+    triggered = {code for _, code in client.triggered}
+    print(f"{len(triggered)} of {len(documented)} codes, {len(pairs & client.triggered)} of {len(pairs)} pairs")
+    print("not triggered:", *(f"{operation}:{code}" for operation, code in sorted(pairs - client.triggered)))
     assert EXEMPT.keys() <= documented
-    assert provoked == documented - EXEMPT.keys()
+    assert triggered == documented - EXEMPT.keys()

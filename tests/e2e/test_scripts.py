@@ -1,4 +1,4 @@
-"""Runs the tests that are written in shell, because they show what a user types."""
+"""Runs the shell script tests. They are written in shell so that they use the same commands as a user would."""
 
 from pathlib import Path
 

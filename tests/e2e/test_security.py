@@ -7,7 +7,7 @@ from harness.load import add_victim_and_attacker
 
 
 def test_first_administrator_needs_local_access_or_the_setup_token(node):
-    """No client behind a proxy and no web page can become the first user. Access to the data directory is enough."""
+    """Proxied clients and web pages cannot register the first user without the setup token from the data directory."""
     user, file = {"username": "eve", "password": PASSWORD}, node.data_dir / "setup-token"
     form = ("content-type", "application/x-www-form-urlencoded")
     for field in (("x-forwarded-for", "203.0.113.9"), ("forwarded", "for=203.0.113.9"), ("host", "evil.test"),
@@ -15,19 +15,19 @@ def test_first_administrator_needs_local_access_or_the_setup_token(node):
                   ("cf-connecting-ip", "203.0.113.9"), ("host", "evil.test@localhost")):
         node.client().expect(403, "POST", "/v1/users", user, headers=[field])
         node.client().expect(403, "POST", "/registerUser", f"username=eve&password={PASSWORD}", headers=[field, form])
-    far = [("x-forwarded-for", "203.0.113.9")]
-    node.client().expect(401, "GET", "/metrics", headers=far)
-    assert os.stat(file).st_mode & 0o077 == 0, "others may read the setup token"
+    proxied = [("x-forwarded-for", "203.0.113.9")]
+    node.client().expect(401, "GET", "/metrics", headers=proxied)
+    assert os.stat(file).st_mode & 0o077 == 0, "other users can read the setup token"
     token = file.read_text()
-    assert token not in node.log(), "the log has the setup token"
-    assert node.client().expect(201, "POST", "/v1/users", user | {"setup_token": token}, headers=far)["roles"] == ["admin"]
-    node.client().expect(403, "POST", "/v1/users", user | {"username": "second", "setup_token": token}, headers=far)
+    assert token not in node.log(), "the setup token was logged"
+    assert node.client().expect(201, "POST", "/v1/users", user | {"setup_token": token}, headers=proxied)["roles"] == ["admin"]
+    node.client().expect(403, "POST", "/v1/users", user | {"username": "second", "setup_token": token}, headers=proxied)
     basic = ("authorization", basic_auth("eve", PASSWORD))
-    node.client().expect(200, "GET", "/metrics", headers=[basic, *far])
+    node.client().expect(200, "GET", "/metrics", headers=[basic, *proxied])
 
 
 def test_cookies_and_headers(node):
-    """The cookie works from the node's own pages only, and heads that proxies may read otherwise are refused."""
+    """The cookie works only for same-origin requests, and headers that a proxy could parse differently are rejected."""
     add_victim_and_attacker(node)
     login = node.client().request("POST", "/loginUser", {"username": "victim", "password": PASSWORD})
     assert login.status == 200
@@ -47,16 +47,16 @@ def test_cookies_and_headers(node):
 
 
 def test_quotas(node):
-    """An error names its quota, and only an administrator sees the use of quotas among the metrics."""
+    """An error names the quota that was exceeded, and only administrators see the quota usage metrics."""
     add_victim_and_attacker(node)
     node.client("victim").expect(200, "PATCH", "/v1/users/mallory", {"quotas": {"messages": 1}})
     send = ("POST", "/v1/queues/mallory/messages", {"messages": [{"body": "a"}]})
     node.client("mallory").expect(201, *send)
     assert node.client("mallory").expect(429, *send)["errors"][0]["field"] == "quotas.messages"
     assert node.client("victim").expect(200, "GET", "/v1/users/mallory")["usage"]["messages"] == 1
-    for user, sees in (("victim", True), ("mallory", False), (None, False)):
+    for user, is_visible in (("victim", True), ("mallory", False), (None, False)):
         series = 'tertulia_user_usage{user="mallory",quota="messages"} 1\n'
-        assert (series in node.client(user).expect(200, "GET", "/metrics")) == sees, user
+        assert (series in node.client(user).expect(200, "GET", "/metrics")) == is_visible, user
     node.client("victim").expect(200, "PATCH", "/v1/users/mallory", {"quotas": {"queues": 1}})
     assert "cuota queues" in node.client("mallory").expect(429, "POST", "/createQueue", {"nameQueue": "more"})["message"]
     node.client("victim").expect(200, "PATCH", "/v1/users/mallory", {"quotas": {"requests_per_second": 1}})

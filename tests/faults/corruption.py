@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Damages the files of one node at random, and checks that no message is lost, returns or is leased twice.
+"""Randomly corrupts one node's files and checks that no message is lost, resurrected or leased twice.
 
     tests/faults/corruption.py path/to/tertulia --faults 2000 --seed 1 --jobs 16 [--single]
 
-The exit code is 1 if a law is broken. docs/testing.md describes the rounds, the laws and how to repeat a failure.
+Exits with code 1 if an invariant is violated. docs/testing.md describes the rounds, the invariants and how to
+reproduce a failure.
 """
 
 import argparse
@@ -36,40 +37,41 @@ def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     add = parser.add_argument
     add("binary", type=Path)
-    add("--faults", type=int, default=100, help="plan rounds until they have this many faults")
+    add("--faults", type=int, default=100, help="minimum total number of faults to plan")
     add("--seed", type=int, default=1)
-    add("--jobs", type=int, default=4, help="deployments that run at the same time")
-    add("--single", action="store_true", help="test a one-node deployment instead of a cluster of three")
+    add("--jobs", type=int, default=4, help="number of deployments to run concurrently")
+    add("--single", action="store_true", help="test a single node instead of a three-node cluster")
     add("--rounds", type=int, nargs="+", metavar="NUMBER", help="run only these rounds of the seed")
-    add("--keep", type=Path, metavar="DIR", help="where to keep failed rounds; by default a new temporary directory")
-    add("--no-scrub", action="store_true", help="leave out the scrubber's settings, for a binary that lacks them")
+    add("--keep", type=Path, metavar="DIR", help="directory for artifacts of failed rounds (default: a new temporary one)")
+    add("--no-scrub", action="store_true", help="omit the scrubber settings, for binaries that do not support them")
     return parser.parse_args()
 
 
 class Campaign:
     def __init__(self, options):
         self.options, self.results, self.plans = options, [], queue.SimpleQueue()
-        self.keep = options.keep or Path(tempfile.gettempdir(), f"tertulia-corruption-{options.seed}-{os.getpid()}")
+        default_dir = Path(tempfile.gettempdir(), f"tertulia-corruption-{options.seed}-{os.getpid()}")
+        self.artifacts_dir = options.keep or default_dir
 
     def run(self):
         options = self.options
-        chosen = [plan_round(options.seed, number) for number in options.rounds or []]
-        for plan in chosen or plan_campaign(options.seed, options.faults):
+        selected = [plan_round(options.seed, number) for number in options.rounds or []]
+        for plan in selected or plan_campaign(options.seed, options.faults):
             self.plans.put(plan)
         with ThreadPoolExecutor(options.jobs) as pool:
             try:
-                for job in [pool.submit(self._work) for _ in range(options.jobs)]:
+                for job in [pool.submit(self._run_job) for _ in range(options.jobs)]:
                     job.result()
             finally:
                 interrupted.set()
 
-    def _work(self):
+    def _run_job(self):
         while not self.plans.empty() and not interrupted.is_set():
             with Sandbox(self.options.binary) as sandbox:
-                self._use_deployment(Deployment(sandbox, self.options.single, not self.options.no_scrub))
+                self._run_rounds(Deployment(sandbox, self.options.single, not self.options.no_scrub))
 
-    def _use_deployment(self, deployment):
-        """Runs rounds until one fails. A single node cannot repair itself, so it serves for one round only."""
+    def _run_rounds(self, deployment):
+        """Runs rounds until one fails. A single node cannot repair itself, so it is used for only one round."""
         workload, history = Workload(deployment), []
         while len(history) < (1 if self.options.single else ROUNDS_PER_CLUSTER):
             try:
@@ -80,11 +82,11 @@ class Campaign:
             started = time.monotonic()
             self._run_round(deployment, workload, result)
             self.results.append(result)
-            outcome = f"VIOLATION: {result.violation}" if result.violation else result.response
+            outcome = f"VIOLATION: {result.violation}" if result.violation else result.outcome
             print(f"round {result.plan.number}: {len(result.faults)} faults, {result.plan.state}, "
                   f"{time.monotonic() - started:.0f} s: {outcome}", file=sys.stderr, flush=True)
             if result.violation:
-                self._keep_evidence(deployment, history)
+                self._save_artifacts(deployment, history)
                 return
 
     def _run_round(self, deployment, workload, result):
@@ -101,14 +103,14 @@ class Campaign:
             result.violation = f"the round could not run: {traceback.format_exc()}"
         result.restarts = deployment.restarts
 
-    def _keep_evidence(self, deployment, history):
-        """Copies the logs and data directories, and writes down every round that this deployment has run."""
+    def _save_artifacts(self, deployment, history):
+        """Copies the logs and data directories, and records every round that this deployment has run."""
         for node in deployment.running:
             node.process.kill()
             node.process.wait()
-        directory = self.keep / f"round-{history[-1].plan.number}"
+        directory = self.artifacts_dir / f"round-{history[-1].plan.number}"
         shutil.rmtree(directory, ignore_errors=True)
-        self.keep.mkdir(parents=True, exist_ok=True)
+        self.artifacts_dir.mkdir(parents=True, exist_ok=True)
         subprocess.run(["cp", "-r", "--sparse=always", deployment.sandbox.directory, directory], check=True)
         flags = " --single" * self.options.single + " --no-scrub" * self.options.no_scrub
         numbers = " ".join(str(result.plan.number) for result in history)
@@ -131,7 +133,7 @@ def main():
         print_report(campaign.results, options.single)
     failed = [result for result in campaign.results if result.violation]
     for result in failed:
-        print(f"round {result.plan.number}: {result.violation}\n  see {campaign.keep}/round-{result.plan.number}")
+        print(f"round {result.plan.number}: {result.violation}\n  see {campaign.artifacts_dir}/round-{result.plan.number}")
     print(f"seed {options.seed}: {sum(len(result.faults) for result in campaign.results)} faults, {len(failed)} failed "
           f"rounds, {time.monotonic() - started:.0f} s, {sum(os.times()[:4]):.0f} s of CPU")
     return 1 if failed else 0

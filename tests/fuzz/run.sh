@@ -1,21 +1,21 @@
 #!/usr/bin/env bash
-# Looks for bytes that break a law: so many seconds for each reader, or for those that are named.
+# Searches for inputs that violate an invariant. Fuzzes each given target (default: all) for SECONDS (default 60).
 #
-#   tests/fuzz/run.sh [SECONDS] [READER...]
+#   tests/fuzz/run.sh [SECONDS] [TARGET...]
 #
-# Needs `cargo install cargo-fuzz` and a C++ compiler. What it finds lies in tests/fuzz/artifacts; what it
-# learns, in tests/fuzz/corpus, where the next run goes on.
+# Requires `cargo install cargo-fuzz` and a C++ compiler. Failing inputs are written to tests/fuzz/artifacts. The
+# corpus is saved in tests/fuzz/corpus, and the next run continues from it.
 set -eu
 cd "$(dirname "$0")/../.."
 seconds=${1:-60}
 [ $# -eq 0 ] || shift
 [ $# -gt 0 ] || set -- $(ls tests/fuzz/seeds)
-# Without a sanitizer, which needs a nightly compiler: the broker has no unsafe code.
+# Sanitizers are disabled because they require a nightly compiler and the broker has no unsafe code.
 cargo fuzz build --fuzz-dir tests/fuzz --sanitizer none
-for reader; do
-  echo "==> $reader"
-  mkdir -p "tests/fuzz/corpus/$reader"
-  cargo fuzz run --fuzz-dir tests/fuzz --sanitizer none "$reader" \
-    "tests/fuzz/corpus/$reader" "tests/fuzz/seeds/$reader" -- \
+for target; do
+  echo "==> $target"
+  mkdir -p "tests/fuzz/corpus/$target"
+  cargo fuzz run --fuzz-dir tests/fuzz --sanitizer none "$target" \
+    "tests/fuzz/corpus/$target" "tests/fuzz/seeds/$target" -- \
     -max_total_time="$seconds" -print_final_stats=1 -verbosity=0
 done

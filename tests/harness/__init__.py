@@ -1,4 +1,4 @@
-"""Runs real Tertulia nodes for the end-to-end tests and the benchmarks. Needs Linux and the standard library.
+"""Runs real Tertulia nodes for the end-to-end tests and the benchmarks. Requires Linux and only the standard library.
 
 A `Sandbox` owns a temporary directory, a range of ports and every process started in it. It creates a `Node` or a
 `Cluster`, and a node creates a `Client`. `wait_until` is the only polling loop.

@@ -1,4 +1,4 @@
-"""An HTTPS client that hides nothing: it follows no redirects and, by default, retries no requests."""
+"""A minimal HTTPS client that does not follow redirects and, by default, does not retry requests."""
 
 import base64
 import contextlib
@@ -12,18 +12,18 @@ from pathlib import Path
 from .waiting import wait_until
 
 NETWORK_ERRORS = (OSError, http.client.HTTPException)
-# A node closes a connection after 75 idle seconds. The client reconnects well before that.
+# A node closes a connection that has been idle for 75 seconds. The client reconnects well before that.
 MAX_IDLE_SECONDS = 30
 RETRY_TIMEOUT_SECONDS = 90
 
 
 def basic_auth(username, password):
-    """The value of an Authorization header."""
+    """Returns the Authorization header value for HTTP Basic authentication."""
     return "Basic " + base64.b64encode(f"{username}:{password}".encode()).decode()
 
 
 def tls_context(ca_file, alpn=None):
-    """A TLS context that trusts only `ca_file`."""
+    """Returns a TLS context that trusts only `ca_file`."""
     return _cached_tls_context(Path(ca_file).read_text(), alpn)
 
 
@@ -66,9 +66,9 @@ class Response:
 class Client:
     """Sends requests to a port on this machine.
 
-    By default each request has its own connection, so the client survives restarts and threads may share it.
-    `keep_alive` reuses one connection. `source` is the local address. With `retry_interval`, `expect` repeats a
-    request that gets 429 or 503 after that many seconds.
+    By default each request uses a new connection, so the client survives node restarts and can be shared between
+    threads. `keep_alive` reuses one connection. `source` is the local address to bind. If `retry_interval` is set,
+    `expect` retries a request that returns 429 or 503 after that many seconds.
     """
 
     def __init__(self, port, ca_file, authorization=None, *, keep_alive=False, source=None, timeout=20,
@@ -82,7 +82,7 @@ class Client:
                                            source_address=self.source and (self.source, 0))
 
     def connect(self):
-        """Connects now and never reconnects: if the node closes the connection, the next request fails."""
+        """Connects immediately and disables reconnection: if the node closes the connection, the next request fails."""
         self.keep_alive, self._connection = True, self._new_connection()
         self._connection.connect()
         self._connection.auto_open = False
@@ -95,7 +95,7 @@ class Client:
     def send(self, method, path, body=None, headers=(), chunked=False):
         """Sends a request and returns its connection, for a caller that reads the response later or as a stream.
 
-        A body of bytes or str is sent as it is, any other as JSON. A header whose value is None is omitted.
+        A bytes or str body is sent unchanged, and any other body as JSON. Headers whose value is None are omitted.
         """
         if self.keep_alive:
             connection = self._connection = self._connection or self._new_connection()
@@ -123,7 +123,7 @@ class Client:
         return response
 
     def expect(self, status, method, path, body=None, headers=()):
-        """Sends a request and checks its status, a number or a range. Returns the body, parsed if it is JSON."""
+        """Sends a request and asserts its status (a number or a range). Returns the body, parsed if it is JSON."""
         __tracebackhide__ = True
         response = None
 

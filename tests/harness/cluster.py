@@ -32,7 +32,7 @@ class Cluster:
     def spawn_extra_node(self, **settings):
         """Starts a node that contacts the cluster, but is not a member until it joins."""
         node = self._create_node(**settings)
-        # A seed list includes the node itself, and has as many entries as `bootstrap_expect` says.
+        # A seed list includes the node itself, and has exactly `bootstrap_expect` entries.
         node.settings["CLUSTER__SEEDS"] = _seeds([*self.nodes[:self.settings["CLUSTER__BOOTSTRAP_EXPECT"] - 1], node])
         return node.spawn()
 

@@ -1,4 +1,4 @@
-"""Just enough HTTP/2 to misbehave: frames are written by hand, and responses are never read."""
+"""A minimal HTTP/2 client for simulating abusive clients. It writes raw frames and never reads responses."""
 
 import struct
 
@@ -12,12 +12,12 @@ def frame(kind, flags, stream, payload=b""):
 
 
 def header_block(method, path, headers=()):
-    """A request's headers in HPACK, as literals only."""
+    """Encodes a request's headers in HPACK, using only literals."""
     def literal(value):
-        length, rest = bytearray([min(len(value), 127)]), len(value) - 127
-        while rest >= 0:
-            length.append(rest % 128 | (128 if rest >= 128 else 0))
-            rest = rest // 128 if rest >= 128 else -1
+        length, remainder = bytearray([min(len(value), 127)]), len(value) - 127
+        while remainder >= 0:
+            length.append(remainder % 128 | (128 if remainder >= 128 else 0))
+            remainder = remainder // 128 if remainder >= 128 else -1
         return bytes(length) + value.encode()
     fields = [(":method", method), (":scheme", "https"), (":authority", "localhost"), (":path", path), *headers]
     return b"".join(b"\0" + literal(name) + literal(value) for name, value in fields)

@@ -1,4 +1,4 @@
-"""Preparing a node for the tests and benchmarks that measure its memory under load."""
+"""Setup helpers for the tests and benchmarks that measure a node's memory under load."""
 
 import contextlib
 import resource
@@ -14,17 +14,17 @@ def raise_open_file_limit():
 
 
 def add_victim_and_attacker(node):
-    """Registers `victim`, the administrator, and `mallory`. Each gets a queue with the user's name."""
+    """Registers the users `victim` (the administrator) and `mallory`, each with a queue of the same name."""
     for user in ("victim", "mallory"):
         node.register(user).expect(201, "PUT", f"/v1/queues/{user}", {"max_message_bytes": 16 * MIB})
     return node
 
 
 def let_memory_settle(node):
-    """Gives the allocator up to three seconds to return the memory used for password hashing. It need not."""
+    """Waits up to three seconds for the allocator to release password hashing memory. A timeout is not an error."""
     def has_settled():
         node.admin.expect(200, "GET", "/v1/users/me")
         return node.memory() <= 100 * MIB
     with contextlib.suppress(AssertionError):
-        wait_until("memory is returned", has_settled, timeout=3, interval=0.1)
+        wait_until("memory is released", has_settled, timeout=3, interval=0.1)
     node.admin.expect(200, "GET", "/v1/users/me")

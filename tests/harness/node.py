@@ -18,7 +18,7 @@ class Node:
     """A node that can be stopped and restarted. Create it with `Sandbox.node`.
 
     `settings` are environment variables without the prefix `TERTULIA_`; a change applies at the next start.
-    `tokens` has the session token of each user created by `register`.
+    `tokens` holds the session token of each user created by `register`.
     """
 
     def __init__(self, sandbox, name, port, settings):
@@ -30,7 +30,7 @@ class Node:
         self.process, self.tokens = None, {}
 
     def environment(self):
-        """The node's whole environment. It inherits no settings from the calling shell."""
+        """Returns the node's complete environment. No settings are inherited from the calling shell."""
         inherited = {name: os.environ[name] for name in ("PATH", "RUST_BACKTRACE") if name in os.environ}
         return inherited | {f"TERTULIA_{name}": str(value) for name, value in self.settings.items()}
 
@@ -48,7 +48,7 @@ class Node:
         return self
 
     def status(self, path, user=None):
-        """The status of a GET request, or None if the node is not listening yet. Fails if the process has exited."""
+        """Returns the status of a GET request, or None if the node is not listening yet. Fails if it has exited."""
         self._check_running()
         try:
             return self.client(user).request("GET", path).status
@@ -73,13 +73,13 @@ class Node:
     def kill(self):
         """Sends SIGKILL and checks that the node was still running."""
         self.process.kill()
-        assert self.process.wait() == -signal.SIGKILL, f"{self.name} had exited with {self.process.returncode}"
+        assert self.process.wait() == -signal.SIGKILL, f"{self.name} had already exited with {self.process.returncode}"
 
     def authorization(self, user):
         return f"Bearer {self.tokens[user]}"
 
     def client(self, user=None, **options):
-        """A `Client` that is logged in as `user`, or anonymous."""
+        """Returns a `Client` that is logged in as `user`, or anonymous."""
         return Client(self.port, self.ca_file, user and self.authorization(user), **options)
 
     @property
@@ -98,7 +98,7 @@ class Node:
         return self.client(**options).expect(201, "POST", "/v1/sessions", {"username": user, "password": PASSWORD})["token"]
 
     def connect(self, tls=True, alpn=None, source="127.0.0.1", port=None, timeout=20):
-        """A socket for tests that write their own bytes. Unless they close it, it stays open until teardown."""
+        """Opens a socket for tests that write raw bytes. It stays open until teardown unless the test closes it."""
         stream = socket.create_connection(("127.0.0.1", port or self.port), timeout, (source, 0))
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if tls:
@@ -106,7 +106,7 @@ class Node:
         return self.sandbox.cleanup.enter_context(stream)
 
     def metrics(self, user=None):
-        """The value of each series that `user` may see, by name with labels."""
+        """Returns the value of each series visible to `user`, keyed by name and labels."""
         lines = self.client(user).expect(200, "GET", "/metrics").splitlines()
         samples = (line.rsplit(" ", 1) for line in lines if line and not line.startswith("#"))
         return {series: float(value) for series, value in samples}
@@ -116,11 +116,11 @@ class Node:
 
     def wait_for_metric(self, prefix, minimum, user=None):
         """Waits until the series that start with `prefix` add up to at least `minimum`."""
-        wait_until(lambda: f"{prefix} reaches {minimum}; it is {self.metric_sum(prefix, user)}",
+        wait_until(lambda: f"{prefix} reaches {minimum} (currently {self.metric_sum(prefix, user)})",
                    lambda: self.metric_sum(prefix, user) >= minimum)
 
     def memory(self, field="VmRSS"):
-        """Resident memory in bytes, or its peak with `VmHWM`."""
+        """Returns the resident memory in bytes, or its peak if `field` is `VmHWM`."""
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         return int(re.search(rf"{field}:\s*(\d+)", status)[1]) * 1024
 
@@ -129,5 +129,5 @@ class Node:
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def log(self):
-        """Standard output and standard error of all runs of this node."""
+        """Returns the combined stdout and stderr of all runs of this node."""
         return self.sandbox.log(self.name)

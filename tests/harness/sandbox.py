@@ -36,34 +36,34 @@ class Sandbox:
         self.cleanup.close()
 
     def allocate_ports(self, nodes=1):
-        """The first of `nodes` times ten unused ports."""
+        """Allocates ten consecutive ports for each of `nodes` nodes, and returns the first port."""
         port = self._next_port
         self._next_port += nodes * PORTS_PER_NODE
         assert self._next_port < self.first_port + PORTS_PER_SANDBOX, "the sandbox has no ports left"
         return port
 
     def node(self, port=None, **settings):
-        """A `Node` that has not been started."""
+        """Creates a `Node` without starting it."""
         self._node_count += 1
         return Node(self, f"node-{self._node_count}", port or self.allocate_ports(), settings)
 
     def cluster(self, size=3, **settings):
-        """A `Cluster` that has not been started."""
+        """Creates a `Cluster` without starting it."""
         return Cluster(self, size, settings)
 
     def spawn(self, name, command, env=None, output=None, cwd=None):
-        """Starts a process in a session of its own. Its output goes to the log `name`, unless `output` is given."""
+        """Starts a process in a new session. Its output goes to the log `name`, unless `output` is given."""
         with open(self.directory / f"{name}.log", "ab") as log:
             process = subprocess.Popen(command, env=env, cwd=cwd or self.directory, stdin=subprocess.DEVNULL,
                                        stdout=output or log, stderr=subprocess.STDOUT, start_new_session=True)
-        # The id of a process that has been waited for may belong to another process by now.
+        # Skip a process that has been reaped, because its pid may have been reused.
         self.cleanup.callback(lambda: process.returncode is None and _kill_session(process))
         return process
 
     def run(self, name, command, timeout, env=(), cwd=None):
-        """Runs a command to its end, with `env` added to the environment, and kills what it leaves behind.
+        """Runs a command to completion, with `env` added to the environment, and kills any leftover processes.
 
-        Returns the exit code and the number of processes left behind.
+        Returns the exit code and the number of leftover processes.
         """
         process = self.spawn(name, command, os.environ | {"TMPDIR": str(self.directory)} | dict(env), cwd=cwd)
         process.wait(timeout)
@@ -80,7 +80,7 @@ class Sandbox:
         return (self.directory / f"{name}.log").read_text(errors="replace")
 
     def logs(self):
-        """The output of every process so far, by name."""
+        """Returns the output so far of every process, keyed by name."""
         return {path.stem: self.log(path.stem) for path in sorted(self.directory.glob("*.log"))}
 
     def panics(self):
@@ -93,7 +93,7 @@ def exit_on_sigterm():
 
 
 def _reserve_port_range():
-    """The first port of a free range, and a socket on its last port that locks the range against other processes."""
+    """Returns the first port of a free range, and a socket bound to its last port that acts as a cross-process lock."""
     for first in PORTS[::PORTS_PER_SANDBOX]:
         last = first + PORTS_PER_SANDBOX - 1
         with contextlib.suppress(OSError), contextlib.ExitStack() as on_error:
@@ -107,7 +107,7 @@ def _reserve_port_range():
 
 
 def _kill_session(leader):
-    """Kills a process and everything that it started. Returns the number of processes killed."""
+    """Kills every process in the session of `leader`. Returns the number of processes killed."""
     killed = 0
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Waiting for conditions and for threads."""
+"""Helpers for polling conditions and running threads."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -7,9 +7,9 @@ TIMEOUT_SECONDS = 25
 
 
 def wait_until(description, condition, timeout=TIMEOUT_SECONDS, interval=0.05):
-    """Polls `condition` until it returns a true value, and returns that value. Times are in seconds.
+    """Polls `condition` until it returns a truthy value, and returns that value. Times are in seconds.
 
-    Raises an AssertionError at the deadline. `description` is a string, or a function that returns one then.
+    Raises an AssertionError on timeout. `description` is a string, or a function that is called to build it.
     """
     __tracebackhide__ = True
     deadline = time.monotonic() + timeout

@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# Chaos on three hosts made of this machine: each node in a network namespace of its own, joined by a
-# bridge in a fourth, where the clients are and the faults are made. As root, on Linux with ip, nft
-# and libfaketime (Debian: iproute2 nftables faketime).
+# Runs chaos tests on three emulated hosts. Each node has its own network namespace. A fourth namespace holds the
+# bridge that connects them, runs the clients and injects the faults. Requires root on Linux, and ip, nft, jq and
+# libfaketime (Debian: iproute2 nftables jq faketime).
 #
 #   tests/faults/chaos/netns.sh RESULTS [SECONDS [LANES]]
 #
-# Runs each workload under each kind of fault for SECONDS (20), LANES cells at once (1), and appends a line
-# of JSON about each to RESULTS. Run again, it goes on where it was ended. CHAOS_ONLY=WORDS runs those cells
-# alone whose workload and fault have all these words; CHAOS_GROWN=1 begins each cell with a node that was
-# born alone and has taken the two others in.
+# Runs each workload under each kind of fault for SECONDS (default 20), with LANES combinations in parallel
+# (default 1). Each combination appends one line of JSON to RESULTS, and a rerun skips those already in that file.
+#
+# CHAOS_ONLY='TERM...' runs only the combinations whose workload and fault names contain every term.
+# CHAOS_GROWN=1 starts each cluster as a single node, and then adds the other two nodes.
 set -eu -o pipefail
-results=$(realpath "${1:?the file of results}")
+results=$(realpath "${1:?missing path of the results file}")
 cd "$(dirname "$0")/../../.."
 for tool in ip nft jq; do
   command -v $tool >/dev/null || { echo "netns: $tool is missing" >&2; exit 1; }
@@ -20,23 +21,23 @@ test=$(cargo test --release --test chaos --no-run --message-format=json |
 
 export TMPDIR
 TMPDIR=$(mktemp -d)
-# Where the power goes only what was synced is to be there: the kernel writes nothing by itself.
+# Periodic kernel writeback is disabled below, so that only synced data survives a simulated power loss.
 writeback=/proc/sys/vm/dirty_writeback_centisecs
-before=$(cat $writeback)
+saved_writeback=$(cat $writeback)
 namespaces() { ip netns list | awk '/^tertulia-/ { print $1 }'; }
-clean() {
+cleanup() {
   local name
-  echo "$before" >$writeback
+  echo "$saved_writeback" >$writeback
   for name in $(namespaces); do ip netns pids "$name" | xargs -r kill -9 || true; done
   findmnt -rno TARGET | grep -F "$TMPDIR/" | xargs -r umount -l || true
   for name in $(namespaces); do ip netns del "$name" || true; done
   rm -rf "$TMPDIR"
 }
-trap clean EXIT
+trap cleanup EXIT
 trap 'exit 130' INT TERM
 
-# Three hosts and what joins them.
-join() {
+# Creates the namespaces for three hosts and the bridge that connects them.
+create_network() {
   local prefix=tertulia-$1 host
   ip netns add $prefix-lan
   lan() { ip netns exec $prefix-lan "$@"; }
@@ -56,12 +57,12 @@ join() {
 
 echo 0 >$writeback
 export CHAOS_RESULTS=$results CHAOS_SECONDS=${2:-20} CHAOS_LANES=${3:-1}
-running=()
+pids=()
 for ((lane = 0; lane < CHAOS_LANES; lane++)); do
-  join $lane
+  create_network $lane
   CHAOS_LANE=$lane ip netns exec tertulia-$lane-lan "$test" --exact cells::cells --nocapture &
-  running+=($!)
+  pids+=($!)
 done
 failed=0
-for lane in "${running[@]}"; do wait "$lane" || failed=1; done
+for pid in "${pids[@]}"; do wait "$pid" || failed=1; done
 exit $failed

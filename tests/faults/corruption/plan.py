@@ -1,4 +1,4 @@
-"""What each round does. A plan depends only on the seed and the round's number."""
+"""Generates the plan for each round. A plan depends only on the seed and the round number."""
 
 import itertools
 import random
@@ -9,27 +9,27 @@ KILLED, STOPPED, RUNNING = "killed", "stopped", "running"
 TABLES, JOURNAL, BALLAST, MEMBER = "store/tables.redb", "store/journal", "store/ballast", "member"
 MINOR_FILES = [BALLAST, "ca.pem", "pid"]
 
-# The files that one round may damage, and the weight of such rounds. Damage to the journal often costs the whole
-# store, which would hide the response to other faults. Losing both `member` and the store needs an operator.
+# The sets of files that a round may corrupt, with their weights. Journal corruption often invalidates the entire
+# store, which would mask the effect of other faults. Losing both `member` and the store requires manual recovery.
 TARGETS = [([TABLES], 48), ([JOURNAL], 30), ([TABLES, JOURNAL] * 4 + MINOR_FILES, 16), ([MEMBER] * 2 + MINOR_FILES, 6)]
-SINGLE_FAULT_SHARE = 0.4
-TRUNCATION_SHARE = 0.15
+SINGLE_FAULT_FRACTION = 0.4
+TRUNCATION_FRACTION = 0.15
 
 
 @dataclass(frozen=True)
 class Plan:
     seed: int
     number: int
-    state: str  # of the node while its files are damaged
-    faults: list  # pairs of kind and file
-    has_outage: bool  # another node misses a part of the workload
+    state: str  # the node's state while its files are corrupted
+    faults: list  # (kind, file) pairs
+    has_outage: bool  # another node misses part of the workload
     drains_degraded: bool  # another node is down during the drain
-    scrubs_first: bool  # otherwise the drain may be the first to read the damage
+    scrubs_first: bool  # otherwise the drain may be the first to read the corrupt data
     restarts_first: bool  # a running node loses its caches before the drain
 
     @property
-    def may_hide_damage(self):
-        """Whether damage can outlast the drain, because it is never read or a cache covers it."""
+    def may_hide_corruption(self):
+        """Whether corruption can go undetected by the drain, because the data is never read or is served from a cache."""
         return not self.scrubs_first or (self.state == RUNNING and not self.restarts_first)
 
     def random(self, purpose):
@@ -46,17 +46,17 @@ def plan_round(seed, number):
 
 def _plan_faults(rng):
     [files] = rng.choices(*zip(*TARGETS))
-    count = 1 if rng.random() < SINGLE_FAULT_SHARE else rng.randint(3, 13)
+    count = 1 if rng.random() < SINGLE_FAULT_FRACTION else rng.randint(3, 13)
     # The other files have a single page, or only zeros, so there is nothing to swap.
     faults = [(rng.choice([FLIP, FLIP, ZERO] + [SWAP] * (file in (TABLES, JOURNAL))), file)
               for file in rng.choices(files, k=count)]
-    if rng.random() < TRUNCATION_SHARE:
+    if rng.random() < TRUNCATION_FRACTION:
         faults = [*faults[1:3], (TRUNCATE, faults[0][1])]
     return faults
 
 
 def plan_campaign(seed, fault_count):
-    """The first rounds of a seed that have at least `fault_count` faults."""
+    """Yields a seed's rounds in order until they total at least `fault_count` faults."""
     for number in itertools.count():
         if fault_count <= 0:
             return

@@ -1,32 +1,32 @@
-"""The campaign's tables."""
+"""Prints the campaign's results as tables."""
 
 from collections import Counter, defaultdict
 
 from .plan import JOURNAL, TABLES
-from .rounds import CLUSTER_RESPONSES, SINGLE_RESPONSES
+from .rounds import CLUSTER_OUTCOMES, SINGLE_OUTCOMES
 
 CLUSTER_LEGEND = """\
-Each fault counts under the largest repair of its round: nothing visible, a local repair from a second copy, messages
-or queues copied from peers, or the whole store replaced. restarted: the process exited and was started again.
+Each fault is counted under the largest repair in its round: nothing visible, a local repair from a second copy,
+messages or queues copied from peers, or the entire store replaced. restarted: the process exited and was restarted.
 unavailable: a queue could not be drained while another node was down (G19)."""
 SINGLE_LEGEND = """\
-Each fault counts under the outcome of its round: nothing visible, a local repair from a second copy, damage reported
-without or with a loss, an exit with an error that names the damage, or an unreported loss at the journal's tail."""
+Each fault is counted under the outcome of its round: nothing visible, a local repair from a second copy, reported
+corruption without or with data loss, an exit with a corruption error, or an unreported loss at the journal's tail."""
 
 
 def print_report(results, is_single):
-    columns = ["faults", *(SINGLE_RESPONSES if is_single else [*CLUSTER_RESPONSES, "restarted", "unavailable"]),
+    columns = ["faults", *(SINGLE_OUTCOMES if is_single else [*CLUSTER_OUTCOMES, "restarted", "unavailable"]),
                "violations"]
     print(f"\nAll {len(results)} rounds\n\n{_table(results, columns)}")
-    alone = [result for result in results if len(result.faults) == 1]
-    print(f"\nThe {len(alone)} rounds with one fault\n\n{_table(alone, columns)}")
+    single_fault = [result for result in results if len(result.faults) == 1]
+    print(f"\nThe {len(single_fault)} rounds with one fault\n\n{_table(single_fault, columns)}")
     print(f"\n{SINGLE_LEGEND if is_single else CLUSTER_LEGEND}\n")
 
 
 def _table(results, columns):
     rows = defaultdict(Counter)
     for result in results:
-        counts = {"faults": 1, result.response: 1, "restarted": result.restarts > 0,
+        counts = {"faults": 1, result.outcome: 1, "restarted": result.restarts > 0,
                   "unavailable": result.was_unavailable, "violations": result.violation is not None}
         for fault in result.faults:
             file = fault.file.removeprefix("store/") if fault.file in (TABLES, JOURNAL) else "other"

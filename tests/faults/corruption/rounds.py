@@ -1,33 +1,36 @@
-"""One round: a workload, faults, and the laws."""
+"""Runs one round: applies a workload, injects faults and checks the invariants."""
 
 import re
 import subprocess
 import time
 from dataclasses import dataclass, field
 
-from . import damage
-from .deployment import HOLES, PAST_DAMAGE, STREAMS_DAMAGED, TIMEOUT_SECONDS, Exited
+from . import injection
+from .deployment import CORRUPT_MESSAGES, CORRUPT_STREAMS, PAST_CORRUPTION, TIMEOUT_SECONDS, Exited
 from .plan import JOURNAL, RUNNING, STOPPED, TABLES, Plan
-from .workload import Unavailable, Violation, WrongBytes
+from .workload import CorruptPayload, Unavailable, Violation
 
-# How long a drain is retried before the round looks for damage that explains its failure.
+# How long a drain is retried before the round looks for corruption that explains the failure.
 DEGRADED_DRAIN_SECONDS = 5
-# The same for one queue of a single node, if the node has reported no damage so far.
+# How long the drain of one queue is retried on a single node that has not reported corruption yet.
 SINGLE_DRAIN_SECONDS = 20
-SNAPSHOT = "damaged-data"
-DAMAGE_IN_LOG = rf"(?m)^(?!.*{PAST_DAMAGE}).*(WARN|ERROR|tertulia:).*damaged"
+SNAPSHOT = "corrupt-data"
+CORRUPTION_IN_LOG = rf"(?m)^(?!.*{PAST_CORRUPTION}).*(WARN|ERROR|tertulia:).*corrupt"
+# "skipped a corrupt stream row" is excluded because it does not imply that a queue is repaired.
+CORRUPT_QUEUE_IN_LOG = r"corrupt queue or topic|queue or topic (is|marked as) corrupt|corrupt stream(?! row)"
+CORRUPT_MESSAGE_IN_LOG = r"corrupt message"
 
-NOTHING, COPY_USED, MESSAGES, QUEUES, REPLACED = "nothing", "local repair", "messages", "queues", "store"
-REPORTED, REPORTED_LOSS, REFUSED, TAIL_LOST = "reported", "reported loss", "exit", "tail lost"
-CLUSTER_RESPONSES = [NOTHING, COPY_USED, MESSAGES, QUEUES, REPLACED]
-SINGLE_RESPONSES = [NOTHING, COPY_USED, REPORTED, REPORTED_LOSS, REFUSED, TAIL_LOST]
+NOTHING, LOCAL_REPAIR, MESSAGES, QUEUES, REPLACED = "nothing", "local repair", "messages", "queues", "store"
+REPORTED, REPORTED_LOSS, EXITED, TAIL_LOST = "reported", "reported loss", "exit", "tail lost"
+CLUSTER_OUTCOMES = [NOTHING, LOCAL_REPAIR, MESSAGES, QUEUES, REPLACED]
+SINGLE_OUTCOMES = [NOTHING, LOCAL_REPAIR, REPORTED, REPORTED_LOSS, EXITED, TAIL_LOST]
 
 
 @dataclass
 class Result:
     plan: Plan
     faults: list = field(default_factory=list)
-    response: str | None = None
+    outcome: str | None = None
     restarts: int = 0
     was_unavailable: bool = False  # while another node was down, which G19 allows
     violation: str | None = None
@@ -39,11 +42,11 @@ class Round:
         self.victim, self.rng = deployment.victim, result.plan.random("workload")
 
     def inject(self):
-        """Damages the node in the planned state. Afterwards its process has been started, but may not be ready."""
-        self.deployment.begin_round()
+        """Puts the node in the planned state and corrupts its files. On return, it is started but may not be ready."""
+        self.deployment.start_round()
         if self.plan.state != RUNNING:
             self.deployment.stop(self.victim, is_clean=self.plan.state == STOPPED)
-        self.result.faults = damage.inject(self.victim.data_dir, self.plan.faults, self.plan.random("faults"))
+        self.result.faults = injection.inject(self.victim.data_dir, self.plan.faults, self.plan.random("faults"))
         self._take_snapshot()
         if self.plan.state != RUNNING:
             self.deployment.start(self.victim, scrubs=self.plan.scrubs_first)
@@ -51,7 +54,7 @@ class Round:
     def _take_snapshot(self):
         snapshot = self.deployment.sandbox.directory / SNAPSHOT
         snapshot.mkdir(exist_ok=True)
-        # A running node may move its store away at any moment, so this can fail.
+        # A running node may move its store aside at any time, so this can fail.
         files = [self.victim.data_dir / name for name in (TABLES, JOURNAL)]
         subprocess.run(["cp", "--sparse=always", *files, snapshot], stderr=subprocess.DEVNULL)
 
@@ -62,8 +65,8 @@ class Round:
     def has_logged(self, pattern, start=0):
         return bool(re.search(pattern, self.deployment.round_log()[start:]))
 
-    def local_response(self):
-        return COPY_USED if self.has_logged(DAMAGE_IN_LOG) else NOTHING
+    def local_outcome(self):
+        return LOCAL_REPAIR if self.has_logged(CORRUPTION_IN_LOG) else NOTHING
 
 
 class ClusterRound(Round):
@@ -77,25 +80,25 @@ class ClusterRound(Round):
             self.restart_victim()
             self._recover()
         self._drain()
-        if self.plan.may_hide_damage:
-            # Otherwise it would be attributed to the next round.
+        if self.plan.may_hide_corruption:
+            # Expose any latent corruption now, so that it is not attributed to the next round.
             self.deployment.wait_until_healthy()
             self.restart_victim()
             self._recover()
         new_id = self.deployment.wait_until_healthy()
         self.workload.drain(self.rng.choice(self.deployment.others), TIMEOUT_SECONDS)
-        self.result.response = REPLACED if new_id != old_id else self._repair_response()
+        self.result.outcome = REPLACED if new_id != old_id else self._repair_outcome()
 
     def _prepare(self):
-        """Runs the workload. Returns the id of the node that will be damaged."""
+        """Runs the workload. Returns the id of the node that will be corrupted."""
         self.workload.run(self.rng.choice(self.deployment.nodes), self.rng)
-        absent, present = self.rng.sample(self.deployment.others, 2)
+        offline, online = self.rng.sample(self.deployment.others, 2)
         if self.plan.has_outage:
-            self.deployment.stop(absent, is_clean=self.rng.random() < 0.5)
-        self.workload.run(self.rng.choice([self.victim, present]), self.rng)
+            self.deployment.stop(offline, is_clean=self.rng.random() < 0.5)
+        self.workload.run(self.rng.choice([self.victim, online]), self.rng)
         if self.plan.has_outage:
-            self.deployment.start(absent)
-            self.workload.synchronize(absent)
+            self.deployment.start(offline)
+            self.workload.synchronize(offline)
         return self.deployment.wait_until_healthy()
 
     def _recover(self, scrubs=True):
@@ -105,32 +108,32 @@ class ClusterRound(Round):
 
     def _drain(self):
         if self.plan.drains_degraded:
-            absent, log_start = self.rng.choice(self.deployment.others), len(self.deployment.round_log())
-            self.deployment.stop(absent, is_clean=self.rng.random() < 0.5)
+            offline, log_start = self.rng.choice(self.deployment.others), len(self.deployment.round_log())
+            self.deployment.stop(offline, is_clean=self.rng.random() < 0.5)
             self._drain_degraded(log_start)
-            self.deployment.start(absent)
+            self.deployment.start(offline)
         if not self.plan.drains_degraded or self.result.was_unavailable:
             self.workload.drain(self.victim, TIMEOUT_SECONDS)
 
     def _drain_degraded(self, log_start):
-        """With a node down, a queue may be unavailable only if damage has come to light since then (G19)."""
+        """A queue may be unavailable only if the victim has found corruption since the other node went down (G19)."""
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while not self.result.was_unavailable:
             try:
                 return self.workload.drain(self.victim, DEGRADED_DRAIN_SECONDS)
             except Unavailable as error:
-                self.result.was_unavailable = self.has_logged(DAMAGE_IN_LOG, log_start)
+                self.result.was_unavailable = self.has_logged(CORRUPTION_IN_LOG, log_start)
                 if not self.result.was_unavailable and time.monotonic() > deadline:
-                    raise Violation(f"two nodes that report no damage do not serve a queue: {error}") from error
+                    raise Violation(f"a queue is unavailable with two nodes up and no corruption logged: {error}") from error
 
-    def _repair_response(self):
-        # A repair can be over between two looks at the metrics.
+    def _repair_outcome(self):
+        # A repair can start and finish between two metrics scrapes, so check the log as well.
         symptoms = self.deployment.symptoms
-        if STREAMS_DAMAGED in symptoms or self.has_logged(r"queue or topic (is|was) damaged|damaged stream"):
+        if CORRUPT_STREAMS in symptoms or self.has_logged(CORRUPT_QUEUE_IN_LOG):
             return QUEUES
-        if HOLES in symptoms or self.has_logged(r"a message does not open|damaged message"):
+        if CORRUPT_MESSAGES in symptoms or self.has_logged(CORRUPT_MESSAGE_IN_LOG):
             return MESSAGES
-        return self.local_response()
+        return self.local_outcome()
 
 
 class SingleRound(Round):
@@ -140,26 +143,26 @@ class SingleRound(Round):
         files = self._store_files()
         self.inject()
         try:
-            self.result.response = self._judge(self._find_loss())
+            self.result.outcome = self._classify(self._find_loss())
         except Exited:
             self._check_error_message()
-            self.result.response = REFUSED
+            self.result.outcome = EXITED
         if self._store_files() != files:
-            raise Violation("the node did not keep the files of its store")
+            raise Violation("the node removed or replaced its store files")
 
     def _store_files(self):
         paths = [self.victim.data_dir / name for name in (TABLES, JOURNAL)]
         return [path.exists() and path.stat().st_ino for path in paths]
 
     def _find_loss(self):
-        """Drains the node, and returns the first difference from what it had acknowledged, if there is one."""
+        """Drains the node and returns the first deviation from the state that it had acknowledged, if any."""
         self.deployment.wait_until_ready()
         if self.plan.restarts_first:
             self.restart_victim()
         if self.plan.scrubs_first:
             self.deployment.wait_for_scrub()
         losses = self._drain()
-        if self.plan.may_hide_damage:
+        if self.plan.may_hide_corruption:
             self.restart_victim()
             self.deployment.wait_for_scrub()
             losses += self._drain()
@@ -167,11 +170,11 @@ class SingleRound(Round):
 
     def _drain(self):
         losses = []
-        # Each source gets its turn even after a loss, because none may serve wrong bytes.
+        # Check every source even after a loss, because no source may ever return a corrupt payload.
         for step in self.workload.drain_steps():
             try:
                 self._run_step(step)
-            except WrongBytes:
+            except CorruptPayload:
                 raise
             except (Violation, Unavailable) as loss:
                 losses.append(loss)
@@ -189,14 +192,14 @@ class SingleRound(Round):
     def _hit_tail(self):
         return any(fault.hits_journal_tail for fault in self.result.faults)
 
-    def _judge(self, loss):
+    def _classify(self, loss):
         if self.deployment.symptoms:
             return REPORTED_LOSS if loss else REPORTED
         if loss and not self._hit_tail():
-            raise Violation(f"the node reports no damage, but {loss}")
-        return TAIL_LOST if loss else self.local_response()
+            raise Violation(f"the node reported no corruption, but {loss}")
+        return TAIL_LOST if loss else self.local_outcome()
 
     def _check_error_message(self):
-        code, ending = self.victim.process.returncode, "\n".join(self.deployment.round_log().splitlines()[-5:])
-        if code not in (1, 4) or not re.search(r"damaged|incomplete", ending):
-            raise Violation(f"the node exited with {code} and did not name the damage: {ending}")
+        code, log_tail = self.victim.process.returncode, "\n".join(self.deployment.round_log().splitlines()[-5:])
+        if code not in (1, 4) or not re.search(r"corrupt|incomplete", log_tail):
+            raise Violation(f"the node exited with code {code} without reporting corruption: {log_tail}")

@@ -1,4 +1,4 @@
-"""Creates messages in every state, remembers what the broker acknowledged, and checks what it returns later."""
+"""Creates messages in every state, tracks what the broker acknowledged, and checks what it returns later."""
 
 import time
 import uuid
@@ -10,24 +10,24 @@ LONG_SECONDS = 6 * 3600
 # If the response to a receive is lost, the drain has to wait this long for its messages.
 SHORT_LEASE_SECONDS = 15
 TOPIC = "/v1/topics/events"
-# A message's state. UNCERTAIN: its send was not acknowledged, so it may be delivered or not.
-UNCERTAIN, READY, DELAYED, HELD, DEAD, SETTLED = "uncertain", "ready", "delayed", "leased", "dead", "settled"
+# Message states. UNCERTAIN means that the send was not acknowledged, so the message may or may not be delivered.
+UNCERTAIN, READY, DELAYED, LEASED, DEAD, SETTLED = "uncertain", "ready", "delayed", "leased", "dead", "settled"
 
 
 class Violation(AssertionError):
-    """A law is broken."""
+    """An invariant was violated."""
 
 
-class WrongBytes(Violation):
-    """The broker served something that was never sent. No damage excuses that."""
+class CorruptPayload(Violation):
+    """The broker returned a message that was never sent. This is a violation regardless of the injected faults."""
 
 
 class Unavailable(Exception):
-    """A request failed, and may succeed later."""
+    """A request failed but may succeed if retried."""
 
 
 def call(client, method, path, body=None, headers=()):
-    """The JSON body of a successful response."""
+    """Sends a request and returns the JSON body. Raises `Unavailable` unless the request succeeds."""
     try:
         response = client.request(method, path, body, headers)
     except NETWORK_ERRORS as error:
@@ -44,17 +44,17 @@ class Message:
     state: str
     is_delayed: bool
     receipt: str = ""
-    # By this process's clock, and never later than the lease really ends.
-    lease_end: float = 0
+    # Measured on this process's clock, and never later than the actual expiry.
+    lease_expires_at: float = 0
 
 
 class Source:
-    """A queue or subscription, and the messages that it should have. A method that raises `Unavailable` may be retried."""
+    """A queue or subscription with its expected messages. A method that raises `Unavailable` may be retried."""
 
     def __init__(self, path, **config):
         self.path, self.config = path, {"max_failures": 1000} | config
         self.messages = {}
-        self.unconfirmed = []  # settlements to repeat: a message and its next state
+        self.unconfirmed = []  # settlements to send or retry, as (message, next state) pairs
 
     def _in_state(self, *states):
         return [message for message in self.messages.values() if message.state in states]
@@ -63,7 +63,7 @@ class Source:
         body = item.get("body") or ""
         message = self.messages.get(body.partition(":")[0])
         if not message or message.body_hash != hash(body):
-            raise WrongBytes(f"{self.path} served a message that was never sent to it: {str(item)[:300]}")
+            raise CorruptPayload(f"{self.path} returned a message that was never sent to it: {str(item)[:300]}")
         return message
 
     def receive(self, client, count, lease_seconds, key=None):
@@ -74,12 +74,12 @@ class Source:
         for message, item in zip(messages, items):
             if message.state in (SETTLED, DEAD) or message.is_delayed:
                 raise Violation(f"{self.path} delivered {message.label}, which is {message.state}")
-            if time.monotonic() < message.lease_end:
-                raise Violation(f"{self.path} gave {message.label} a second lease")
-            # A repeated request returns the leases of its first attempt, which began earlier.
-            lease_end = started + min(lease_seconds, item["lease_remaining_ms"] / 1000) - 1
-            message.receipt, message.lease_end = item["receipt"], lease_end
-            message.state = HELD if lease_seconds == LONG_SECONDS else READY
+            if time.monotonic() < message.lease_expires_at:
+                raise Violation(f"{self.path} granted a second lease on {message.label}")
+            # A retried request returns the leases from its first attempt, which started earlier.
+            lease_expires_at = started + min(lease_seconds, item["lease_remaining_ms"] / 1000) - 1
+            message.receipt, message.lease_expires_at = item["receipt"], lease_expires_at
+            message.state = LEASED if lease_seconds == LONG_SECONDS else READY
         return messages
 
     def settle(self, client):
@@ -91,12 +91,12 @@ class Source:
                    "release": [{"receipt": receipt, "outcome": "poison"}
                                for receipt, (_, state) in pending.items() if state == DEAD]}
         for result in call(client, "POST", f"{self.path}/settlements", request)["results"]:
-            if result["status"] in ("unknown", "refused"):
+            if result["status"] in ("unknown", "rejected"):
                 continue
             message, state = pending.pop(result["receipt"])
             if result["status"] == "done":
                 message.state = state
-            elif time.monotonic() < message.lease_end:
+            elif time.monotonic() < message.lease_expires_at:
                 raise Violation(f"{self.path} lost the unexpired lease of {message.label}: {result['status']}")
         self.unconfirmed = list(pending.values())
         if pending:
@@ -110,7 +110,7 @@ class Source:
             self.settle(client)
 
     def browse(self, client):
-        """The state of each listed message, by label."""
+        """Returns the state of each listed message, keyed by label."""
         states, query = {}, "include=body&limit=100"
         page = call(client, "GET", f"{self.path}/messages?{query}")
         while True:
@@ -120,10 +120,10 @@ class Source:
             page = call(client, "GET", f"{self.path}/messages?{query}&cursor={page['next_cursor']}")
 
     def drain(self, client):
-        """Consumes everything but the dead and delayed messages, and checks that exactly those are left."""
+        """Consumes all messages except dead and delayed ones, and checks that exactly those remain."""
         self.consume(client)
-        if held := self._in_state(HELD):
-            self.unconfirmed += [(message, SETTLED) for message in held]
+        if leased := self._in_state(LEASED):
+            self.unconfirmed += [(message, SETTLED) for message in leased]
             self.consume(client)
         listed = self.browse(client)
         if lost := [message for message in self._in_state(READY, DELAYED, DEAD) if message.label not in listed]:
@@ -135,12 +135,12 @@ class Source:
 
 
 class Workload:
-    """Five queues and a topic with two subscriptions. Dead and delayed messages stay from round to round."""
+    """Five queues and a topic with two subscriptions. Dead and delayed messages persist across rounds."""
 
     def __init__(self, deployment):
         self.deployment, self.sent_count = deployment, 0
         self.plain, self.mixed, self.bulk = (Source(f"/v1/queues/{name}") for name in ("plain", "mixed", "bulk"))
-        self.keyed = Source("/v1/queues/keyed", dedup_seconds=LONG_SECONDS)
+        self.keyed = Source("/v1/queues/keyed", dedup_window_seconds=LONG_SECONDS)
         self.grouped = Source("/v1/queues/grouped", ordering="group")
         self.subscriptions = [Source(f"{TOPIC}/subscriptions/{name}") for name in ("first", "second")]
         self.sources = [self.plain, self.mixed, self.keyed, self.grouped, *self.subscriptions, self.bulk]
@@ -151,20 +151,20 @@ class Workload:
             self.deployment.retry(node, lambda client: call(client, "PUT", path, config))
 
     def run(self, node, rng):
-        """Sends to every queue and the topic. Acknowledges, holds and poisons some of the messages."""
+        """Sends to every queue and the topic. Then leases some messages, and acks or poisons some of those."""
         def batch(fields=lambda number: {}):
             size = rng.choice([20, 200, 2000])
             return [self._new_message(rng, rng.randint(1, size)) | fields(number) for number in range(rng.randint(20, 70))]
 
         self._send(node, [self.plain], batch())
         self._send(node, [self.mixed], batch(lambda number: {"delay_seconds": LONG_SECONDS} if number % 10 == 0 else {}))
-        self._send(node, [self.grouped], batch(lambda number: {"group": f"group-{number % 25}"}))
+        self._send(node, [self.grouped], batch(lambda number: {"group_id": f"group-{number % 25}"}))
         self._send(node, self.subscriptions, batch(), TOPIC)
         keyed = batch(lambda number: {"dedup_id": rng.randbytes(8).hex()})
         self.keyed_batch = self._send(node, [self.keyed], keyed)
         for source in self.sources[:-1]:
-            self._work(node, source, rng)
-        # Fills journal segments, so that checkpoints move rows to the tables, and also the payloads of sparse segments.
+            self._lease_and_settle(node, source, rng)
+        # Fill journal segments so that checkpoints move rows, and the payloads of sparse segments, into the tables.
         for _ in range(rng.randint(0, 2)):
             self._send(node, [self.bulk], [self._new_message(rng, 100_000) for _ in range(4)])
             self.deployment.retry(node, self.bulk.consume)
@@ -189,23 +189,23 @@ class Workload:
                 source.messages[label] = Message(label, hash(sent["body"]), state, is_delayed)
         return [batch[index] for index in sorted(stored)]
 
-    def _work(self, node, source, rng):
+    def _lease_and_settle(self, node, source, rng):
         count, key = rng.randint(8, 20), str(uuid.uuid4())
         messages = self.deployment.retry(node, lambda client: source.receive(client, count, LONG_SECONDS, key))
         for message in messages:
-            # A dead message could hold up its group.
-            [state] = rng.choices([SETTLED, HELD, DEAD], [6, 3, source is not self.grouped])
-            if state != HELD:
+            # A dead message could block its group.
+            [state] = rng.choices([SETTLED, LEASED, DEAD], [6, 3, source is not self.grouped])
+            if state != LEASED:
                 source.unconfirmed.append((message, state))
         self.deployment.retry(node, source.settle)
 
     def synchronize(self, node):
-        """Makes a node catch up: it compares each queue with the other replicas before it lists it."""
+        """Forces a node to catch up: listing a queue makes the node sync it with the other replicas first."""
         for source in self.sources:
             self.deployment.retry(node, lambda client: call(client, "GET", f"{source.path}/messages?limit=1"))
 
     def drain_steps(self):
-        """Functions of a client that together check every message."""
+        """Returns functions that each take a client and that together check every message."""
         return [self._resend_keyed] + [source.drain for source in self.sources]
 
     def drain(self, node, timeout):
@@ -225,7 +225,7 @@ class Workload:
         self.deployment.retry(node, run_remaining, timeout)
 
     def _resend_keyed(self, client):
-        """A forgotten key would let a client's retry bring back a settled message."""
+        """Checks that deduplication keys survived. If one were lost, a retry could resurrect a settled message."""
         if self.keyed_batch:
             results = call(client, "POST", f"{self.keyed.path}/messages", {"messages": self.keyed_batch})["results"]
             statuses = {result["status"] for result in results}

@@ -1,4 +1,4 @@
-"""Damage that a node repairs without an operator. The corruption campaign tries random variants."""
+"""Tests recovery from specific kinds of disk corruption. The corruption campaign covers random variants."""
 
 import shutil
 import struct
@@ -30,15 +30,15 @@ def restore_older_store(node):
     shutil.copytree(copy, store, dirs_exist_ok=True)
 
 
-def zero_page_of_messages(node, position):
-    """Zeroes every copy of the page with the message at `position`, from 0 to 1, in a stopped node's only queue."""
+def zero_message_page(node, position):
+    """Zeroes all copies of the page holding the message at `position` (0 to 1) in a stopped node's only queue."""
     path, pages = node.data_dir / "store/tables.redb", {}
     image = bytearray(path.read_bytes())
     for page in range(0, len(image), PAGE):
-        # A leaf of redb: its type, its number of rows, the ends of their keys and values, then the keys.
+        # A redb leaf page contains its type, the row count, the end offsets of the keys and values, then the keys.
         kind, count = struct.unpack_from("<BxH", image, page)
         key = bytes(image[page + 4 + 8 * count:][:32])
-        # The key of a message: the id of its queue, then its timestamp in ms.
+        # A message key starts with the queue id, followed by the timestamp in milliseconds.
         if kind == 1 and abs(int.from_bytes(key[16:24], "big") / 1000 - time.time()) < 3600:
             pages.setdefault(key, []).append(page)
     for page in pages[sorted(pages)[int(position * len(pages))]]:
@@ -47,20 +47,20 @@ def zero_page_of_messages(node, position):
 
 
 def wait_for_member_file(node):
-    return wait_until("the file `member` is written", lambda: (node.data_dir / "member").exists()
+    return wait_until("the `member` file is written", lambda: (node.data_dir / "member").exists()
                       and (node.data_dir / "member").read_text().split()[0])
 
 
-@pytest.mark.parametrize("damage", [destroy_store, restore_older_store])
-def test_a_member_with_an_unusable_store_replaces_itself(cluster, damage):
+@pytest.mark.parametrize("break_store", [destroy_store, restore_older_store])
+def test_member_with_unusable_store_is_replaced_automatically(cluster, break_store):
     healthy, other, victim = cluster.nodes
     client, bodies = healthy.client("alice"), [str(number) for number in range(20)]
     client.expect(201, "PUT", "/v1/queues/orders", {})
     client.expect(201, "POST", "/v1/queues/orders/messages", {"messages": [{"body": body} for body in bodies]})
     old = wait_for_member_file(victim)
-    damage(victim)
+    break_store(victim)
     victim.spawn().wait_until_ready(timeout=120)
-    assert (victim.data_dir / f"store.damaged-{old}").is_dir()
+    assert (victim.data_dir / f"store.corrupt-{old}").is_dir()
     wait_until("the replacement is complete", lambda: len(members(healthy)) == 3 and all(
         member["role"] == "member" and member["node"] != old for member in members(healthy)), timeout=120)
     other.kill()
@@ -68,40 +68,40 @@ def test_a_member_with_an_unusable_store_replaces_itself(cluster, damage):
     assert sorted(message["body"] for message in received["messages"]) == sorted(bodies)
 
 
-def test_a_cluster_whose_stores_are_all_unusable_does_not_start_over_empty(cluster):
+def test_cluster_does_not_bootstrap_again_when_all_stores_are_unusable(cluster):
     old = [wait_for_member_file(node) for node in cluster.nodes]
     for node in cluster.nodes:
         destroy_store(node)
     for node in cluster.nodes:
         node.spawn()
     for node, member in zip(cluster.nodes, old):
-        wait_until("the node names the kept store", lambda: node.status("/readyz") == 503
-                   and f"store.damaged-{member}" in node.client().request("GET", "/readyz").text)
+        wait_until("the node reports where it moved its store", lambda: node.status("/readyz") == 503
+                   and f"store.corrupt-{member}" in node.client().request("GET", "/readyz").text)
 
 
-def test_recovery_takes_the_intact_messages_of_two_damaged_copies(sandbox, cluster):
-    behind, *damaged = cluster.nodes
-    client, path = damaged[0].client("alice"), "/v1/queues/orders"
+def test_recover_merges_intact_messages_from_two_corrupt_replicas(sandbox, cluster):
+    lagging, *corrupt = cluster.nodes
+    client, path = corrupt[0].client("alice"), "/v1/queues/orders"
     client.expect(201, "PUT", path, {})
-    wait_until("all nodes know the queue", lambda: behind.status(path, "alice") == 200)
-    behind.stop()
+    wait_until("the queue is visible on the first node", lambda: lagging.status(path, "alice") == 200)
+    lagging.stop()
     for batch in range(3):
         client.expect(201, "POST", f"{path}/messages", {"messages": [{"body": f"{batch}-{n}"} for n in range(100)]})
-    for node, position in zip(damaged, (0.3, 0.8)):
+    for node, position in zip(corrupt, (0.3, 0.8)):
         node.stop()
-        zero_page_of_messages(node, position)
-    stores = [argument for node in damaged for argument in ("--with", node.data_dir / "store")]
-    sandbox.check("recover", [behind.binary, "cluster", "recover", "--yes", *stores], 120, env=behind.environment())
-    behind.tokens["alice"] = behind.start().log_in("alice")
-    assert behind.client("alice").expect(200, "GET", path)["stats"]["ready"] == 300
+        zero_message_page(node, position)
+    stores = [argument for node in corrupt for argument in ("--merge-from", node.data_dir / "store")]
+    sandbox.check("recover", [lagging.binary, "cluster", "recover", "--yes", *stores], 120, env=lagging.environment())
+    lagging.tokens["alice"] = lagging.start().log_in("alice")
+    assert lagging.client("alice").expect(200, "GET", path)["stats"]["ready"] == 300
 
 
-def test_the_time_of_the_last_scrub_is_shown_and_survives_a_restart(sandbox):
+def test_last_scrub_time_is_reported_and_survives_restart(sandbox):
     node = sandbox.node(STORE__SCRUB_INTERVAL_SECONDS=1).start()
     node.register("alice")
-    wait_until("a pass has ended", lambda: members(node)[0].get("scrubbed_at"))
+    wait_until("a scrub pass has finished", lambda: members(node)[0].get("scrubbed_at"))
     node.stop()
     del node.settings["STORE__SCRUB_INTERVAL_SECONDS"]
     node.start()
-    wait_until("the time is loaded", lambda: members(node)[0].get("scrubbed_at"))
+    wait_until("the last scrub time is loaded", lambda: members(node)[0].get("scrubbed_at"))
     node.wait_for_metric("tertulia_scrub_last_pass_timestamp_seconds", 1, "alice")

@@ -1,4 +1,4 @@
-"""Damages the files of a data directory."""
+"""Injects corruption into the files of a data directory."""
 
 import os
 import struct
@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from .plan import FLIP, JOURNAL, SWAP, TRUNCATE, ZERO
 
 PAGE = 4096
-# The share of faults that may hit any byte. The others aim at bytes in use.
-UNAIMED_SHARE = 0.1
-# See src/store/record.rs: checksum, store id, record number, bytes of the index, bytes of the payloads.
+# The fraction of faults that may hit any byte. The remaining faults target bytes that are in use.
+UNTARGETED_FRACTION = 0.1
+# See src/store/record.rs: checksum, store id, record number, index size, payload size.
 RECORD_HEADER = struct.Struct("<4x16sQII")
 STORE_ID_IN_JOURNAL = slice(16, 32)
 
@@ -20,13 +20,13 @@ class Fault:
 
     kind: str
     file: str
-    offsets: list  # of the flipped byte, of the pages, or of the new end
+    offsets: list  # of the flipped byte, the affected pages, or the new end of the file
     bit: int | None
     hits_journal_tail: bool
 
 
 def inject(data_dir, faults, rng):
-    """Injects pairs of kind and file, and returns the `Fault`s. Skips files that are missing or empty."""
+    """Injects the given (kind, file) faults and returns a `Fault` for each. Skips files that are missing or empty."""
     injected = []
     for name in dict.fromkeys(file for _, file in faults):
         try:
@@ -36,12 +36,12 @@ def inject(data_dir, faults, rng):
         with file:
             if image := file.readall():
                 target = _Target(name, file.fileno(), image, rng)
-                injected += [target.damage(kind) for kind, planned in faults if planned == name]
+                injected += [target.corrupt(kind) for kind, planned in faults if planned == name]
     return injected
 
 
 class _Target:
-    """An open file, and where its data was before the first fault."""
+    """An open file, with a map of the pages that were in use before the first fault."""
 
     def __init__(self, name, descriptor, image, rng):
         self.name, self.descriptor, self.image, self.rng = name, descriptor, image, rng
@@ -50,7 +50,7 @@ class _Target:
         self.tail = self._last_record() if name == JOURNAL else range(0)
 
     def _last_record(self):
-        """The bytes of the journal's newest record. It may be a seal, which only confirms the record before it."""
+        """Returns the byte range of the newest journal record. It may be a seal, which only confirms the previous one."""
         records = []
         for page in self.used_pages:
             store_id, number, index_bytes, payload_bytes = RECORD_HEADER.unpack_from(self.image, page)
@@ -61,7 +61,7 @@ class _Target:
         return range(start, start + size)
 
     def _pick_byte(self):
-        if not self.used_pages or self.rng.random() < UNAIMED_SHARE:
+        if not self.used_pages or self.rng.random() < UNTARGETED_FRACTION:
             return self.rng.randrange(len(self.image))
         page = self.rng.choice(self.used_pages)
         return page + self.rng.randrange(len(self.image[page:page + PAGE].rstrip(b"\0")) or 1)
@@ -72,7 +72,7 @@ class _Target:
     def _read(self, offset, size):
         return os.pread(self.descriptor, size, offset)
 
-    def damage(self, kind):
+    def corrupt(self, kind):
         bit = self.rng.randrange(8) if kind == FLIP else None
         actions = {FLIP: lambda: self._flip(bit), ZERO: self._zero, SWAP: self._swap, TRUNCATE: self._truncate}
         spans = actions[kind]()
